@@ -77,7 +77,7 @@ pub(crate) struct Restore {
 pub(crate) enum Done {
     /// The state machine has applied the entries up to `index`.
     Applied { index: LogIndex, term: Term },
-    /// The state is durable up to `index`.
+    /// The state machine has made its state durable up to `index`.
     Synced { index: LogIndex },
     /// A snapshot for the replica `to` is ready to be sent.
     SnapshotMade { to: ReplicaId, meta: SnapshotMeta, reader: Box<dyn SnapshotReader> },
@@ -88,17 +88,18 @@ pub(crate) enum Done {
 /// A request to a worker.
 pub(crate) enum Work {
     Open(Box<Applier>),
-    /// Apply these committed entries.
+    /// Apply the group's committed entries in this index range to its state machine.
     Apply(GroupId, Range<LogIndex>),
     /// Make the state durable, so that the log can be compacted.
     Sync(GroupId),
-    /// Take a snapshot for this replica.
+    /// Take a snapshot of the group's state machine, to be sent to this replica.
     Snapshot(GroupId, ReplicaId),
     /// Open a staging area for a received snapshot.
     Stage(GroupId, LogIndex, Sender<Result<Box<dyn SnapshotSink>, MachineError>>),
     /// Activate the staged snapshot; the log has been reset to it.
     Activate(GroupId, Restore),
-    /// Discard the state, which is lost or corrupt. Reads block until this index is applied again.
+    /// Discard the state machine's state, which is lost or corrupt. Reads block until this index is applied
+    /// again.
     GiveUp(GroupId, LogIndex),
     /// Drop the state machine, then drop the sender to signal completion.
     Close(GroupId, Option<tokio::sync::oneshot::Sender<()>>),
@@ -188,13 +189,13 @@ impl ApplyPool {
             let _ = queue.send(Work::Stop);
         }
         for thread in self.threads {
-            // The panic message is already on standard error.
+            // Ignore a panic of the worker thread: its message is already on standard error.
             let _ = thread.join();
         }
     }
 }
 
-/// Sends work to the worker that owns a group.
+/// Sends work to the apply worker that owns a group's state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct ApplyHandle {
     queues: Arc<[Sender<Work>]>,
@@ -414,7 +415,8 @@ impl Worker {
         }
     }
 
-    /// Applies the first batch of a range, and queues the remainder behind the other groups.
+    /// Applies the first batch of a group's range of committed entries, and queues the remainder behind the
+    /// other groups.
     fn apply_some(&mut self, group: GroupId, range: Range<LogIndex>) {
         let is_heavy = self.groups.get(&group).is_some_and(|applier| applier.weight.is_heavy());
         if !is_heavy {
@@ -440,8 +442,8 @@ impl Worker {
             Ok(())
         });
         let Some((is_prepared, part)) = read else { return };
-        // A batch that could not be prepared is applied immediately, after the batches that other groups
-        // have prepared.
+        // If the state machine does not support two-phase apply (`prepare`), its batch is applied
+        // immediately, after the batches that other groups have prepared.
         self.prepared.push((group, part));
         if !is_prepared
             || self.prepared.iter().map(|(_, part)| part.entries()).sum::<usize>() >= PREPARED_ENTRIES_MAX

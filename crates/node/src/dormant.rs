@@ -13,17 +13,18 @@ use pontoon_raft_core::message::{AppendEntries, Body, Entries, Heartbeat, Messag
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use tokio::sync::Notify;
 
-/// The limit on buffered bytes for all replicas that are being opened.
+/// The limit on the total bytes of Raft messages that are buffered for replicas that are still being opened.
 const BUFFERED_BYTES_MAX: u64 = 16 << 20;
-/// The limit on buffered messages per replica. Further ones are dropped, and their senders retry.
+/// The limit on Raft messages that are buffered for one replica while it is being opened. Further ones are
+/// dropped, and their senders retry.
 const BUFFERED_PER_GROUP_MAX: usize = 8;
 
-/// The urgency of opening a dormant replica.
+/// The urgency of opening a dormant replica, that is, one that the store left on disk when it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// The replica has entries to catch up on, but no client waits for it.
+    /// The dormant (unopened) replica has entries to catch up on, but no client waits for it.
     Soon,
-    /// A client waits for it, on this store or another.
+    /// A client waits for the dormant (unopened) replica, on this store or another.
     Now,
 }
 
@@ -43,7 +44,7 @@ struct Replica {
     quiesced_by: Option<Box<QuiesceHeartbeat>>,
 }
 
-/// A replica that was woken and is not open yet.
+/// A dormant replica that was woken (queued for opening) and is not open yet.
 #[derive(Debug, Default)]
 struct Needed {
     need: Option<Need>,
@@ -56,8 +57,8 @@ struct State {
     /// The replicas that were woken and are not open yet. They have their own map because `replicas` is much
     /// larger.
     needed: BTreeMap<GroupId, Needed>,
-    /// The woken replicas that the application has not yet fetched with `take_woken`, in one queue per
-    /// [`Need`].
+    /// The dormant replicas that are due to be opened, and that the application has not yet fetched with
+    /// `take_woken`, in one queue per urgency ([`Need`]).
     woken: [VecDeque<GroupId>; 2],
     kept_bytes: u64,
 }
@@ -99,7 +100,7 @@ impl Dormant {
         self.lock().replicas.len()
     }
 
-    /// Returns the last index of a replica that has not been woken.
+    /// Returns the last log index of a dormant (unopened) replica, unless it has been queued for opening.
     pub(crate) fn last(&self, group: GroupId) -> Option<LogIndex> {
         let state = self.lock();
         state.replicas.get(&group).filter(|_| !state.needed.contains_key(&group)).map(|replica| replica.last)

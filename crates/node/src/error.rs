@@ -17,7 +17,7 @@ pub enum StopReason {
     /// The replica was closed, because the group was deleted or has moved.
     #[error("the group was closed")]
     Closed,
-    /// A write or a sync failed. Nothing is acknowledged until a restart.
+    /// A write or a sync of the Raft log failed. The store acknowledges nothing until it is restarted.
     #[error("its disk has failed")]
     DiskFailed,
     /// The group's state machine failed. This replica applies nothing until a restart.
@@ -122,7 +122,7 @@ pub enum ReadError {
         /// The limit that was reached.
         what: &'static str,
     },
-    /// No quorum confirmed the leader before the timeout.
+    /// The read timed out before a quorum confirmed the leader.
     #[error("no leader confirmed the read before the timeout")]
     TimedOut,
     /// The store or the replica no longer accepts requests.
@@ -166,7 +166,7 @@ pub enum ControlError {
     TargetHasNoReplica {
         /// The group.
         group: GroupId,
-        /// The target.
+        /// The store that was to take over the leadership.
         store: StoreId,
     },
     /// The target of a leader transfer lags behind. Retry when it has caught up.
@@ -174,9 +174,9 @@ pub enum ControlError {
     TargetLags {
         /// The group.
         group: GroupId,
-        /// The target.
+        /// The store that was to take over the leadership.
         store: StoreId,
-        /// The number of entries that the leader has not sent to it yet.
+        /// The number of entries that the leader has not sent to the transfer's target yet.
         entries: u64,
     },
     /// The target of a leader transfer stepped down earlier because a partial partition cut it off from some
@@ -198,7 +198,7 @@ pub enum ControlError {
         /// The group.
         group: GroupId,
     },
-    /// The state cannot be replaced, because no other replica has a copy.
+    /// The replica's state cannot be discarded and fetched again, because no other replica has a copy.
     #[error("group {group} has no other replica to fetch the state from")]
     OnlyReplica {
         /// The group.
@@ -215,7 +215,7 @@ pub enum ControlError {
 /// A node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A thread cannot be started.
+    /// One of the node's threads cannot be spawned.
     #[error("cannot start a thread")]
     Thread(#[from] std::io::Error),
     /// The store cannot write its start counter, or its data directory is fenced (permanently rejected by the
@@ -240,7 +240,7 @@ pub enum OpenGroupError {
     Destroyed {
         /// The group.
         group: GroupId,
-        /// The replica.
+        /// The replica that cannot be opened.
         replica: pontoon_raft_core::types::ReplicaId,
     },
     /// The state machine has state, but the log store does not have the group.

@@ -90,17 +90,17 @@ impl FromStr for FailureTest {
     }
 }
 
-/// A failure test or a crash point.
+/// A fault that a test can inject: a named failure test, or a crash at one step of a multi-step operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Injection {
-    /// One of ovsdb's failure tests.
+    /// A named failure test. The names are those of `cluster/failure-test` in Open vSwitch's ovsdb.
     Test(FailureTest),
     /// A crash at a step of a multi-step operation.
     Crash(CrashPoint),
 }
 
 impl Injection {
-    /// Returns a unique, non-zero code.
+    /// Returns a unique, non-zero code for this injection, so that it can be stored in an atomic byte.
     const fn code(self) -> u8 {
         match self {
             Self::Test(test) => test as u8 + 1,
@@ -148,9 +148,9 @@ pub struct FailuresForbidden;
 #[derive(Debug, Default)]
 pub struct Failures {
     allowed: bool,
-    /// The armed [`Injection::code`], or 0 for none.
+    /// The [`Injection::code`] of the injected failure that is currently armed, or 0 for none.
     armed: AtomicU8,
-    /// The time at which it was armed.
+    /// The time at which the current failure injection was armed.
     asked_at: Mutex<Option<Instant>>,
 }
 
@@ -233,7 +233,7 @@ impl Failures {
         die(test)
     }
 
-    /// Returns whether any injection is armed.
+    /// Returns whether a test has armed (enabled) any injected failure.
     pub(crate) fn is_armed(&self) -> bool {
         self.armed.load(Ordering::Relaxed) != 0
     }
@@ -256,10 +256,11 @@ impl Failures {
     }
 }
 
-/// Tracks a group's membership changes for crash points.
+/// Tracks a group's membership changes, so that failure injection can crash the process at one of their
+/// steps.
 #[derive(Debug)]
 pub(crate) struct MemberSteps {
-    /// The configuration before the next change.
+    /// The group's Raft configuration before the next membership change.
     pub(crate) before: Configuration,
     /// The log index and the kind of the last membership change that this leader appended.
     pub(crate) entry: Option<(LogIndex, DriverStep)>,

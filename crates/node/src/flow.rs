@@ -123,7 +123,8 @@ impl Flow {
         if self.mode() == Mode::Off || self.passed_at.swap(now, Ordering::Relaxed) == now {
             return BTreeSet::new();
         }
-        // The two counters are not read atomically, so a concurrent command skews the mean slightly.
+        // The command count and the latency total are not read atomically, so a concurrent command skews the
+        // mean latency slightly.
         let mut pools = self.lock();
         let (commands, micros) = self.answered();
         let commands_before = self.passed.swap(commands, Ordering::Relaxed);
@@ -174,21 +175,21 @@ impl Flow {
 pub struct FlowView {
     /// The classes of work that are subject to flow control.
     pub mode: Mode,
-    /// The current limits.
+    /// The current sizes of the flow-control token pools.
     pub limits: Limits,
     /// Tokens that were returned without having been taken. Anything but 0 is a bug.
     pub unaccounted_bytes: u64,
     /// The rate limit of elastic (low-priority) traffic: bulk and background commands, and entries for
     /// lagging followers.
     pub elastic_bytes_per_second: u64,
-    /// The token pools of each store that this one replicates to.
+    /// The flow-control token pools of each store that this one replicates to.
     pub stores: Vec<StoreView>,
 }
 
 /// The flow-control state of one group.
 #[derive(Debug)]
 pub(crate) struct GroupFlow {
-    /// Set while this replica leads and flow control is on.
+    /// The leader's flow controller. Set while this replica leads and flow control is on.
     controller: Option<Box<Controller>>,
     /// Tracks how much of the leader's log this replica has absorbed, which it reports to return the leader's
     /// tokens.
@@ -200,7 +201,7 @@ pub(crate) struct GroupFlow {
     /// The index ranges of the elastic (low-priority) entries that were proposed since the core's last
     /// `Ready`.
     elastic: Vec<Range<LogIndex>>,
-    /// The time of the next poll, while commands wait for tokens.
+    /// The time at which the group next checks for flow-control tokens, while commands wait for them.
     poll_at: Option<u64>,
     /// The log index of the group configuration that `controller` was last given.
     configured_at: LogIndex,
@@ -246,7 +247,7 @@ impl GroupFlow {
         self.berths.is_busy()
     }
 
-    /// Records entries that this leader is about to write.
+    /// Records the entries that this leader is about to write, for the limit on large commands in flight.
     pub(crate) fn leads_with(&mut self, now: u64, entries: &[Entry]) {
         for entry in entries {
             self.berths.appended(now, entry.index, entry.size_bytes());
@@ -305,7 +306,7 @@ impl GroupFlow {
         }
     }
 
-    /// Schedules a poll, because commands wait for tokens.
+    /// Schedules the group's next check for flow-control tokens, because commands wait for them.
     pub(crate) fn waits(&mut self, now: u64) {
         self.poll_at = Some(now + POLL_INTERVAL_MS);
     }
@@ -434,7 +435,8 @@ impl GroupFlow {
         }
         let credits = &mut self.credits;
         let tell = |replica, credit: Option<u64>| {
-            // Set a positive send credit again even if it is unchanged, because the core may have used it up.
+            // Tell the Raft core a follower's send credit (the bytes that it may be sent) again if that is
+            // positive, even if it is unchanged, because the core may have used it up.
             if credits.insert(replica, credit) != Some(credit) || credit.is_some_and(|bytes| bytes > 0) {
                 core.send_credit(now, replica, credit);
             }
@@ -504,7 +506,8 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Creates a gate for a leader whose commit index is `commit`.
+    /// Creates the flow-control admission check for the waiting commands of a leader whose commit index is
+    /// `commit`.
     pub(crate) fn at(commit: LogIndex) -> Self {
         Self { commit, room: PerClass::default() }
     }
@@ -539,7 +542,7 @@ impl Gate {
     }
 }
 
-/// The effects of one `Ready` that matter to flow control.
+/// The appended entries and sent messages of one Raft `Ready`, as far as they matter to flow control.
 #[derive(Debug)]
 pub(crate) struct ReadyEffects {
     group: GroupId,
@@ -558,7 +561,7 @@ impl ReadyEffects {
         self.appended.is_empty() && self.sent.is_empty()
     }
 
-    /// Records entries that are about to be written.
+    /// Records the flow-control cost of entries that a leader is about to write.
     pub(crate) fn appended(&mut self, own: &GroupFlow, entries: &[Entry]) {
         if own.controller.is_none() {
             return;
@@ -574,7 +577,8 @@ impl ReadyEffects {
         }));
     }
 
-    /// Records an outgoing message.
+    /// Records what flow control needs to know about an outgoing Raft message, such as the entries that it
+    /// sends to a follower.
     pub(crate) fn sent(&mut self, own: &mut GroupFlow, message: &Message) {
         match &message.body {
             Body::AppendEntries(append) if own.controller.is_some() => {

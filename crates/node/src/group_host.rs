@@ -40,7 +40,7 @@ pub(crate) struct GroupHost {
     pub(crate) shared: Arc<GroupShared>,
     /// Whether the group is on the shard's list of groups to process at the end of this event-loop iteration.
     pub(crate) dirty: bool,
-    /// The time of the next tick.
+    /// The time at which the shard next ticks the group's Raft core.
     pub(crate) timer: Timer,
     /// Local commands that have just arrived, or that wait for a leader. Their callers are in
     /// `shared.waiters`.
@@ -82,7 +82,7 @@ pub(crate) struct GroupHost {
     /// The value of `expiring` (the last entry in segments that are about to be recycled) when the state
     /// machine was last asked to sync.
     pub(crate) synced_for: LogIndex,
-    /// The running total of log bytes when the state machine was last asked to sync.
+    /// The running total of bytes appended to the log, as of the last request to sync the state machine.
     pub(crate) synced_total: u64,
     /// Outgoing snapshots and their indexes. The log after each index is retained for the receiver.
     pub(crate) sending: Vec<(ReplicaId, LogIndex)>,
@@ -129,9 +129,10 @@ pub(crate) struct RelayedCommand {
 /// again, peers still see the same process, so the new replica must continue these counters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedReplica {
-    /// The sequence number of the last command that it forwarded.
+    /// The sequence number of the last command that the closed replica forwarded to a leader.
     relayed: u64,
-    /// The highest term in which it may have led, and accepted forwarded commands.
+    /// The highest term in which the closed replica may have led, and accepted commands that other stores
+    /// forwarded.
     term: Term,
     /// The next unused context for read-index requests.
     read_context: u64,
@@ -175,11 +176,11 @@ impl Ledgers {
 /// The last election that this replica took part in as a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Election {
-    /// The start time, in milliseconds of the node's clock.
+    /// The time at which the election started, in milliseconds of the node's clock.
     pub started_ms: u64,
     /// `true` if the leader or an operator requested the election, `false` if the election timeout expired.
     pub asked: bool,
-    /// The time at which this replica won, if it did.
+    /// The time at which this replica won the election, if it did.
     pub won_ms: Option<u64>,
 }
 
@@ -190,7 +191,8 @@ impl Election {
         let begun = Self { started_ms: now, asked, won_ms: None };
         match role {
             Role::Candidate => Some(begun),
-            // A single voter leads without an election.
+            // A group's only voter becomes leader without being a candidate, so there may be no election
+            // record to complete.
             Role::Leader => {
                 Some(Self { won_ms: Some(now), ..last.filter(|e| e.won_ms.is_none()).unwrap_or(begun) })
             }
@@ -234,7 +236,7 @@ impl GroupHost {
             begins_after,
             applied_term,
             syncing: false,
-            // Only the compacted prefix is known to be durable in the state machine.
+            // Only the entries that were compacted from the log are known to be durable in the state machine.
             synced: begins_after,
             expiring: LogIndex::ZERO,
             synced_for: LogIndex::ZERO,
@@ -274,7 +276,8 @@ impl GroupHost {
         }
     }
 
-    /// Returns the state that a later replica of this group in this process must inherit.
+    /// Returns the counters that a later replica of this group in this process must continue after this one
+    /// is closed.
     pub(crate) fn closed(&self) -> ClosedReplica {
         ClosedReplica {
             relayed: self.relay.last(),
@@ -283,14 +286,14 @@ impl GroupHost {
         }
     }
 
-    /// Inherits the state of an earlier replica of this group in this process.
+    /// Continues the counters of an earlier replica of this group that this process has closed.
     pub(crate) fn inherit(&mut self, closed: ClosedReplica) {
         self.relay = Relay::after(closed.relayed);
         self.ledgers.restored = self.ledgers.restored.max(closed.term);
         self.next_read_context = closed.read_context;
     }
 
-    /// Records entries that are about to be appended.
+    /// Updates the log's size and flow control for entries that are about to be appended.
     pub(crate) fn note_appended(&mut self, truncate_from: Option<LogIndex>, entries: &[Entry]) {
         if let Some(from) = truncate_from {
             self.size.truncate(from);
@@ -336,14 +339,14 @@ pub(crate) enum MemberRequest {
 }
 
 impl MemberRequest {
-    /// Submits the change to the core.
+    /// Submits this membership change to the group's Raft core.
     pub(crate) fn ask(self, host: &mut GroupHost, now: u64) -> Result<ServerPhase, ServerChangeError> {
         match self {
             Self::AddVoter(replica) => host.core.add_server(now, replica),
             Self::Remove(replica) => host.core.remove_server(now, replica),
             Self::AddLearner(replica) => {
                 if host.core.configuration().members().contains(&replica) {
-                    // This includes voters, so the request never demotes one.
+                    // The members include the voters, so a request to add a learner never demotes a voter.
                     return Err(ServerChangeError::AlreadyPresent);
                 }
                 let change = ConfigurationChange::Change(vec![MemberChange::AddLearner(replica)]);
@@ -359,7 +362,8 @@ impl MemberRequest {
 pub(crate) struct CatchUp {
     pub(crate) replica: ReplicaId,
     pub(crate) snapshot: LogIndex,
-    /// The leader stops retaining the log when the follower's lag exceeds this.
+    /// The leader stops retaining its log for this follower when the follower lags by more than this many
+    /// bytes.
     pub(crate) lag_bytes_max: u64,
 }
 
@@ -367,8 +371,8 @@ pub(crate) struct CatchUp {
 /// [`Entry::size_bytes`].
 #[derive(Debug, Default)]
 pub(crate) struct LogSize {
-    /// Marks, about every [`MARK_BYTES`]: a log index, and the running total of bytes up to and including
-    /// that entry.
+    /// Checkpoints of the log's size, about every [`MARK_BYTES`]: a log index, and the running total of bytes
+    /// up to and including that entry.
     marks: VecDeque<(LogIndex, u64)>,
     total: u64,
     start: u64,
@@ -389,8 +393,8 @@ impl LogSize {
         while self.marks.back().is_some_and(|(index, _)| *index >= from) {
             self.marks.pop_back();
         }
-        // Truncation resets the total to the last remaining mark, which undercounts the log by at most
-        // `MARK_BYTES`.
+        // Truncation resets the running byte total to the last remaining entry of `marks`, which undercounts
+        // the log by at most `MARK_BYTES`.
         self.total = self.marks.back().map_or(self.start, |(_, at)| *at);
     }
 
@@ -400,7 +404,7 @@ impl LogSize {
         }
     }
 
-    /// The bytes in the log.
+    /// Returns the size of the entries in the group's log, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.total - self.start
     }
@@ -410,12 +414,13 @@ impl LogSize {
         self.mean
     }
 
-    /// Returns the running total of appended bytes. Only differences are meaningful.
+    /// Returns the running total of bytes appended to the group's log. Only differences between two totals
+    /// are meaningful.
     pub(crate) fn total(&self) -> u64 {
         self.total
     }
 
-    /// Roughly the bytes up to and including `index`.
+    /// Returns the approximate size of the log's entries up to and including `index`, in bytes.
     pub(crate) fn bytes_until(&self, index: LogIndex) -> u64 {
         let at = self.marks.partition_point(|(mark, _)| *mark <= index);
         at.checked_sub(1).map_or(0, |i| self.marks[i].1 - self.start)

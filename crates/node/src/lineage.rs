@@ -105,21 +105,23 @@ pub enum LineageError {
     /// The cluster permanently rejected (fenced) this data directory during an earlier run.
     #[error("this data directory was refused for good: {reason}")]
     Fenced {
-        /// The reason given by the rejecting store.
+        /// The reason that another store gave for permanently rejecting this data directory.
         reason: String,
         /// Whether the store left the cluster or was removed from it.
         removed: bool,
     },
 }
 
-/// This store was rejected permanently.
+/// The cluster's permanent rejection (fencing) of this store, after which its data directory can never start
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fenced {
-    /// The store that rejected it, or `None` if the registry did.
+    /// The store that permanently rejected this one, or `None` if the registry (the cluster's metadata) did.
     pub by: Option<StoreId>,
-    /// The reason.
+    /// The reason why this store was permanently rejected.
     pub reason: String,
-    /// `true` if the store left the cluster or was removed from it, `false` if its directory has lost data.
+    /// `true` if the store was rejected because it left the cluster or was removed from it, `false` if
+    /// because its directory has lost data.
     pub removed: bool,
 }
 
@@ -132,7 +134,8 @@ struct OwnRecord {
     fenced: Option<FenceMark>,
 }
 
-/// The reason why a directory must never start again.
+/// The persisted reason why the cluster has permanently rejected a data directory, which must never start
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct FenceMark {
     reason: String,
@@ -148,11 +151,12 @@ struct PeerRecord {
     /// The random id of the process that ran with that start counter, or 0 if the counter is known only from
     /// the cluster's metadata (the registry).
     incarnation: u64,
-    /// The last log batch that the store reported as durable.
+    /// The number of the last batch of log writes that the peer reported as durable.
     reached: u64,
 }
 
-/// The reason why a process is rejected.
+/// The reason why a connecting peer's identity does not match this store's record of it, so that its
+/// handshake is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Mismatch {
     #[error(
@@ -183,7 +187,7 @@ enum Mismatch {
 }
 
 impl Mismatch {
-    /// Returns whether the directory can never be accepted again.
+    /// Returns whether this mismatch means that the peer's data directory can never be accepted again.
     fn is_final(self) -> bool {
         self != Self::NoClaim
     }
@@ -243,7 +247,8 @@ impl Drop for CheckPermit<'_> {
     }
 }
 
-/// The identity of this store, and its records about the others.
+/// The identity of this store's data directory, and its records of the other stores' directories. They reveal
+/// wiped or copied directories.
 #[derive(Debug)]
 pub(crate) struct Lineages {
     log: LogStore,
@@ -252,7 +257,8 @@ pub(crate) struct Lineages {
     own: Mutex<OwnRecord>,
     introduced: AtomicBool,
     peers: Mutex<Peers>,
-    /// Serializes checks of peers. Held while a peer's record is written, unlike `peers`.
+    /// Serializes the identity checks of connecting peers. Held while a peer's record is written, unlike the
+    /// lock of `peers`.
     check_lock: Mutex<()>,
     /// The number of threads that hold or wait for `check_lock`.
     pending_checks: AtomicUsize,
@@ -364,7 +370,8 @@ impl Lineages {
     pub(crate) fn meet(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
         let known = self.known(from).map_err(|error| retryable(error.to_string()))?;
         if known.is_none() {
-            // Persist before responding: this acceptance may complete the peer's first-start handshake.
+            // Persist the unknown peer's identity before responding: this acceptance may complete the peer's
+            // first-start handshake.
             return self.admit(from, claim);
         }
         self.record_result(from, check_claim(known, claim)).map(|_| ())
@@ -388,7 +395,8 @@ impl Lineages {
         Ok(())
     }
 
-    /// Records the result of a check for status reports, and converts a mismatch into a rejection.
+    /// Records the result of checking a peer's identity for status reports, and converts a mismatch into a
+    /// rejection of its handshake.
     fn record_result(
         &self,
         from: StoreId,
@@ -448,7 +456,7 @@ impl Lineages {
         peers.known.insert(store, next);
     }
 
-    /// Returns the record about a store, from memory or from the log store.
+    /// Returns the recorded identity of another store's data directory, from memory or from the log store.
     fn known(&self, store: StoreId) -> Result<Option<PeerRecord>, LineageError> {
         if let Some(known) = self.peers().known.get(&store) {
             return Ok(Some(*known));
@@ -508,7 +516,8 @@ impl Lineages {
         self.introduced.load(Ordering::Acquire)
     }
 
-    /// Waits until all of these stores have accepted this directory, and records that.
+    /// Waits until all stores in `to` have accepted this store's data directory in a handshake, and records
+    /// that.
     pub(crate) async fn introduce(
         self: &Arc<Self>,
         to: &BTreeMap<StoreId, String>,
@@ -518,7 +527,7 @@ impl Lineages {
         loop {
             let all = accepted.wait_for(|by| to.keys().all(|store| by.contains(store)));
             match tokio::time::timeout(delay, all).await {
-                // The sender lives as long as `self`.
+                // The wait cannot have failed, because the watch channel's sender lives as long as `self`.
                 Ok(_) => break,
                 Err(_) => {
                     delay = WAIT_LOG_INTERVAL;
@@ -581,7 +590,7 @@ impl Lineages {
         let found = fenced.wait_for(Option::is_some).await;
         match found.ok().and_then(|f| f.clone()) {
             Some(fenced) => fenced,
-            // The sender lives as long as `self`.
+            // This does not happen, because the watch channel's sender lives as long as `self`.
             None => std::future::pending().await,
         }
     }
@@ -626,7 +635,7 @@ impl Lineages {
     }
 }
 
-/// Returns a rejection that the peer may retry.
+/// Returns a rejection of a peer's handshake that is not permanent, so the peer may retry.
 fn retryable(reason: String) -> PeerRejected {
     PeerRejected { final_: false, reason }
 }

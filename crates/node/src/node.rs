@@ -114,7 +114,7 @@ impl Inner {
 pub struct Load {
     /// Local proposals that wait for their outcome.
     pub proposals: usize,
-    /// The total size of those proposals.
+    /// The total size of the local proposals that wait for their outcome.
     pub proposal_bytes: usize,
     /// Linearizable reads that wait for their read index.
     pub reads: usize,
@@ -423,7 +423,8 @@ impl Node {
         self.send_to_all_shards(|| Input::FlowSwitched);
     }
 
-    /// Changes the token pools' limits at run time. Values are clamped to their valid range.
+    /// Changes the limits of the flow-control token pools at run time. Values are clamped to their valid
+    /// range.
     pub fn set_flow_limits(&self, limits: pontoon_flow::Limits) {
         self.inner.flow.set_limits(limits);
         self.send_to_all_shards(|| Input::FlowSwitched);

@@ -42,9 +42,9 @@ pub struct Left {
     pub replica: ReplicaId,
     /// Its term and vote.
     pub hard_state: HardState,
-    /// The last commit index that it recorded.
+    /// The last commit index that the surviving replica recorded.
     pub commit: LogIndex,
-    /// The index of its last entry.
+    /// The index of the surviving replica's last log entry.
     pub last_index: LogIndex,
     /// The term of its last entry.
     pub last_term: Term,
@@ -53,7 +53,8 @@ pub struct Left {
 }
 
 impl Left {
-    /// Extracts the state from a stopped store's records. Returns `None` if the store does not have the group.
+    /// Extracts a group's surviving Raft state from a stopped store's log records. Returns `None` if the
+    /// store does not have the group.
     #[must_use]
     pub fn of(records: &GroupRecords) -> Option<Self> {
         let state = records.state.as_ref()?;
@@ -145,18 +146,18 @@ pub enum Fate {
 pub struct Forced {
     /// The replica with the most up-to-date log.
     pub best: Left,
-    /// The new voters.
+    /// The group's voters after the recovery.
     pub voters: BTreeSet<ReplicaId>,
-    /// The new learners.
+    /// The group's learners after the recovery.
     pub learners: BTreeSet<ReplicaId>,
-    /// The term of the new configuration entries.
+    /// The term of the configuration entries that the recovery appends to the group's log.
     pub epoch: Term,
     /// The lost voters formed a quorum, so they may have committed entries that no survivor has.
     pub may_have_lost: bool,
 }
 
-/// Plans the recovery of one group. `left` is its state in the given directories, `hosts` are its stores according to
-/// the registry, and `lost` are the stores declared lost.
+/// Plans the recovery of one group from quorum loss. `left` is its Raft state in each surviving data
+/// directory, `hosts` are its stores according to the registry, and `lost` are the stores declared lost.
 #[must_use]
 pub fn decide(left: &[Left], hosts: &BTreeSet<StoreId>, lost: &BTreeSet<StoreId>) -> Fate {
     // Ignore a joining replica that has not received a configuration yet.
@@ -198,7 +199,8 @@ pub fn decide(left: &[Left], hosts: &BTreeSet<StoreId>, lost: &BTreeSet<StoreId>
 }
 
 impl Forced {
-    /// Returns the chain of configurations from the current one to the new one.
+    /// Returns the sequence of Raft configurations that the recovery appends, leading from the group's
+    /// current one to the new one.
     fn configurations(&self) -> Vec<Configuration> {
         let mut chain = Vec::new();
         let mut outgoing_voters = self.best.configuration.voters.clone();

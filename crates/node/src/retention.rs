@@ -19,7 +19,8 @@ use crate::shard::Shard;
 /// or lie in log segments that are about to be recycled.
 const KEEP_ENTRIES: u64 = 5_000;
 
-/// A compaction that drops fewer entries and fewer bytes than these limits is not worth a log record.
+/// A Raft log compaction that drops fewer entries and fewer bytes than these limits is skipped: it is not
+/// worth the record that it writes to the log store.
 const COMPACTION_ENTRIES_MIN: u64 = 1_000;
 const COMPACTION_BYTES_MIN: u64 = 1 << 20;
 
@@ -33,8 +34,9 @@ const COMPACTION_EXPIRING_BYTES_MIN: u64 = 256 << 10;
 const EXPIRING_BYTES_MIN: u64 = 2 << 10;
 
 impl Shard {
-    /// Records which logs have entries in segments that are about to be recycled. Busy groups compact them in their
-    /// next round, and idle groups keep their few entries.
+    /// Records which groups have entries in the log store's segments that are about to be recycled. Busy
+    /// groups compact those entries when the shard next processes them, and idle groups keep their few
+    /// entries.
     pub(crate) fn check_segments(&mut self) {
         let segment = self.log.segment();
         if std::mem::replace(&mut self.segment, segment) == segment {

@@ -69,7 +69,7 @@ const PASSES_PER_ROUND: usize = 4;
 /// together, and commands should not queue behind all of them.
 const TICKS_PER_ROUND: usize = 256;
 
-/// An event for a shard.
+/// An event in the inbox of a shard, the event loop that runs a subset of the store's groups.
 pub(crate) enum Input {
     /// A local proposal. Its caller is already registered in the group's `Waiters`.
     Propose {
@@ -166,7 +166,8 @@ pub(crate) enum Input {
     Transfer {
         group: GroupId,
         to: Option<StoreId>,
-        /// The transfer only balances load, so skip a target that stepped down because it could not reach all voters.
+        /// The leadership transfer only balances load, so skip a target that stepped down earlier because it
+        /// could not reach all voters.
         offered: bool,
         answer: oneshot::Sender<Result<(), ControlError>>,
     },
@@ -235,9 +236,9 @@ pub(crate) struct Shard {
     pub(crate) linked: BTreeSet<StoreId>,
     /// Pending notifications to groups about a store's loss or return.
     pub(crate) waking: StoreEventQueue,
-    /// Opened groups that have not found a leader yet.
+    /// The queue that staggers the elections of opened groups that have not found a leader yet.
     pub(crate) starting: FirstElections,
-    /// Vote requests for groups that are not open yet.
+    /// Buffered vote requests for groups that are not open on this store yet.
     pub(crate) early: EarlyVotes,
     pub(crate) dormant: Arc<Dormant>,
     pub(crate) activity: Arc<Activity>,
@@ -439,7 +440,8 @@ impl Shard {
                 });
                 let _ = answer.send(result);
             }
-            // If the group is not open, the sender is dropped, which the caller reports as `NoReplica`.
+            // If the group is not open, the response channel is dropped, which the caller reports as
+            // `NoReplica`.
             Input::ChangeMembers { group, request, answer } => {
                 let failures = Arc::clone(&self.failures);
                 self.on(group, |host| {

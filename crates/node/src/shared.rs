@@ -24,7 +24,7 @@ pub(crate) struct GroupShared {
     pub(crate) id: GroupId,
     /// The shard that owns the group.
     pub(crate) shard: usize,
-    /// The apply worker that owns its state machine.
+    /// The index of the apply worker that owns the group's state machine.
     pub(crate) worker: usize,
     pub(crate) waiters: Waiters,
     /// The applied index. The apply worker writes it after the state machine has the entries.
@@ -34,17 +34,18 @@ pub(crate) struct GroupShared {
     /// The current term. The shard writes it, and it is read for response headers, for which a recent value
     /// suffices.
     term: AtomicU64,
-    /// Written by the shard: the leader's store, 0 if unknown.
+    /// The id of the leader's store, or 0 if unknown. Written by the shard.
     leader: AtomicU64,
     /// The time at which the replica last lost its leader, or was opened.
     leaderless_at: AtomicU64,
     /// Written by the shard: the number of members, including both halves of a joint configuration.
     members: AtomicUsize,
-    /// Written by the shard: flow control is holding commands back.
+    /// Whether flow control is holding back the group's commands. Written by the shard.
     waits_for_room: AtomicBool,
     /// Written by the shard: the state machine has lost its state and not fetched it again yet.
     lost: AtomicBool,
-    /// Reads whose index is confirmed but not yet applied here.
+    /// Linearizable reads whose read index the leader has confirmed, and that wait for this replica to apply
+    /// it.
     readers: Mutex<Readers>,
     /// The first reason why the replica stopped accepting requests.
     stopped: OnceLock<StopReason>,

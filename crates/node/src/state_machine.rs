@@ -31,11 +31,11 @@ pub enum Admitted {
     /// No commands: the leader transfers leadership, or rejects them.
     #[default]
     None,
-    /// Commands that satisfy this predicate, if no other replica takes over. It should accept commands that free
-    /// space.
+    /// A leader with a nearly full disk accepts the commands that satisfy this predicate, if no other replica
+    /// takes over. The predicate should accept commands that free space.
     Some(fn(&Bytes) -> bool),
-    /// All commands, and the leader does not step down. Meant for small groups that must accept writes before
-    /// an operator can free space.
+    /// A leader with a nearly full disk accepts all commands, and does not step down. Meant for small groups
+    /// that must accept writes before an operator can free space.
     All,
 }
 
@@ -83,7 +83,8 @@ pub trait StateMachine: Send + 'static {
         Ok(None)
     }
 
-    /// The second phase: when it returns, the prepared entries are applied. The worker sends their replies only then.
+    /// The second phase of applying a batch, after `prepare`: when it returns, the prepared entries are
+    /// applied. The apply worker sends their replies only then.
     ///
     /// # Errors
     /// As for `apply`.

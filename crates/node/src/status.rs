@@ -6,7 +6,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 pub use crate::group_host::Election;
 use crate::group_host::GroupHost;
 
-/// A snapshot of one group's state on this store.
+/// The status of one group's replica on this store at one point in time.
 #[derive(Clone, Debug)]
 pub struct GroupStatus {
     /// The group.
@@ -21,7 +21,7 @@ pub struct GroupStatus {
     pub log_bytes: u64,
     /// The last election that this replica took part in as a candidate.
     pub last_election: Option<Election>,
-    /// The time of this snapshot, in milliseconds of the node's clock.
+    /// The time at which this status was taken, in milliseconds of the node's clock.
     pub now_ms: u64,
     /// The number of local proposals that wait for their outcome.
     pub waiting_commands: usize,

@@ -47,7 +47,7 @@ pub struct Store {
 enum Membership {
     /// As one of the initial voters.
     Initial,
-    /// By a membership change on the leader.
+    /// The replica joins an existing group, through a membership change on the group's leader.
     Joining,
 }
 

@@ -58,7 +58,8 @@ impl SnapshotSink for Machine {
         Ok(())
     }
     fn finish(self: Box<Self>) -> std::io::Result<()> {
-        // Stop waiting if the test has failed. It has then dropped all other references, so the count is 1.
+        // Stop waiting if the test has failed. It has then dropped all other references to the shared state,
+        // so the `Arc`'s count is 1.
         while !self.0.may_finish.load(SeqCst) && Arc::strong_count(&self.0) > 1 {
             std::thread::sleep(Duration::from_millis(10));
         }

@@ -115,7 +115,7 @@ fn open(disk: &MemoryDisk) -> LogStore {
     LogStore::open_on(Arc::new(disk.clone()), options).expect("the disk is fine").0
 }
 
-/// Starts the store on a disk, with the addresses of n2 and n3.
+/// Starts the store under test on `log`, with the addresses of its peers n2 and n3.
 fn start(log: LogStore, n2: &str, n3: &str) -> Result<(Node, BTreeMap<StoreId, String>), StartError> {
     let node = Node::start(NodeConfig::new(OWN), 7, log, TransportConfig::new(CLUSTER, OWN, "n1"))?;
     node.transport().set_peer(StoreId(2), n2);
@@ -139,7 +139,7 @@ async fn a_new_directory_waits_for_all_peers_only_once() {
     n3.relent();
     timeout(TIMEOUT, node.handshake(&others)).await.expect("all have met it").expect("writes");
     node.shutdown().await;
-    // After a restart, no peer has to be up.
+    // After a restart, the start-up handshake completes even if no peer is up.
     let (node, others) =
         start(open(&disk.copy()), &unused_address().await, &unused_address().await).expect("starts");
     timeout(QUIET_PERIOD, node.handshake(&others)).await.expect("it is known").expect("writes");
@@ -182,7 +182,7 @@ async fn a_temporarily_rejected_store_waits_for_a_final_decision() {
         () = refuses => {}
     }
     node.shutdown().await;
-    // The wait for a peer that keeps rejecting has a timeout.
+    // The start-up handshake stops waiting for a peer that keeps rejecting it, after a timeout.
     let m3 = Peer::start(3).await;
     m3.refuse(false);
     let (node, others) = start(open(&MemoryDisk::new()), &n2.address, &m3.address).expect("starts");

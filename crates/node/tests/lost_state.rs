@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_node::ReadError;
 use support::{Cluster, GROUP, TORN, until};
 
-/// Waits until a store has its state again, and has applied what the leader has.
+/// Waits until a store has recovered its lost state, and has applied the command `last`.
 async fn is_back(cluster: &Cluster, at: usize, last: &'static str) {
     let node = &cluster.stores[at].node;
     let last = Bytes::from_static(last.as_bytes());
@@ -40,7 +40,7 @@ async fn a_follower_without_its_state_counts_for_the_quorum_and_gets_it_back() {
     cluster.stop().await;
 }
 
-/// A failed transfer is retried at once, without waiting for the one-minute receive timeout.
+/// A failed snapshot transfer is retried at once, without waiting for the one-minute receive timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_snapshot_is_requested_again() {
     let cluster = Cluster::start(3).await;

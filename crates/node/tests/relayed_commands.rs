@@ -308,7 +308,8 @@ async fn a_late_response_to_an_earlier_attempt_causes_no_retry() {
     fixture.stop().await;
 }
 
-/// `NotLeader` for the current attempt means that nothing was appended, so the command is retried.
+/// A `NotLeader` response to the current attempt at forwarding a command means that nothing was appended, so
+/// the command is retried.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejection_of_the_current_attempt_causes_a_retry() {
     let mut fixture = Fixture::start(TIMEOUT).await;
@@ -373,7 +374,8 @@ fn relayed(term: Term, id: EntryId, number: u64, asks: bool) -> RelayedProposal 
     }
 }
 
-/// Elects store 1 with the scripted stores' votes, retrying while links come up. Returns its term.
+/// Elects store 1 with the votes of the two stores that the test simulates, retrying while links come up.
+/// Returns its term.
 async fn elect_one(fixture: &mut Fixture) -> u64 {
     let node = fixture.node.clone();
     let electing = async {

@@ -29,7 +29,7 @@ struct Counter {
     group: GroupId,
     index: LogIndex,
     order: Order,
-    /// While set, each call blocks until the test sends a signal or drops the sender.
+    /// While set, each call to apply entries blocks until the test sends a signal or drops the sender.
     gate: Option<Receiver<()>>,
 }
 

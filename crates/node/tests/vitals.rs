@@ -12,7 +12,8 @@ async fn another_leader(cluster: &Cluster, than: usize) -> usize {
     until("another leader", || async { Some(cluster.leader().await).filter(|leader| *leader != than) }).await
 }
 
-/// A panic must not end the apply worker, whose other groups would stall while their leaders kept leading.
+/// A state machine's panic must not end the apply worker, whose other groups would stall while their leaders
+/// kept leading.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_state_machine_that_panics_stops_alone_and_can_be_opened_again() {
     let cluster = Cluster::start(3).await;

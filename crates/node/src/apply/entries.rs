@@ -72,7 +72,7 @@ impl ApplyBatch {
 }
 
 impl Applying {
-    /// Applies the first batch of a range.
+    /// Applies the first batch of a range of committed entries, and returns the rest of the range.
     pub(super) fn apply(
         &self,
         applier: &mut Applier,
@@ -134,8 +134,8 @@ impl Applying {
         Ok(Some(ApplyBatch { entries: batch, end: range.end, prepared: None }))
     }
 
-    /// Publishes a batch if it was prepared, and otherwise applies it. Then sends the replies to the waiting
-    /// callers.
+    /// Makes a batch of entries visible if the state machine has already prepared it, and otherwise applies
+    /// it. Then sends the replies to the waiting callers.
     pub(super) fn finish(&self, applier: &mut Applier, part: ApplyBatch) -> Result<Remainder, MachineError> {
         let (replies, took) = match part.prepared {
             // One shared write makes the prepared batches of all groups visible, so its duration is not

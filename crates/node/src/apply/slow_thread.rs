@@ -15,7 +15,7 @@ use super::{Applier, Applying, Work, call};
 #[cfg(target_os = "linux")]
 const NICE: i32 = 5;
 
-/// A state machine call that takes longer counts as slow.
+/// A call that applies entries to a state machine counts as slow if it takes longer than this.
 const SLOW_CALL: Duration = Duration::from_micros(300);
 /// A state machine is moved to the slow-apply thread once its slow calls outnumber its fast calls by this
 /// many. One slow call is not enough, because its thread may just have been preempted.
@@ -44,7 +44,8 @@ pub(super) struct Offloaded {
     pub(super) home: Sender<Work>,
 }
 
-/// Starts the thread. It exits when the returned sender is dropped.
+/// Starts the thread on which an apply worker runs its slow state machines. It exits when the returned sender
+/// is dropped.
 pub(super) fn start(
     name: String,
     applying: Applying,

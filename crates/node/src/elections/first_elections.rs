@@ -35,7 +35,8 @@ const ELECTION_DEADLINE_TIMERS: u64 = 2;
 const NEW_GROUP_DELAY_TIMERS: u64 = 10;
 /// The interval at which a shard checks whether it can start more elections, in milliseconds.
 const POLL_INTERVAL_MS: u64 = 5;
-/// The polling interval while no quorum is reachable.
+/// The interval at which a shard retries starting elections for groups that have no reachable quorum, in
+/// milliseconds.
 const NO_QUORUM_POLL_INTERVAL_MS: u64 = 100;
 
 /// Buffered vote requests for groups that are not open yet are dropped after this many milliseconds without a
@@ -48,18 +49,19 @@ const EARLY_VOTES_PER_GROUP_MAX: usize = 4;
 /// The maximum number of groups that `Node::take_vote_requested` reports.
 const REQUESTED_GROUPS_MAX: usize = 4096;
 
-/// The groups that have not found a leader yet.
+/// The queue that staggers the elections of a shard's groups that have not found a leader since they were
+/// opened.
 #[derive(Debug)]
 pub(crate) struct FirstElections {
     /// Groups that this store led before it stopped.
     own: VecDeque<GroupId>,
-    /// Groups that another store led.
+    /// The groups that wait for an election, and that another store led or is designated to lead.
     others: VecDeque<GroupId>,
     /// The time from which this store starts elections for the groups that another store led (`others`).
     others_at: u64,
-    /// The elections in flight, with their deadlines.
+    /// The elections that this queue has started and that have not finished, with their deadlines.
     in_flight: Vec<(GroupId, u64)>,
-    /// The current concurrency limit.
+    /// The current limit on concurrent elections in this shard.
     limit: usize,
     at: u64,
 }
@@ -78,7 +80,7 @@ impl Default for FirstElections {
 }
 
 impl FirstElections {
-    /// Returns the time at which `Shard::start_some` next has work.
+    /// Returns the time at which the shard should next start or check queued elections (`Shard::start_some`).
     pub(crate) fn next(&self) -> Option<u64> {
         let is_idle = self.own.is_empty() && self.in_flight.is_empty();
         match (is_idle, self.others.is_empty()) {
@@ -88,8 +90,8 @@ impl FirstElections {
         }
     }
 
-    /// Queues a replica that was opened with its timer suspended. For a new group, `is_first` tells whether this
-    /// store is its designated leader.
+    /// Queues the election of a replica that was opened with its election timer suspended. For a new group,
+    /// `is_first` tells whether this store is its designated leader.
     pub(crate) fn add(&mut self, now: u64, core: &Group<GroupLog>, group: GroupId, is_first: Option<bool>) {
         if group == META_GROUP || is_first.unwrap_or_else(|| core.voted_for() == Some(core.id())) {
             self.add_own(group);
@@ -138,7 +140,8 @@ impl FirstElections {
         Some(late)
     }
 
-    /// Returns the next group, if the concurrency limit allows another election.
+    /// Dequeues the next group that should hold an election, if the limit on concurrent elections allows
+    /// another.
     pub(crate) fn take(&mut self, now: u64) -> Option<GroupId> {
         if self.in_flight.len() >= self.limit {
             return None;
@@ -166,7 +169,7 @@ impl FirstElections {
 #[derive(Debug, Default)]
 pub(crate) struct EarlyVotes {
     requests: GroupMap<Vec<Message>>,
-    /// The time of the latest request.
+    /// The time at which the latest buffered vote request arrived.
     at: u64,
     asked: RequestedGroups,
 }
@@ -214,7 +217,7 @@ impl EarlyVotes {
         }
     }
 
-    /// Removes and returns the requests for a group that has been opened.
+    /// Removes and returns the buffered vote requests for a group that has now been opened.
     pub(crate) fn take(&mut self, group: GroupId) -> Vec<Message> {
         let requests = self.requests.remove(&group).unwrap_or_default();
         if self.requests.is_empty() {

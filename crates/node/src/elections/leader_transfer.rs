@@ -37,10 +37,10 @@ const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 /// the log too, so it accepts only this many bytes of them between two searches for a successor.
 const ADMITTED_BYTES_MAX: u32 = 1 << 20;
 
-/// The log's overhead for one command, roughly.
+/// The approximate bytes that a command takes in the Raft log in addition to its data.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
 
-/// Admission of the commands that free space, on a disk that is nearly full.
+/// Decides which commands a leader still accepts when its disk is nearly full, such as those that free space.
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     pub(crate) commands: Admitted,
@@ -48,7 +48,8 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Whether a leader may propose `command`. Charges it to the budget if so.
+    /// Returns whether a leader with a nearly full disk may propose `command`. If so, counts its size against
+    /// `ADMITTED_BYTES_MAX`.
     pub(crate) fn admits(&mut self, command: &Bytes) -> bool {
         let admits = self.admitted_bytes < ADMITTED_BYTES_MAX && self.commands.includes(command);
         if admits {
@@ -66,18 +67,18 @@ impl Admission {
 /// The current state of this store's disk.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskHealth {
-    /// The time for which the current sync has been in flight.
+    /// The time for which the log's current disk sync has been in flight.
     pub(crate) pending_ms: u64,
     pub(crate) space: Space,
 }
 
 impl DiskHealth {
-    /// Reads the state with two atomic loads.
+    /// Reads the disk's state from the log store, at the cost of two atomic loads.
     pub(crate) fn of(log: &LogStore) -> Self {
         Self { pending_ms: log.sync_pending_micros() / 1000, space: log.space() }
     }
 
-    /// Returns whether the sync has taken longer than this group's election timeout.
+    /// Returns whether the current disk sync has taken longer than this group's election timeout.
     pub(crate) fn hangs(self, core: &Group<GroupLog>) -> bool {
         self.pending_ms > core.election_timer_ms()
     }
@@ -102,9 +103,10 @@ impl DiskHealth {
 pub(crate) enum SpaceState {
     #[default]
     Enough,
-    /// A leader transfer is being attempted, and commands wait for its result.
+    /// The leader's disk is full and it is trying to transfer leadership. Commands wait for the result.
     Asking,
-    /// No other replica takes over: commands are rejected, except those that free space.
+    /// The leader's disk is full and no other replica takes over: commands are rejected, except those that
+    /// free space.
     Refused,
 }
 
@@ -114,9 +116,9 @@ pub(crate) enum SpaceState {
 pub(crate) struct HandOver {
     pub(crate) room: SpaceState,
     pub(crate) admission: Admission,
-    /// The number of transfers attempted in the current search.
+    /// The number of leadership transfers attempted in the current search for a successor.
     asked: usize,
-    /// The time of the next attempt.
+    /// The time of the next attempt to transfer leadership.
     next_at: u64,
     /// Postpones the replica's next tick until this time.
     pub(crate) hold_until: Option<u64>,
@@ -189,8 +191,8 @@ impl HandOver {
         let timer = core.election_timer_ms();
         let stays = !lost && matches!(self.admission.commands, Admitted::All);
         let others = if stays { Vec::new() } else { other_voters(core) };
-        // Give up if there is no other voter, or all attempts have failed. The first attempt goes to the most
-        // up-to-date follower, and then one goes to each voter.
+        // Give up transferring leadership if there is no other voter, or all attempts have failed. The first
+        // attempt goes to the most up-to-date follower, and then one goes to each voter.
         if others.is_empty() || self.asked > others.len() {
             if !stays && self.room != SpaceState::Refused && REFUSED.should_log() {
                 let why = if lost { "its state is lost" } else { "its disk is full" };

@@ -21,10 +21,10 @@ macro_rules! steps {
         }
 
         impl DriverStep {
-            /// All steps.
+            /// All steps at which a test can crash the process.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// Returns the step's name in crash points.
+            /// Returns the step's name, as used in `crash-before-STEP` and `crash-after-STEP`.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -62,7 +62,7 @@ steps! {
     UndeleteGroup = "undelete-group",
     /// Registry: a new replica is requested.
     PlaceReplica = "place-replica",
-    /// Registry: a requested replica has been added.
+    /// Registry: a requested replica is recorded as added to its group.
     ReplicaPlaced = "replica-placed",
     /// Registry: a learner's promotion is requested.
     PromoteReplica = "promote-replica",
@@ -91,17 +91,17 @@ steps! {
     OpenReplica = "open-replica",
     /// A store destroys a replica's log.
     DestroyLog = "destroy-log",
-    /// A store destroys a replica's state, after its log.
+    /// A store destroys a replica's state-machine data, after it has destroyed the replica's log.
     DestroyState = "destroy-state",
-    /// A joining store records its identity, before contacting the cluster.
+    /// A joining store writes its identity to its `JOIN` file, before contacting the cluster.
     NoteJoin = "note-join",
     /// A joining store records that it was admitted.
     NoteGranted = "note-granted",
     /// A joining store initializes its data directory.
     Establish = "establish",
-    /// A store that has become a member deletes its join record.
+    /// A store that has become a member deletes its `JOIN` file.
     ForgetJoin = "forget-join",
-    /// A removed store records that it was removed.
+    /// A store that was removed from the cluster records that in its data directory.
     NoteGone = "note-gone",
     /// Recovery from quorum loss: a surviving store records which stores are lost.
     GiveUpStores = "give-up-stores",
@@ -112,7 +112,7 @@ steps! {
     RecoverRegistry = "recover-registry",
     /// Recovery from quorum loss: the recovery is written to a surviving store's audit log.
     NoteRecovery = "note-recovery",
-    /// A restore creates or takes over its keyspace, before sending data.
+    /// A restore from a backup creates or takes over its target keyspace, before sending data.
     ClaimKeyspace = "claim-keyspace",
     /// A restore writes the backup's data into its keyspace. At the `after` point, the keyspace serves
     /// requests.
@@ -123,7 +123,7 @@ steps! {
     WriteManifest = "write-manifest",
     /// A cluster restore creates and fills a group.
     RestoreGroup = "restore-group",
-    /// A restore aborts an earlier restore that was interrupted.
+    /// A restore from a backup aborts an earlier restore that was interrupted.
     GiveUpRestore = "give-up-restore",
     /// A restore deletes the data that an earlier, interrupted restore left behind.
     DeleteUnfinished = "delete-unfinished",
@@ -193,12 +193,12 @@ impl DriverStep {
     }
 }
 
-/// A point at which the process can be made to abort.
+/// A point at which a test can make the process abort: right before or after one step of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CrashPoint {
-    /// The step.
+    /// The step of a multi-step operation at which the process aborts.
     pub step: DriverStep,
-    /// `true` for right after the step, `false` for right before it.
+    /// `true` to abort right after the step, `false` to abort right before it.
     pub after: bool,
 }
 
@@ -215,7 +215,7 @@ impl fmt::Display for CrashPoint {
     }
 }
 
-/// No crash point has this name.
+/// The error for a string that names no crash point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnknownCrashPoint;
 

@@ -41,7 +41,7 @@ impl Failures {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
             };
-            // Abort even if the peer reads nothing.
+            // Abort after the timeout even if the peer has not read the sent messages.
             let _ = tokio::time::timeout(SEND_WAIT_MAX, read).await;
             tokio::time::sleep(remaining_delay).await;
             die(test);
@@ -53,7 +53,7 @@ impl Failures {
         self.is(FailureTest::StopRaftRpc)
     }
 
-    /// Returns whether an outgoing message is dropped.
+    /// Returns whether failure injection drops this outgoing message.
     pub(crate) fn drops_outgoing(&self, message: &Message) -> bool {
         match message.body {
             Body::PreVote(_) | Body::RequestVote(_) => {
@@ -63,7 +63,7 @@ impl Failures {
         }
     }
 
-    /// The hook before a received message is processed.
+    /// The failure injection hook that runs before a received Raft message is processed.
     pub(crate) fn received(&self, message: &Message) {
         if let Body::AppendEntries(AppendEntries { entries: Entries::Inline(entries), .. }) = &message.body
             && !entries.is_empty()
@@ -193,7 +193,7 @@ impl Failures {
         sends
     }
 
-    /// The hook after messages were passed to the transport.
+    /// The failure injection hook that runs after Raft messages were passed to the transport.
     pub(crate) fn sent(&self, transport: &Transport, to: StoreId, sends: &Sends) {
         if !sends.entries.is_empty() {
             self.crash_when_sent(FailureTest::CrashAfterSendingAppendRequest, transport, to);
@@ -203,7 +203,8 @@ impl Failures {
         }
     }
 
-    /// The hook after a group's entries were sent: transfers leadership if that test is armed.
+    /// The failure injection hook that runs after a group's entries were sent: transfers leadership if that
+    /// test is armed.
     pub(crate) fn after_sending(&self, host: &mut GroupHost, now: u64) {
         let test = FailureTest::TransferLeadershipAfterSendingAppendRequest;
         if self.is(test) {
@@ -212,7 +213,8 @@ impl Failures {
     }
 }
 
-/// Classifies the change from `before` to `new`.
+/// Returns the step of a membership change (adding a learner, promoting or removing) that turns the
+/// configuration `before` into `new`.
 fn step_of(before: &Configuration, new: &Configuration) -> Option<DriverStep> {
     if !before.members().is_subset(&new.members()) {
         Some(DriverStep::RemovalEntry)
@@ -230,7 +232,8 @@ fn step_of(before: &Configuration, new: &Configuration) -> Option<DriverStep> {
 pub(crate) struct Sends {
     /// The groups that send entries.
     pub(crate) entries: Vec<GroupId>,
-    /// A message announces that a forwarded command has committed.
+    /// Whether one of the outgoing messages announces that a command which another store forwarded has
+    /// committed.
     replies: bool,
 }
 
@@ -241,7 +244,7 @@ fn has_entries(append: &AppendEntries) -> bool {
     }
 }
 
-/// Transfers leadership once per term. Another store may transfer it back.
+/// Transfers leadership for a failure test, only once per term, because another store may transfer it back.
 fn hand_over_once(host: &mut GroupHost, now: u64, test: FailureTest) {
     let term = host.core.term();
     if !host.core.is_leader() || host.failure_handed_over == term {

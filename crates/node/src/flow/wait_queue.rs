@@ -17,13 +17,15 @@ use pontoon_flow::{Class, LARGE_BYTES, PerClass};
 
 use crate::requests::budget::{Budget, Permit};
 
-/// The maximum wait of a regular command while the queue drains regularly, in milliseconds. Callers' timeouts are
-/// several seconds.
+/// The longest that a regular (client) command waits for flow-control tokens while the wait queue keeps
+/// draining, in milliseconds. Callers' timeouts are several seconds.
 const REGULAR_MS_MAX: u64 = 2_000;
-/// The maximum wait once the queue has been non-empty for longer than `REGULAR_MS_MAX`.
+/// The maximum wait of a regular command for flow-control tokens, once the wait queue has been non-empty for
+/// longer than `REGULAR_MS_MAX`.
 const REGULAR_STANDING_MS_MAX: u64 = 500;
-/// The maximum wait of a large command, in milliseconds. On a slow link, large commands start one at a time
-/// ([`pontoon_flow::LargeCommandWindow`]), and callers time out after five seconds.
+/// The longest that a large command waits for admission by flow control, in milliseconds. On a slow link,
+/// large commands start one at a time ([`pontoon_flow::LargeCommandWindow`]), and callers time out after five
+/// seconds.
 const LARGE_MS_MAX: u64 = 4_000;
 /// The maximum wait of an elastic (low-priority) command, in milliseconds. Such a command is not urgent, but
 /// should be rejected before its caller times out.
@@ -32,24 +34,27 @@ const ELASTIC_MS_MAX: u64 = 4_000;
 const OVERHEAD_BYTES: usize = 8 << 10;
 /// The capacity of the queue for each class of commands, including `OVERHEAD_BYTES` per command.
 const CAPACITY_BYTES: PerClass<usize> = PerClass { regular: 64 << 20, elastic: 16 << 20 };
-/// The separate capacity for large regular commands, so that they do not displace small ones.
+/// The wait queue's separate capacity for large regular (client) commands, so that they do not displace small
+/// ones.
 const LARGE_CAPACITY_BYTES: usize = 64 << 20;
 
-/// The wait queue's accounting for one store. The commands themselves stay in their groups.
+/// Accounts for the memory of one store's commands that wait for flow-control tokens. The commands themselves
+/// stay in their groups.
 #[derive(Debug)]
 pub(crate) struct WaitQueue {
     budgets: PerClass<Arc<Budget>>,
-    /// The budget of large regular commands.
+    /// The wait queue's capacity for large commands of the regular (client write) class.
     large: Arc<Budget>,
     /// The time since which small regular commands have waited continuously. Meaningless while none waits.
     since: AtomicU64,
 }
 
-/// A command's slot in the queue. Released when the command starts, is rejected or is cancelled.
+/// A command's slot in the queue of commands that wait for flow-control tokens. Released when the command is
+/// proposed, rejected or cancelled.
 #[derive(Debug)]
 pub(crate) struct QueueSlot {
     since: u64,
-    /// Held only to be released on drop.
+    /// The command's share of the wait queue's capacity. Held only to be released on drop.
     _permit: Permit,
 }
 
@@ -66,7 +71,7 @@ impl WaitQueue {
         Self { budgets, large: budget(large), since: AtomicU64::new(0) }
     }
 
-    /// Returns the number and bytes of waiting regular commands.
+    /// Returns the number and bytes of the regular (client) commands that wait for flow-control tokens.
     #[cfg(test)]
     fn held(&self) -> (usize, usize) {
         self.budgets.regular.held()
@@ -88,8 +93,8 @@ impl<'a> QueuePass<'a> {
         Self { queue, now, own: PerClass::default(), own_large: 0 }
     }
 
-    /// Returns whether a command that was not admitted may start or continue to wait. If not, the caller must reject
-    /// it.
+    /// Returns whether a command that flow control has not admitted may start or continue to wait. If not,
+    /// the caller must reject it.
     pub(crate) fn waits(&mut self, slot: &mut Option<QueueSlot>, class: Class, bytes: usize) -> bool {
         let Self { queue, now, own, own_large } = self;
         let (is_large, cost) =
@@ -189,7 +194,7 @@ mod tests {
         assert!(!begins(&mut first, late) && first.is_none());
         assert!(!begins(&mut second, late) && second.is_none());
         assert_eq!(queue.held(), (0, 0), "a rejected command holds no slot");
-        // The queue has drained, so the longer limit applies again.
+        // The wait queue has drained, so the longer maximum wait applies again.
         assert!(begins(&mut first, 10_000));
         assert!(begins(&mut first, 10_000 + REGULAR_MS_MAX));
         // The queue stays non-empty, so a new command gets the shorter limit.

@@ -69,8 +69,8 @@ pub mod meta_command {
         /// Changes a group's limits. Requires [`pontoon_transport::FEATURE_LIMITS`] on every store.
         #[prost(message, tag = "22")]
         LimitGroup(LimitGroup),
-        /// Creates a group with initial limits. Requires [`pontoon_transport::FEATURE_LIMITS`] on every
-        /// store.
+        /// Creates a group with initial quotas and rate limits. Requires
+        /// [`pontoon_transport::FEATURE_LIMITS`] on every store.
         #[prost(message, tag = "23")]
         CreateGroupWithin(CreateGroupWithin),
         /// Adds or changes an operator (a user of the admin API). The commands on operators and their tokens
@@ -99,7 +99,7 @@ pub mod meta_command {
         /// Adds a token that lets one store join. Its `operator` is the admin that created it.
         #[prost(message, tag = "37")]
         AddJoinToken(AddToken),
-        /// Reserves a join token for one store.
+        /// Marks a single-use join token as used by one joining store.
         #[prost(message, tag = "38")]
         UseJoinToken(super::super::UseJoinToken),
         /// A store reports its zone, free space and load, from which replicas are placed. This command and
@@ -146,7 +146,7 @@ pub mod meta_command {
         /// The store.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
-        /// Ends the drain.
+        /// Ends the store's drain (moving its replicas and leaderships away) instead of starting it.
         #[prost(bool, tag = "2")]
         pub undo: bool,
     }
@@ -157,7 +157,7 @@ pub mod meta_command {
         /// The keyspace's id.
         #[prost(uint64, tag = "1")]
         pub group: u64,
-        /// The change; its `name` is ignored.
+        /// The change to the keyspace's replica count or settings. Its `name` field is ignored.
         #[prost(message, required, tag = "2")]
         pub change: pontoon_proto::v1::SetKeyspaceRequest,
         /// The settings are being restored from a saved keyspace definition. Aliases that are already taken
@@ -183,7 +183,7 @@ pub mod meta_command {
         /// The group.
         #[prost(uint64, tag = "1")]
         pub group: u64,
-        /// Opens the group instead of closing it.
+        /// Makes the group open (public) instead of closed (private).
         #[prost(bool, tag = "2")]
         pub open: bool,
     }
@@ -214,7 +214,7 @@ pub mod meta_command {
         /// The operator's name.
         #[prost(string, tag = "1")]
         pub name: String,
-        /// Allows the change even if no admin can log in afterwards.
+        /// Allows removing the operator even if no admin can log in afterwards.
         #[prost(bool, tag = "2")]
         pub locks_out: bool,
         /// The time of the request, in milliseconds since 1970.
@@ -248,7 +248,7 @@ pub mod meta_command {
         /// The token's id.
         #[prost(fixed64, tag = "1")]
         pub id: u64,
-        /// Allows the change even if no admin can log in afterwards.
+        /// Allows revoking the token even if no admin can log in afterwards.
         #[prost(bool, tag = "2")]
         pub locks_out: bool,
         /// The time of the request, in milliseconds since 1970.
@@ -295,7 +295,7 @@ pub mod meta_command {
         pub group: u64,
     }
 
-    /// Soft-deletes a group, or changes the end of its grace period.
+    /// Soft-deletes a group, or changes the end of its grace period, during which it can be undeleted.
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct RetireGroup {
         /// The group's name.
@@ -326,7 +326,7 @@ pub mod meta_command {
         /// The group.
         #[prost(message, required, tag = "1")]
         pub create: CreateGroup,
-        /// The group's initial limits.
+        /// The new group's initial quotas and rate limits.
         #[prost(message, required, tag = "2")]
         pub limits: pontoon_proto::v1::KeyspaceLimits,
     }
@@ -348,7 +348,7 @@ pub mod meta_command {
         /// The store.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
-        /// Whether the store is kicked rather than leaving voluntarily.
+        /// Whether the store is forcibly removed (kicked) rather than leaving voluntarily.
         #[prost(bool, tag = "2")]
         pub kick: bool,
     }
@@ -406,11 +406,11 @@ pub mod meta_command {
         pub replaces: u64,
     }
 
-    /// The steps in a replica's lifecycle.
+    /// The steps by which a replica is added to a group, promoted, demoted or removed.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
     #[repr(i32)]
     pub enum Step {
-        /// A step that only a newer version knows.
+        /// A step of a replica change that only a newer release knows.
         Unknown = 0,
         /// Requests a new replica, which will become a voter.
         Place = 1,
@@ -445,10 +445,10 @@ pub struct MetaReply {
     /// The group that was created or deleted, or that conflicts with the command.
     #[prost(uint64, tag = "2")]
     pub group: u64,
-    /// Whether the error is a name or an address that exists already.
+    /// Whether the command failed because a name or an address already exists.
     #[prost(bool, tag = "3")]
     pub exists: bool,
-    /// Whether the error is a name or a store that does not exist.
+    /// Whether the command failed because a name or a store does not exist.
     #[prost(bool, tag = "4")]
     pub missing: bool,
     /// The store that was admitted, or for which a membership is reserved.
@@ -457,7 +457,7 @@ pub struct MetaReply {
     /// The replica number of the admitted store in the meta group, which replicates the cluster's metadata.
     #[prost(uint64, tag = "6")]
     pub number: u64,
-    /// Whether the error is that the store was permanently removed.
+    /// Whether the command failed because the store was permanently removed from the cluster.
     #[prost(bool, tag = "7")]
     pub removed: bool,
 }

@@ -42,10 +42,10 @@ pub struct PutCertificates {
     pub at_ms: u64,
 }
 
-/// Reserves a join token for one store.
+/// Marks a single-use join token as used by one joining store.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct UseJoinToken {
-    /// The token's id.
+    /// The join token's id.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The id of the store's data directory.
@@ -180,7 +180,8 @@ impl Registry {
             return MetaReply::refused("a join token must expire within a day from now; check the clocks");
         }
         let tokens = &mut self.credentials.join_tokens;
-        // A retry after a lost response must not make a used token unused.
+        // If this command is a retry after a lost response, keep the existing join token: a store may have
+        // used it since.
         if tokens.get(&id).is_some_and(|known| known.token.sha256 == sha256) {
             return MetaReply::default();
         }

@@ -13,7 +13,8 @@ type Sha256 = [u8; 32];
 /// A client certificate or a CA of one keyspace.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CertificateRecord {
-    /// The keyspace's id; 0 for a revocation whose keyspace is gone.
+    /// The id of the keyspace that the certificate belongs to; 0 for a revoked certificate whose keyspace was
+    /// deleted.
     #[prost(uint64, tag = "1")]
     pub group: u64,
     /// The certificate.
@@ -38,7 +39,7 @@ impl CertificateRecord {
 /// A token that lets one store join.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct JoinTokenRecord {
-    /// The token, with the name of the admin that created it.
+    /// The join token, with the name of the admin that created it.
     #[prost(message, required, tag = "1")]
     pub token: TokenRecord,
     /// The data-directory id of the store that used the token; 0 if the token is unused.
@@ -56,7 +57,7 @@ pub struct Credentials {
     pub(super) join_tokens: BTreeMap<u64, JoinTokenRecord>,
 }
 
-/// The encoding of [`Credentials`].
+/// The protobuf form of [`Credentials`] (keyspace certificates and join tokens) in the encoded registry.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StoredCredentials {
     #[prost(message, repeated, tag = "1")]
@@ -85,7 +86,8 @@ impl Credentials {
         self.records.get(&(group, *key)).map(|record| &**record)
     }
 
-    /// Up to `max` records that have this public key or issuer digest, ordered by key and keyspace.
+    /// Returns up to `max` certificate records that have this public key digest or issuer digest, ordered by
+    /// key and keyspace.
     #[must_use]
     pub fn find(&self, digest: &[u8; 32], max: usize) -> Vec<&CertificateRecord> {
         let first = (*digest, [0; 32], 0);
@@ -124,7 +126,7 @@ impl Credentials {
         })
     }
 
-    /// Inserts or replaces a record. A record without a valid key is ignored.
+    /// Inserts or replaces a certificate's record. A record without a valid public key digest is ignored.
     pub(super) fn insert(&mut self, record: CertificateRecord) {
         let Some(key) = record.key() else { return };
         self.remove(record.group, &key);

@@ -28,13 +28,13 @@ impl std::fmt::Display for GroupKind {
 /// The registry's record of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReplicaRecord {
-    /// The store that hosts it.
+    /// The store that hosts the replica.
     #[prost(fixed64, tag = "1")]
     pub store: u64,
     /// The replica's number, never reused within the group.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// The desired state. The group's own log holds the actual configuration.
+    /// The replica's desired state. The group's own Raft log holds the actual configuration.
     #[prost(enumeration = "ReplicaState", tag = "3")]
     pub state: i32,
     /// The store whose replica is removed once this one is a voter; 0 if this one replaces none, or if the
@@ -49,9 +49,9 @@ pub struct ReplicaRecord {
 pub enum ReplicaState {
     /// A voter.
     Voter = 0,
-    /// Being added as a voter.
+    /// The replica is being added to its group as a voter.
     Joining = 1,
-    /// Being removed.
+    /// The replica is being removed from its group.
     Removing = 2,
     /// A learner that stays a learner.
     Learner = 3,
@@ -60,13 +60,13 @@ pub enum ReplicaState {
 }
 
 impl ReplicaRecord {
-    /// Creates a record that replaces no other replica.
+    /// Creates the record of a replica that replaces no other replica.
     #[must_use]
     pub fn new(store: u64, number: u64, state: ReplicaState) -> Self {
         Self { store, number, state: state as i32, replaces: 0 }
     }
 
-    /// Returns the typed id.
+    /// Returns the replica's store and number as a `ReplicaId`.
     #[must_use]
     pub fn id(&self) -> ReplicaId {
         ReplicaId { store: StoreId(self.store), number: self.number }
@@ -113,7 +113,8 @@ pub struct GroupRecord {
     pub settings: Option<Box<KeyspaceSettings>>,
 }
 
-/// The grace period of a soft-deleted group, by the clocks of the stores that received the requests.
+/// The period during which a soft-deleted group can be undeleted, by the clocks of the stores that received
+/// the deletion requests.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Retirement {
     /// The time of the deletion, in milliseconds since 1970.
@@ -161,7 +162,7 @@ impl GroupRecord {
         self.settings.as_deref().map_or(&[], |settings| &settings.aliases)
     }
 
-    /// Returns the typed id.
+    /// Returns the group's id as a `GroupId`.
     #[must_use]
     pub fn id(&self) -> GroupId {
         GroupId(self.group)

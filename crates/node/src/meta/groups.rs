@@ -39,7 +39,7 @@ pub struct Groups {
     placements: BTreeMap<Placement, Pages<u64, ()>>,
     /// The number of replicas on each store.
     hosted: BTreeMap<u64, usize>,
-    /// Soft-deleted groups, as (end of the grace period, id).
+    /// The soft-deleted groups, keyed by (time of their permanent deletion, group id).
     ends: Pages<(u64, u64), ()>,
     /// The group of each host name alias.
     aliases: Pages<String, u64>,
@@ -142,13 +142,13 @@ impl Groups {
         self.get(self.aliases.get(host)?)
     }
 
-    /// Returns whether any alias begins with `prefix`.
+    /// Returns whether any keyspace has a host name alias that begins with `prefix`.
     #[must_use]
     pub fn has_alias_under(&self, prefix: &str) -> bool {
         self.aliases_under(prefix).next().is_some()
     }
 
-    /// Returns the aliases that begin with `prefix`, each with its group.
+    /// Returns the host name aliases that begin with `prefix`, each with its group.
     pub(super) fn aliases_under<'a>(
         &'a self,
         prefix: &'a str,
@@ -158,7 +158,7 @@ impl Groups {
     }
 
     pub(super) fn insert(&mut self, mut record: GroupRecord) {
-        // Decoded vectors have spare capacity.
+        // Vectors decoded from protobuf have spare capacity, so release it before the record is stored.
         record.founders.shrink_to_fit();
         record.replicas.shrink_to_fit();
         self.put(Arc::new(record));
@@ -241,13 +241,13 @@ pub struct Alike<'a> {
 }
 
 impl<'a> Alike<'a> {
-    /// Returns the number of groups in the class.
+    /// Returns the number of groups that share this replica placement.
     #[must_use]
     pub fn count(self) -> usize {
         self.ids.len()
     }
 
-    /// Iterates over the groups in id order.
+    /// Iterates over the groups that share this replica placement, in id order.
     pub fn each(self) -> impl Iterator<Item = &'a GroupRecord> {
         self.ids.keys().filter_map(move |group| self.groups.get(group))
     }

@@ -28,8 +28,9 @@ const PLAIN: u8 = 1;
 /// The format version of a registry with admin API users (operators) or private (closed) groups. A build
 /// without access control would admit every client, so it must refuse such a checkpoint.
 const WITH_OPERATORS: u8 = 2;
-/// The format version with placement inputs, keyspace settings or certificates. A build that dropped them would place new groups
-/// differently from the other stores, and would accept revoked certificates.
+/// The checkpoint format version of a registry with placement inputs (such as the stores' zones), keyspace
+/// settings or certificates. A build that dropped them would place new groups differently from the other
+/// stores, and would accept revoked certificates.
 const WITH_SETTINGS: u8 = 3;
 /// The format version once a voter of the registry's own Raft group has been demoted to a learner. A build
 /// that does not know that command would skip it in the log, and diverge.
@@ -39,7 +40,7 @@ const FILES: [&str; 2] = ["registry", "registry.copy"];
 /// Magic, checksum, applied index.
 const HEADER_BYTES: usize = 8 + 4 + 8;
 
-/// The registry's state machine.
+/// The state machine of the meta group. Its state is the registry, the cluster's metadata.
 #[derive(Debug)]
 pub struct RegistryMachine {
     directory: PathBuf,
@@ -76,7 +77,8 @@ impl RegistryMachine {
     pub fn is_there(directory: &Path) -> Result<bool, MachineError> {
         match load_newest(directory) {
             Ok(found) => return Ok(found.is_some()),
-            // The checkpoint is unreadable or from a newer version, rather than corrupt.
+            // The checkpoint file is unreadable or from a newer version, rather than corrupt, so fail instead
+            // of quarantining it.
             Err(error) if error.source.is_some() => return Err(error),
             Err(error) => tracing::error!(%error, "the registry cannot be used"),
         }
@@ -195,7 +197,7 @@ fn encode(applied: LogIndex, registry: &Registry) -> Bytes {
     out.into()
 }
 
-/// Loads the newest intact checkpoint.
+/// Loads the registry from the newest intact one of its two checkpoint files.
 fn load_newest(directory: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
     let [first, second] = FILES.map(|name| load(&directory.join(name)));
     let (found, damaged) = match (first, second) {
@@ -270,7 +272,7 @@ impl SnapshotReader for Snapshot {
     }
 }
 
-/// The size limit of a received snapshot. A million groups need about a tenth of it.
+/// The size limit of a received registry snapshot. A million groups need about a tenth of it.
 const REGISTRY_BYTES_MAX: usize = 1 << 30;
 
 /// A registry snapshot that is being received.

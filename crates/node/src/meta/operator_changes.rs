@@ -11,7 +11,8 @@ const OPERATORS_MAX: usize = 1000;
 const TOKENS_PER_OPERATOR_MAX: usize = 32;
 const CERTIFICATES_PER_OPERATOR_MAX: usize = 32;
 const OWNED_MAX: usize = 1000;
-/// The longest common name. X.509 limits it to 64 characters.
+/// The size limit of the common name of an operator's client certificate. X.509 limits that name to 64
+/// characters.
 const CERTIFICATE_BYTES_MAX: usize = 256;
 /// The length of a SHA-256 digest.
 const HASH_BYTES: usize = 32;
@@ -79,7 +80,8 @@ impl Operators {
             None if new.certificates.is_empty() && put.token.is_none() => {
                 return Err(MetaReply::refused("an operator needs a certificate or a token to log in"));
             }
-            // An identical record is accepted: it is a retry after a lost response.
+            // Refuse to overwrite an existing operator. An identical record is accepted, because it is a
+            // retry after a lost response.
             Some(known) if !put.replace && *known != new => {
                 return Err(MetaReply::exists(format!(
                     "there is an operator {name} already; choose another name, or replace it"
@@ -124,7 +126,7 @@ impl Operators {
                 Err(MetaReply::exists("another token has this id; generate a new one"))
             };
         }
-        // Expired tokens stay listed until the operator reaches the token limit.
+        // An operator's expired tokens stay listed until that operator reaches the limit on tokens.
         let of_this = |token: &TokenRecord| token.operator == operator;
         if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_PER_OPERATOR_MAX {
             self.tokens.retain(|_, token| !of_this(token) || token.is_good(new.at_ms));
@@ -160,7 +162,8 @@ impl Registry {
         // Refuse to remove the last admin while groups are private (closed): any client could then make them
         // public.
         let closed = self.closed.iter().filter_map(|id| self.groups.get(id)).map(|group| group.name.as_str());
-        // The audit log can never be made public, so it does not count.
+        // The audit log's keyspace can never be made public, so it does not block the removal of the last
+        // admin.
         let closed = closed.filter(|name| *name != AUDIT_NAME);
         let closed: Vec<_> = closed.collect();
         if !changed.ask_for_login() && self.operators.ask_for_login() && !closed.is_empty() {
@@ -186,7 +189,7 @@ impl Registry {
         }
         let reply = self.create(create);
         if reply.is_done() {
-            // The new group has the highest id, so the list stays sorted.
+            // The new group has the highest id, so the list of closed (private) groups stays sorted.
             self.closed.push(reply.group);
         }
         reply

@@ -12,7 +12,7 @@ const NAME_BYTES_MAX: usize = 64;
 pub enum OperatorRole {
     /// A role that only a newer version knows; it grants nothing.
     Unknown = 0,
-    /// May inspect the cluster.
+    /// This role may only inspect the cluster.
     Viewer = 1,
     /// May inspect and operate the cluster.
     Operator = 2,
@@ -93,7 +93,7 @@ pub struct Operators {
     /// The operators by name.
     #[prost(btree_map = "string, message", tag = "1")]
     pub by_name: BTreeMap<String, OperatorRecord>,
-    /// Their tokens, by id.
+    /// The operators' login tokens, by token id.
     #[prost(btree_map = "fixed64, message", tag = "2")]
     pub tokens: BTreeMap<u64, TokenRecord>,
 }

@@ -29,7 +29,8 @@ impl<K: PartialEq, V: PartialEq> PartialEq for Pages<K, V> {
             self.pages.len() == other.pages.len()
                 && self.pages.iter().zip(&other.pages).all(|(a, b)| Arc::ptr_eq(a, b))
         };
-        // Page boundaries depend on the order of past changes, so they do not affect equality.
+        // Compare the entries if the pages differ: page boundaries depend on the order of past changes, so
+        // they do not affect equality.
         self.len == other.len && (same_pages() || self.entries().eq(other.entries()))
     }
 }

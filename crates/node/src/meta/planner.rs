@@ -27,20 +27,21 @@ mod voters;
 /// The most new replicas that catch up concurrently, over all groups. Most are small and cost little but latency; a store sends
 /// only two large snapshots at a time.
 const MOVES_MAX: usize = 16;
-/// The most steps in one plan, which the meta group commits as one batch.
+/// The most registry changes in one placement plan, which the meta group commits as one batch.
 const STEPS_MAX: usize = 64;
 
 /// What the planner knows besides the registry: the stores' liveness and the time, as seen by the leader of
 /// the registry's Raft group.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// The reachable stores, including the leader's own.
+    /// The stores that the meta group's leader can reach, including its own.
     pub alive: BTreeSet<u64>,
     /// The leader's clock, in milliseconds since 1970. It decides when soft-deleted groups expire.
     pub now_ms: u64,
 }
 
-/// Returns the next steps; none if the placement is right or has to wait.
+/// Returns the next registry changes that move the replicas towards their desired placement; none if the
+/// placement is right or has to wait.
 #[must_use]
 pub fn plan(registry: &Registry, observed: &Observed) -> Vec<Change> {
     plan_rebuilding(registry, observed, &BTreeSet::new())
@@ -75,11 +76,12 @@ pub fn plan_rebuilding(registry: &Registry, observed: &Observed, lost: &BTreeSet
 struct Planner<'a> {
     registry: &'a Registry,
     observed: &'a Observed,
-    /// Members that have been down long enough for their replicas to be rebuilt.
+    /// The member stores that have been down long enough for their replicas to be rebuilt on other stores.
     lost: &'a BTreeSet<u64>,
-    /// The stores that accept replicas, each with its planned replica count.
+    /// The stores that accept new replicas, each with the replica count that it will have after the planned
+    /// changes.
     load: BTreeMap<u64, usize>,
-    /// The number of new replicas that are catching up.
+    /// The number of new replicas that are catching up with their leaders, across all groups.
     moves: usize,
     /// Set if some group needs repair or a move, which suspends balancing.
     busy: bool,
@@ -128,7 +130,8 @@ impl<'a> Planner<'a> {
         self.steps.push(Change::MoveReplica(change));
     }
 
-    /// Returns the version that the group's record will have after the steps planned so far.
+    /// Returns the version that the group's registry record will have after the replica changes planned so
+    /// far.
     fn version(&self, group: &GroupRecord) -> u64 {
         let of_it = |c: &&Change| matches!(c, Change::MoveReplica(m) if m.group == group.group);
         group.version + self.steps.iter().rev().take_while(of_it).count() as u64
@@ -204,7 +207,8 @@ impl<'a> Planner<'a> {
             for group in alike.each() {
                 let planned = self.steps.len();
                 self.group(group);
-                // If this group gets no step, neither does any other group with the same placement.
+                // If the planner has no change for this group, it has none for any other group with the same
+                // replica placement.
                 if self.steps.len() == planned || planned >= STEPS_MAX {
                     break;
                 }

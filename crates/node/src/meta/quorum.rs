@@ -17,7 +17,7 @@ pub struct QuorumLost {
     pub group: String,
     /// The number of voters after the removal.
     pub voters: usize,
-    /// The number of those voters that are reachable.
+    /// The number of the group's voters that would be reachable after the store's removal.
     pub in_touch: usize,
 }
 

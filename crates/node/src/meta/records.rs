@@ -26,7 +26,7 @@ use super::{DEFAULT_GROUP, META_GROUP};
 pub enum StoreState {
     /// A full member: it holds replicas and may get new ones.
     Member = 0,
-    /// Admitted, but not yet caught up with the registry.
+    /// The store was admitted to the cluster, but has not yet caught up with the registry.
     Joining = 1,
     /// Leaving voluntarily: its replicas move to other stores, then it is removed.
     Leaving = 2,
@@ -70,7 +70,7 @@ pub struct StoreRecord {
 }
 
 impl StoreRecord {
-    /// Returns the typed id.
+    /// Returns the store's id as a `StoreId`.
     #[must_use]
     pub fn id(&self) -> StoreId {
         StoreId(self.store)
@@ -82,7 +82,7 @@ impl StoreRecord {
         self.state() == StoreState::Member
     }
 
-    /// Returns whether the store is leaving or being kicked.
+    /// Returns whether the store is leaving the cluster voluntarily or being forcibly removed (kicked).
     #[must_use]
     pub fn goes(&self) -> bool {
         matches!(self.state(), StoreState::Leaving | StoreState::Kicked)
@@ -119,11 +119,11 @@ pub struct Registry {
     pub stores: BTreeMap<u64, StoreRecord>,
     /// All groups except the meta group, by id.
     pub groups: Groups,
-    /// The id of the next group.
+    /// The id that the next created group gets.
     pub next_group: u64,
-    /// The group of each name.
+    /// Maps each group name to the group's id.
     pub names: Pages<String, u64>,
-    /// The meta group itself.
+    /// The record of the meta group, the Raft group that replicates this registry.
     pub meta: Option<GroupRecord>,
     /// The initial stores, which define the state before the meta group's first entry. A joining store starts from
     /// [`Registry::bootstrap`] of them and then applies the same log as every other store.
@@ -151,7 +151,8 @@ pub struct Registry {
 /// just before a rotation still verifies.
 pub(super) const VOUCH_SECRETS_MAX: usize = 2;
 
-/// The length of a [`VouchSecret`], equal to the output length of the hash used for signing.
+/// The length of a [`VouchSecret`], the key that signs the caller's identity in forwarded requests. It equals
+/// the output length of the hash used for signing.
 pub const VOUCH_SECRET_BYTES: usize = 32;
 
 /// The key with which a store signs the caller's identity when it forwards a request. Only the cluster's stores have it, and it
@@ -179,7 +180,7 @@ pub struct RecoveryRecord {
     /// The time of the recovery, in milliseconds since 1970, by the clock of the machine that ran it.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
-    /// The operator's note.
+    /// The note that the operator attached to the recovery.
     #[prost(string, tag = "2")]
     pub note: String,
     /// The names of the stores that were declared lost. Their ids are in [`Registry::removed`] once their removal completes.
@@ -188,7 +189,7 @@ pub struct RecoveryRecord {
     /// The names of the surviving stores.
     #[prost(string, repeated, tag = "4")]
     pub survivors: Vec<String>,
-    /// The groups that were given a new configuration.
+    /// The groups that had lost their quorum, and that the recovery gave a new configuration.
     #[prost(message, repeated, tag = "5")]
     pub groups: Vec<RecoveredGroup>,
 }
@@ -202,7 +203,7 @@ pub struct RecoveredGroup {
     /// The group's name at the time of the recovery.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// The index of the last surviving entry.
+    /// The index of the group's last log entry that survived the loss of its quorum.
     #[prost(uint64, tag = "3")]
     pub last_index: u64,
     /// The term of the last surviving entry.
@@ -239,7 +240,8 @@ impl Registry {
         if self.founders.is_empty() {
             self.founders = self.stores.values().cloned().collect();
             for founder in &mut self.founders {
-                // Clear the announced fields: replaying the announcements in the log sets them again.
+                // Clear the fields that stores announce when they start: replaying those announcements from
+                // the log sets them again.
                 (founder.peer_address, founder.client_address) = (String::new(), String::new());
                 (founder.lineage, founder.start) = (0, 0);
             }

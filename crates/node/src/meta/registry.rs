@@ -338,11 +338,12 @@ mod tests {
         }
         let first = change(&mut registry, AddStore(joiner(9, "n9", "h:9")));
         assert_eq!((first.store, first.number, &first.error[..]), (9, 2, ""));
-        // A retry after a lost response, by which time the store has another address.
+        // Repeat the join, as after a lost response, by which time the store has another address.
         let again = change(&mut registry, AddStore(joiner(9, "n9", "h:10")));
         assert_eq!((again.store, again.number), (9, 2));
         assert_eq!((registry.stores.len(), &registry.stores[&9].peer_address[..]), (4, "h:10"));
-        // Stale steps, planned against an earlier state.
+        // Build replica changes that are stale, because they were planned against an earlier version of the
+        // group's record.
         let step = |number, step: meta_command::Step, version| {
             meta_command::Change::MoveReplica(meta_command::MoveReplica {
                 group: 0,

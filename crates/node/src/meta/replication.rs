@@ -91,7 +91,8 @@ impl GroupRecord {
     /// `is_fit` are no majority.
     #[must_use]
     pub fn needs(&self, store: u64, is_fit: impl Fn(u64) -> bool) -> bool {
-        // A replica that is being removed may still be in the Raft configuration.
+        // A replica that is being removed counts as a voter, because it may still be in the Raft
+        // configuration.
         let votes = |state| matches!(state, ReplicaState::Voter | ReplicaState::Removing);
         let voters =
             || self.replicas.iter().filter(|replica| votes(replica.state())).map(|replica| replica.store);

@@ -112,7 +112,7 @@ mod tests {
         assert!(retire(&mut registry, "a", a, 5, 10).is_done());
         assert!(registry.group_named("a").is_none());
         assert_eq!(registry.groups[&a].replicas, replicas);
-        // A repeated request changes only the end of the grace period.
+        // Soft-deleting the group again changes only the end of its grace period.
         assert!(retire(&mut registry, "a", a, 7, 20).is_done());
         let known: Vec<_> = registry.retired_groups().map(|(g, r)| (g.group, r.at_ms, r.until_ms)).collect();
         assert_eq!(known, [(a, 5, 20)]);

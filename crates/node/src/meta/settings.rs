@@ -7,13 +7,14 @@ use super::commands::{MetaReply, meta_command};
 use super::records::{GroupRecord, Registry};
 use super::sites::check_zone;
 
-/// The most aliases of one keyspace.
+/// The most host name aliases that one keyspace may have.
 const ALIASES_MAX: usize = 16;
 /// The longest DNS name.
 const HOST_BYTES_MAX: usize = 253;
-/// The shortest retention period, as for `--auto-compaction-retention`.
+/// The shortest period for which automatic compaction may keep a keyspace's history, as for
+/// `--auto-compaction-retention`.
 const PERIOD_MS_MIN: u64 = 1000;
-/// The longest retention period: 100 years.
+/// The longest period for which automatic compaction may keep a keyspace's history: 100 years.
 const PERIOD_MS_MAX: u64 = 100 * 366 * 86_400_000;
 
 /// Returns a host name in the form in which aliases are stored: lower case, without the final dot.
@@ -50,7 +51,8 @@ impl Registry {
         addresses.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_end_matches('.')))
     }
 
-    /// Explains why the keyspace may not have this alias: it would divert the clients of another keyspace, or name a store.
+    /// Explains why the keyspace may not have this host name alias: it would divert the clients of another
+    /// keyspace, or name a store.
     fn alias_conflict(&self, record: &GroupRecord, alias: &str) -> Option<String> {
         if self.is_store_host(alias) {
             return Some(format!(

@@ -11,7 +11,7 @@ const ZONE_BYTES_MAX: usize = 63;
 /// The placement inputs of all stores.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Sites {
-    /// The stores that have reported or are being drained, by id.
+    /// The zone, free space and load of each store that has reported them or is being drained, by store id.
     #[prost(btree_map = "fixed64, message", tag = "1")]
     pub stores: BTreeMap<u64, Site>,
     /// Set once a command has been applied that needs version 3 of the registry's format. Earlier releases
@@ -24,13 +24,14 @@ pub struct Sites {
     pub demotes: bool,
 }
 
-/// The placement inputs of one store.
+/// What replica placement needs to know about one store, such as its zone, free space and load.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Site {
     /// The store's failure domain; empty if it has no `--zone`.
     #[prost(string, tag = "1")]
     pub zone: String,
-    /// An operator is draining the store. The store's own reports do not change this.
+    /// Whether an operator is draining the store, that is, moving its replicas away. The store's own reports
+    /// do not change this.
     #[prost(bool, tag = "2")]
     pub draining: bool,
     /// The store's disk is nearly full.

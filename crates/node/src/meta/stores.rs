@@ -36,7 +36,8 @@ impl Registry {
                 store.start, known.start
             ));
         }
-        // A store cannot change its own lifecycle state.
+        // A store's announcement cannot change its lifecycle state or make it a voter, so keep the recorded
+        // values.
         (store.state, store.learner) = (known.state, known.learner);
         self.stores.insert(id, store);
         MetaReply::default()
@@ -128,13 +129,14 @@ impl Registry {
         self.admitted_reply(id)
     }
 
-    /// Builds the reply for an admitted store.
+    /// Builds the reply to a join that succeeded: the store's id, and its replica number in the meta group.
     fn admitted_reply(&self, store: u64) -> MetaReply {
         let number = self.meta.as_ref().and_then(|meta| meta.on(store)).map_or(0, |r| r.number);
         MetaReply { store, number, ..MetaReply::default() }
     }
 
-    /// Reserves a membership. A repeated request does not create a second reservation.
+    /// Reserves a place in the cluster for a store that will join with this peer address (etcd's
+    /// `MemberAdd`). A repeated request does not create a second reservation.
     pub(super) fn reserve_store(&mut self, mut new: StoreRecord) -> MetaReply {
         if new.store == 0 || new.peer_address.is_empty() || new.peer_address.len() > TEXT_BYTES_MAX {
             return MetaReply::refused("a reservation for a store needs an id and a peer address");

@@ -12,7 +12,7 @@ use super::operators::Operators;
 use super::records::{GroupRecord, RecoveryRecord, Registry, RemovedStore, StoreRecord, VouchSecret};
 use super::sites::Sites;
 
-/// Everything but the two maps that have an entry for each group. The fields are those of [`Registry`].
+/// The protobuf form of the [`Registry`] without its two maps that have an entry for each group.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Rest {
     #[prost(btree_map = "fixed64, message", tag = "1")]
@@ -41,7 +41,7 @@ struct Rest {
     sites: Option<Sites>,
 }
 
-/// Entries of the group map and the name map.
+/// The protobuf entries of the registry's two large maps: the groups by id, and the group ids by name.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Entries {
     #[prost(message, repeated, tag = "2")]

@@ -17,13 +17,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct ChangedGroups(Arc<Mutex<GroupMap<LogIndex>>>);
 
 impl ChangedGroups {
-    /// Returns the collected groups, and clears the collection.
+    /// Returns the groups that have changed, and starts to collect anew.
     #[must_use]
     pub fn take(&self) -> GroupMap<LogIndex> {
         std::mem::take(&mut *lock(&self.0))
     }
 
-    /// Returns the collected groups without clearing the collection.
+    /// Returns the groups that have changed, without clearing the collection.
     #[must_use]
     pub fn peek(&self) -> GroupMap<LogIndex> {
         lock(&self.0).clone()
@@ -37,7 +37,8 @@ impl ChangedGroups {
     }
 }
 
-/// The change listeners and leader counts of a store. Written by the shards.
+/// Tracks group changes for subscribers, and the number of groups that each store leads. Written by the
+/// shards.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     listeners: Mutex<Vec<Weak<Mutex<GroupMap<LogIndex>>>>>,
@@ -51,7 +52,7 @@ impl Activity {
         ChangedGroups(gathered)
     }
 
-    /// Notifies the listeners of changed groups, each with its previous commit index.
+    /// Tells the subscribers which groups have changed, each with its commit index before the change.
     pub(crate) fn changed(&self, groups: &[(GroupId, LogIndex)]) {
         if groups.is_empty() {
             return;

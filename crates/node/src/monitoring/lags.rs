@@ -11,14 +11,14 @@ use crate::group_host::GroupHost;
 /// A follower lags if it is at least this many entries behind. Under heavy load, a few hundred are always in flight.
 const LAG_ENTRIES_MIN: u64 = 2000;
 
-/// The lag of one store's replicas.
+/// How far the followers on one other store lag behind the leaders on this store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// The number of groups in which it lags.
+    /// The number of groups in which the store's follower lags.
     pub groups: u64,
-    /// The total number of entries by which it lags.
+    /// The total number of entries by which the store's followers lag.
     pub entries: u64,
-    /// The number of groups in which it is being sent a snapshot.
+    /// The number of groups in which the store's follower is being sent a snapshot.
     pub snapshots: u64,
     /// The group with the largest lag, and that lag in entries.
     pub most: (GroupId, u64),
@@ -35,10 +35,10 @@ impl Lag {
     }
 }
 
-/// The lag per store.
+/// The replication lag of the followers on each other store.
 pub(crate) type Lags = BTreeMap<StoreId, Lag>;
 
-/// Returns the lag in one shard's groups. Skips quiesced groups.
+/// Returns the followers' replication lag in the groups that one shard leads. Skips idle (quiesced) groups.
 pub(crate) fn of_shard(groups: &GroupMap<Box<GroupHost>>) -> Lags {
     let mut lags = Lags::new();
     for (group, host) in groups.iter().filter(|(_, host)| host.core.is_leader() && !host.core.is_quiesced()) {

@@ -22,7 +22,8 @@ pub struct LogDigest {
 }
 
 impl LogDigest {
-    /// Creates a limiter. `what` is the message of the summary line that counts the suppressed ones.
+    /// Creates a rate limiter for one kind of log message. `what` is the text of the summary line that counts
+    /// the suppressed messages.
     #[must_use]
     pub const fn new(what: &'static str) -> Self {
         Self::with_period(what, PERIOD)
@@ -32,7 +33,8 @@ impl LogDigest {
         Self { what, period, state: Mutex::new((None, 0)) }
     }
 
-    /// Counts an event, and returns whether the caller should log it.
+    /// Counts an event against the current period's limit on log lines, and returns whether the caller should
+    /// log it.
     #[must_use]
     pub fn should_log(&'static self) -> bool {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);

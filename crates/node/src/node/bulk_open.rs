@@ -54,7 +54,8 @@ impl Node {
             });
         let first: Vec<_> = first.collect();
         if !first_records.is_empty() {
-            // If the write fails, `open_known` returns an error for each of these groups.
+            // The result can be ignored: if the write fails, opening each of these groups below
+            // (`open_known`) returns an error.
             self.write_first(first_records);
         }
         let are_many = openings.len() > IMMEDIATE_ELECTIONS_MAX;

@@ -88,7 +88,7 @@ impl Node {
             return Some(format!("the log store has failed: {}", failed.reason));
         }
         let threads = self.threads().lock().unwrap_or_else(PoisonError::into_inner);
-        // The threads are absent after `shutdown`, which is not a failure.
+        // The apply workers and shards are absent after `shutdown`, which is not a failure.
         let (pool, shards) = threads.as_ref()?;
         if shards.iter().any(tokio::task::JoinHandle::is_finished) {
             return Some("a shard task has panicked".to_owned());

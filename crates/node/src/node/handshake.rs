@@ -119,7 +119,7 @@ impl Node {
         self.transport().shutdown();
     }
 
-    /// Returns the stores whose latest handshake was rejected, with the reasons.
+    /// Returns the peers whose latest handshake this store rejected, with the reasons.
     #[must_use]
     pub fn refused_stores(&self) -> BTreeMap<StoreId, String> {
         self.lineages().refused()

@@ -61,7 +61,8 @@ impl Node {
         self.inner.dormant.until_woken().await;
     }
 
-    /// Starts to collect the groups that change. All currently open groups count as changed.
+    /// Starts to collect the groups that are opened or closed, commit entries, or change their leader or
+    /// members. All currently open groups count as changed.
     #[must_use]
     pub fn changed_groups(&self) -> ChangedGroups {
         let changed = self.inner.activity.listen();

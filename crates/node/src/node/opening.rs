@@ -307,7 +307,8 @@ impl Node {
         last: LogIndex,
     ) -> Result<(SnapshotMeta, LogSize), LogReadError> {
         let (mut meta, mut size) = (snapshot.clone(), LogSize::default());
-        // If the log ends before `applied`, the read fails and reports that.
+        // Read at least up to the state machine's applied index. If the log ends before it, the read fails
+        // and reports that.
         let (mut next, last) = (snapshot.index.next(), last.max(applied));
         while next <= last {
             for entry in self.inner.log.entries(group, next..last.next(), READ_BYTES_MAX)? {

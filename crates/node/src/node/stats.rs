@@ -22,7 +22,7 @@ impl Node {
         self.send_to_all_shards(|| Input::Lags { answer: answer.clone() });
         drop(answer);
         let mut all = Lags::new();
-        // Ends when every shard has responded, or has stopped and dropped its sender.
+        // The loop ends when every shard has sent its replication lag, or has stopped and dropped its sender.
         while let Some(shard) = answers.recv().await {
             add_up(&mut all, shard);
         }

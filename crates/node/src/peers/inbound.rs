@@ -25,14 +25,15 @@ use crate::lineage::{Fenced, Lineages};
 use crate::peers::features::Features;
 use crate::shard::Input;
 
-/// Delivers incoming traffic to the shards.
+/// Delivers the messages from other stores to the shards that own their groups.
 pub(crate) struct Delivery {
     pub(crate) shards: Arc<[UnboundedSender<Input>]>,
     pub(crate) apply: ApplyHandle,
     pub(crate) lineages: Arc<Lineages>,
     pub(crate) flow: Arc<Flow>,
     pub(crate) features: Arc<Features>,
-    /// A peer whose disk sync takes longer counts as stalled, and flow control does not wait for it.
+    /// A peer whose disk sync takes longer than this counts as stalled, and flow control does not wait for
+    /// it.
     pub(crate) timeout: Duration,
 }
 
@@ -221,7 +222,7 @@ pub(crate) fn worker_of(group: GroupId, workers: usize) -> usize {
     (group.0 % workers as u64) as usize
 }
 
-/// Reads entries for the transport when it builds a frame.
+/// Reads Raft log entries for the transport when it serializes an append message.
 pub(crate) struct LogEntries {
     pub(crate) log: LogStore,
     /// The number of groups that this store leads, which the transport advertises to peers.

@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::Transport;
 
-/// The election timers of the groups that this store serves. Cheap to clone.
+/// The election timeouts of this store's groups. The shortest sets the probe interval of the peer
+/// connections. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LinkTimers(Arc<Inner>);
 
@@ -21,17 +22,18 @@ struct Inner {
     transport: OnceLock<Transport>,
 }
 
-/// The timeouts in milliseconds. Updates must be cheap, because a starting store may set a hundred thousand one by
-/// one.
+/// The groups' election timeouts, in milliseconds. Updates must be cheap, because a starting store may set a
+/// hundred thousand one by one.
 #[derive(Debug, Default)]
 struct Timers {
     by_group: HashMap<GroupId, u64>,
-    /// The number of groups with each timeout.
+    /// The number of groups that have each election timeout.
     groups: BTreeMap<u64, usize>,
 }
 
 impl Timers {
-    /// Sets or removes a group's timeout. Returns whether the shortest timeout has changed.
+    /// Sets or removes a group's election timeout. Returns whether the shortest timeout of all groups has
+    /// changed.
     fn set(&mut self, group: GroupId, millis: Option<u64>) -> bool {
         let before = self.shortest();
         let old = match millis {
@@ -66,12 +68,12 @@ impl LinkTimers {
         }
     }
 
-    /// Sets the timeout of a group that was opened or has changed it.
+    /// Records the election timeout of a group that was opened or has changed its timeout.
     pub(crate) fn set(&self, group: GroupId, millis: u64) {
         self.note(group, Some(millis));
     }
 
-    /// Removes a closed group.
+    /// Forgets the election timeout of a group that was closed.
     pub(crate) fn remove(&self, group: GroupId) {
         self.note(group, None);
     }
@@ -87,7 +89,8 @@ impl LinkTimers {
         self.0.timers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the transport. Called under the lock, so that updates are not reordered.
+    /// Passes the shortest election timeout to the transport. Called under the lock, so that updates are not
+    /// reordered.
     fn update_transport(&self, timers: &Timers) {
         if let (Some(transport), Some(shortest)) = (self.0.transport.get(), timers.shortest()) {
             transport.set_election_timer(shortest);

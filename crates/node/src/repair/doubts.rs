@@ -15,8 +15,9 @@ pub(crate) struct DoubtTracker {
     log: LogStore,
     /// Whether the log may have lost its last record, so that replicas must start in recovery ("in doubt").
     doubt: AtomicBool,
-    /// The groups that were in the log at the start and have not recovered yet, whether open or not. A group whose
-    /// creation record was lost never voted or acknowledged, so it needs no recovery.
+    /// The groups that were in the log at the start and have not yet recovered from the possible loss of its
+    /// last record, whether open or not. A group whose creation record was lost never voted or acknowledged,
+    /// so it needs no recovery.
     open: Mutex<HashSet<GroupId>>,
 }
 
@@ -42,7 +43,7 @@ impl DoubtTracker {
         self.doubt.load(Ordering::Acquire)
     }
 
-    /// Records that a group has recovered or was destroyed.
+    /// Records that a group has recovered from the possible loss of the log's last record, or was destroyed.
     pub(crate) fn settled(self: &Arc<Self>, group: GroupId) {
         if self.in_doubt() && self.open().remove(&group) {
             self.settle_if_done();
@@ -58,7 +59,7 @@ impl DoubtTracker {
             return;
         }
         let doubts = Arc::clone(self);
-        // This syncs a file, which must not block a shard.
+        // Recording that all groups have recovered syncs a file, which must not block a shard.
         tokio::task::spawn_blocking(move || match doubts.log.settle_doubt() {
             Ok(()) => {
                 doubts.doubt.store(false, Ordering::Release);

@@ -32,14 +32,15 @@ const LEADERLESS_TIMEOUTS_MAX: u64 = 4;
 /// so this bounds it.
 const POSITION_MAX: usize = 200;
 
-/// The recovery progress of a replica without state.
+/// The recovery progress of a replica that has lost its state-machine data.
 #[derive(Debug)]
 pub(crate) struct LostState {
-    /// The recovery is complete once this index is applied.
+    /// The lost state counts as recovered once the state machine has applied this index.
     pub(crate) until: LogIndex,
-    /// A snapshot that has arrived, kept until the log reaches its index.
+    /// A snapshot received to replace the lost state, kept until the replica's log reaches the snapshot's
+    /// index.
     pub(crate) snapshot: Option<SnapshotMeta>,
-    /// The time at which the replica next checks its recovery, and may request a snapshot.
+    /// The time at which the replica next checks the recovery of its lost state, and may request a snapshot.
     pub(crate) next_at: u64,
     /// The time of the last message from the leader.
     pub(crate) heard_at: u64,
@@ -66,27 +67,29 @@ impl LostState {
         self.next_at
     }
 
-    /// Returns whether this replica should still let others campaign first.
+    /// Returns whether this replica, which has lost its state, should still let other replicas campaign
+    /// first.
     pub(crate) fn leaves_election(&self, now: u64, election_timer_ms: u64) -> bool {
         now < self.heard_at.saturating_add(LEADERLESS_TIMEOUTS_MAX * election_timer_ms)
     }
 }
 
-/// The store-wide permit to request a snapshot.
+/// The permit that lets only one of a store's replicas at a time request a snapshot to replace its lost
+/// state.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotPermit(Mutex<Waiting>);
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// The group that holds the permit, and its expiry.
+    /// The group that holds the permit to request a snapshot, and the time at which the permit expires.
     holder: Option<(GroupId, u64)>,
     waits: BTreeSet<GroupId>,
 }
 
 impl SnapshotPermit {
-    /// Acquires or extends the permit until `until`. If another group holds it, returns this group's position in the
-    /// queue, from 1 to `POSITION_MAX`. The caller retries sooner the lower that is, so that a free permit is taken
-    /// quickly.
+    /// Acquires or extends the store's single permit to request a snapshot, until `until`. If another group
+    /// holds it, returns this group's position in the queue, from 1 to `POSITION_MAX`. The caller retries
+    /// sooner the lower that is, so that a free permit is taken quickly.
     pub(crate) fn take(&self, group: GroupId, now: u64, until: u64) -> Result<(), usize> {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.holder.is_some_and(|(of, until)| of != group && now < until) {
@@ -98,7 +101,8 @@ impl SnapshotPermit {
         Ok(())
     }
 
-    /// Releases the group's permit, or removes the group from the queue.
+    /// Releases the group's permit to request a snapshot, or removes the group from the queue for that
+    /// permit.
     pub(crate) fn leave(&self, group: GroupId) {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.waits.remove(&group);

@@ -21,7 +21,7 @@ const SNAPSHOT_RECEIVE_TIMEOUT_MS: u64 = 60_000;
 /// Only one group per store may request a snapshot at a time. A waiting group retries after this many
 /// milliseconds times its position in the queue.
 const PERMIT_RETRY_MS: u64 = 10;
-/// The interval between warnings that the state is still missing.
+/// The interval between warnings that a replica has not yet recovered its lost state.
 const WARN_INTERVAL_MS: u64 = 60_000;
 
 static WAITING: LogDigest =
@@ -52,7 +52,7 @@ pub(crate) fn advance(
     let GroupHost { core, lost, shared, synced, .. } = host;
     let Some(lost) = lost else { return };
     if !core.is_stateless() {
-        // The snapshot is being activated.
+        // A received snapshot is already replacing the lost state, so request no other.
         lost.next_at = now + WARN_INTERVAL_MS;
         return;
     }
@@ -153,7 +153,8 @@ impl Shard {
             return;
         }
         let is_known = to == host.core.id() && host.core.configuration().members().contains(&from);
-        // It is safe to ignore the request in these cases, because the replica repeats it.
+        // It is safe to ignore the request for a snapshot in these cases, because the requesting replica
+        // repeats it.
         if !is_known
             || !host.core.is_leader()
             || host.shared.applied() < at_least
@@ -168,7 +169,7 @@ impl Shard {
         self.apply.send(host.shared.worker, Work::Snapshot(group, from));
     }
 
-    /// Discards the replica's state and starts to fetch it again.
+    /// Discards the local replica's state-machine data, and starts to fetch it again from the leader.
     pub(crate) fn replace_state(
         &mut self,
         now: u64,
@@ -198,7 +199,7 @@ impl Shard {
         let _ = answer.send(result);
     }
 
-    /// Ends the recovery if the state machine, having applied `index`, has caught up.
+    /// Ends the recovery of a lost state if the state machine, having applied `index`, has caught up.
     pub(crate) fn finish_state_recovery(
         host: &mut GroupHost,
         snapshot_permit: &SnapshotPermit,

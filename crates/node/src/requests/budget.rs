@@ -1,4 +1,4 @@
-//! A non-blocking semaphore over a count and a size.
+//! A non-blocking semaphore that limits both the number of requests and their total bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

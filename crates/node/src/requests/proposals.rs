@@ -29,11 +29,13 @@ pub(crate) struct Waiter {
     pub(crate) data: Bytes,
     /// Tracks whether a leader has the command, and when it can be retried without being applied twice.
     pub(crate) attempt: Attempt,
-    /// The sequence number of the attempt in flight, if it was forwarded; see `pontoon_raft_core::relay`.
+    /// The sequence number of the command's current attempt, if that was forwarded to a remote leader; see
+    /// `pontoon_raft_core::relay`.
     pub(crate) number: u64,
-    /// The extended deadline, set when the leader reports the command as in progress.
+    /// The proposal's extended deadline, set when a remote leader reports the forwarded command as in
+    /// progress.
     pub(crate) alive_until: Option<tokio::time::Instant>,
-    /// The command's slot in the wait queue, while it waits for tokens.
+    /// The command's slot in the wait queue, while it waits for flow-control tokens.
     pub(crate) slot: Option<QueueSlot>,
 }
 
@@ -66,7 +68,8 @@ impl Waiters {
         }
     }
 
-    /// Returns the attempts in flight, with their sequence numbers.
+    /// Returns the commands that have been passed to a leader and await their outcome, each with the sequence
+    /// number of its attempt.
     pub(crate) fn attempts(&self) -> Vec<(EntryId, u64)> {
         let waiters = self.lock();
         let under_way = waiters.iter().filter(|(_, waiter)| waiter.attempt.is_in_flight());
@@ -89,7 +92,7 @@ impl Waiters {
         }
     }
 
-    /// Fails all waiters with `error`.
+    /// Fails all of the group's waiting proposals with `error`.
     pub(crate) fn finish_all(&self, error: &ProposeError) {
         for (_, waiter) in self.lock().drain() {
             let _ = waiter.reply.send(Err(error.clone()));
@@ -122,12 +125,13 @@ impl EntryIds {
         EntryId((u128::from(self.origin) << 64) | u128::from(n))
     }
 
-    /// Returns a number that differs in every run of every store.
+    /// Returns the prefix of this generator's entry ids, which differs in every run of every store.
     pub(crate) fn fold(&self) -> u64 {
         self.origin
     }
 
-    /// Returns whether this run generated the id. Only such an id can have a local waiter.
+    /// Returns whether this process generated the entry id. Only then can a local caller be waiting for the
+    /// entry.
     pub(crate) fn is_ours(&self, id: EntryId) -> bool {
         (id.0 >> 64) as u64 == self.origin
     }

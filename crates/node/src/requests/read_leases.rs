@@ -16,7 +16,7 @@ use pontoon_transport::FEATURE_VOTE_SUPPRESSION;
 use crate::group_host::GroupHost;
 use crate::peers::features::Features;
 
-/// The lease setting of one store.
+/// Whether one store uses leader leases to serve linearizable reads without a heartbeat round.
 #[derive(Debug)]
 pub(crate) struct Leases {
     are_on: AtomicBool,
@@ -49,7 +49,8 @@ impl Leases {
         if !self.are_on() || !host.core.is_leader() {
             return;
         }
-        // A disconnected store may have restarted with leases disabled.
+        // Count only on connected followers to honour the leader lease: a disconnected store may have
+        // restarted with leases disabled.
         let promises = |store| {
             linked.contains(&store)
                 && self.features.of(store).is_some_and(|has| has & FEATURE_VOTE_SUPPRESSION != 0)

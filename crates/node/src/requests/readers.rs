@@ -16,15 +16,15 @@ use crate::error::ReadError;
 /// The result of a read barrier: the index that this store has applied.
 pub(crate) type ReadResult = Result<LogIndex, ReadError>;
 
-/// With fewer readers than this, cancelled ones are not worth pruning.
+/// With fewer waiting linearizable reads than this, the cancelled ones are not worth pruning.
 const PRUNE_READERS_MIN: usize = 64;
 
-/// Waiting readers, keyed by their read index.
+/// The linearizable reads that wait for their read index to be applied, keyed by that index.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
     waiting: BTreeMap<LogIndex, Vec<oneshot::Sender<ReadResult>>>,
     len: usize,
-    /// The number of readers after the last pruning.
+    /// The number of waiting reads that remained when the cancelled ones were last pruned.
     len_after_pruning: usize,
 }
 
@@ -33,8 +33,8 @@ impl Readers {
         self.waiting.is_empty()
     }
 
-    /// Adds readers. Prunes cancelled ones whenever the total has doubled, because timed-out readers would otherwise
-    /// accumulate for as long as nothing is applied.
+    /// Adds linearizable reads that wait for `index` to be applied. Prunes cancelled ones whenever the total
+    /// has doubled, because timed-out reads would otherwise accumulate for as long as nothing is applied.
     pub(crate) fn add(
         &mut self,
         index: LogIndex,

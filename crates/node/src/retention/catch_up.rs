@@ -18,7 +18,8 @@ fn bytes_after(host: &GroupHost, index: LogIndex) -> u64 {
     host.size.bytes() - host.size.bytes_until(index)
 }
 
-/// Records the end of a snapshot transfer to `replica`.
+/// Records the end of a snapshot transfer to `replica`. After a success, the leader keeps its log while that
+/// follower catches up.
 pub(crate) fn snapshot_sent(host: &mut GroupHost, config: &NodeConfig, replica: ReplicaId, ok: bool) {
     host.catching_up.retain(|follower| follower.replica != replica);
     let sent = host.sending.iter().find(|(to, _)| *to == replica).filter(|_| ok);

@@ -12,12 +12,15 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::group_host::{GroupHost, peers_on};
 
-/// The number of groups notified per step: 6,400 per second, at about ten microseconds each.
+/// The number of groups per batch that are notified of a store-wide event, such as the loss of a peer: 6,400
+/// per second, at about ten microseconds each.
 const GROUPS_PER_STEP: usize = 64;
-/// The interval between steps.
+/// The interval between two batches of groups that are notified of a store-wide event, such as the loss of a
+/// peer.
 const STEP_MS: u64 = 10;
 
-/// An event to deliver to a group.
+/// A store-wide event, such as the loss of a peer or a hang of the local disk, that must be delivered to a
+/// group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreEvent {
     /// The link to the leader's store is down. `refused` means that its process is gone.
@@ -30,14 +33,15 @@ pub(crate) enum StoreEvent {
     DiskHangs,
 }
 
-/// The groups with undelivered events.
+/// The groups that have yet to be notified of store-wide events, such as the loss of a peer.
 #[derive(Debug, Default)]
 pub(crate) struct StoreEventQueue {
     awake: VecDeque<GroupId>,
     quiesced: VecDeque<GroupId>,
-    /// The undelivered events per group. A group that was notified early is removed here, but may remain in a queue.
+    /// The undelivered store-wide events per group. A group that was notified ahead of its turn is removed
+    /// here, but may remain in `awake` or `quiesced`.
     events: HashMap<GroupId, Vec<StoreEvent>>,
-    /// The time of the next step.
+    /// The time at which the next batch of groups may be notified.
     at: u64,
     /// Whether the local disk was stalled at the last `Shard::check_disk`.
     pub(crate) hangs: bool,
@@ -46,7 +50,8 @@ pub(crate) struct StoreEventQueue {
 }
 
 impl StoreEventQueue {
-    /// Returns the time at which `Shard::wake_some` next has work.
+    /// Returns the time at which the shard should notify the next batch of groups of store-wide events
+    /// (`Shard::wake_some`).
     pub(crate) fn next(&self) -> Option<u64> {
         (!self.events.is_empty()).then_some(self.at)
     }
@@ -62,7 +67,7 @@ impl StoreEventQueue {
         }
     }
 
-    /// Returns the groups to notify now.
+    /// Returns the next batch of groups to notify of store-wide events, if one is due.
     pub(crate) fn step(&mut self, now: u64) -> Vec<GroupId> {
         let mut groups = Vec::new();
         if self.next().is_none_or(|at| now < at) {
@@ -78,7 +83,7 @@ impl StoreEventQueue {
         groups
     }
 
-    /// Removes and returns a group's undelivered events.
+    /// Removes and returns the store-wide events that have not been delivered to a group yet.
     pub(crate) fn take(&mut self, group: GroupId) -> Vec<StoreEvent> {
         let events = self.events.remove(&group).unwrap_or_default();
         if self.events.is_empty() {
@@ -88,7 +93,8 @@ impl StoreEventQueue {
         events
     }
 
-    /// Delivers the group's pending events to its core.
+    /// Delivers the group's pending store-wide events, such as the loss of its leader's store, to its Raft
+    /// core.
     pub(crate) fn deliver(&mut self, host: &mut GroupHost, now: u64) {
         if self.events.is_empty() {
             return;
@@ -142,7 +148,8 @@ mod tests {
             waking.add(GroupId(group), true, down);
         }
         waking.add(GroupId(5000), false, StoreEvent::LinkUp { store: StoreId(2) });
-        // A group that receives a request takes its events without waiting for its step.
+        // A group that receives a request takes its events immediately, without waiting for its turn in the
+        // queue.
         assert_eq!(waking.take(GroupId(900)), [down, refused]);
         let (mut now, mut told, mut steps) = (0, Vec::new(), 0);
         while let Some(at) = waking.next() {

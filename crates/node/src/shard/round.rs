@@ -166,7 +166,8 @@ impl Shard {
                 if MEMBERS.should_log() {
                     tracing::info!(%group, replica = %done.replica, added = done.add, outcome = ?done.outcome, "a membership change finished");
                 }
-                // Fails if there is no subscriber.
+                // Ignore the error, which only means that nobody subscribes to the results of membership
+                // changes.
                 let _ = self.member_events.send((group, done));
             }
             if let Some(planned) = compaction(host, &self.config)

@@ -162,7 +162,8 @@ pub(crate) fn route_commands(
                 Err(QueueFull { why: NotQueued::Messages { .. } | NotQueued::Bytes { .. }, .. }) => {
                     refuse_relay(&mut waiters, id);
                 }
-                // The link is down: wait for it, or for another leader.
+                // The link to the leader's store is down. Keep the command until the link is back or there is
+                // another leader.
                 Err(_) => {
                     host.arrived.push(id);
                     host.retry_at = Some(now + RETRY_MS);

@@ -14,9 +14,9 @@ pub(crate) struct Timers(BTreeSet<(u64, GroupId)>);
 pub(crate) struct Timer(Option<u64>);
 
 impl Timers {
-    /// Sets or clears a group's deadline. If the group already has an earlier deadline, that one is kept, and
-    /// the caller sets the timer again when it expires. This avoids an update for every heartbeat, each of
-    /// which postpones the election.
+    /// Sets or clears the time of a group's next tick. If the group already has an earlier deadline, that one
+    /// is kept, and the caller sets the timer again when it expires. This avoids an update for every
+    /// heartbeat, each of which postpones the election.
     pub(crate) fn set(&mut self, group: GroupId, timer: &mut Timer, deadline: Option<u64>) {
         if let (Some(old), Some(at)) = (timer.0, deadline)
             && old <= at
@@ -31,12 +31,12 @@ impl Timers {
         }
     }
 
-    /// Returns the number of groups with a deadline.
+    /// Returns the number of groups that have a tick scheduled.
     pub(crate) fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest time at which one of the shard's groups must be ticked.
     pub(crate) fn next(&self) -> Option<u64> {
         self.0.first().map(|&(at, _)| at)
     }

@@ -184,8 +184,8 @@ async fn serve_tls(service: PeerService, listener: TcpListener, tls: pontoon_tls
     }
 }
 
-/// Opens the log, checks or writes its header, and sets the cluster id in `transport`: the configured one, else the
-/// stored one, else the derived one.
+/// Opens the log, checks or writes its header, and sets the cluster id in `transport`: the configured one,
+/// else the one in the header, else the one derived from the member list.
 fn open_log(
     dir: &Path,
     options: Options,

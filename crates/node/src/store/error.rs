@@ -57,7 +57,7 @@ pub enum StoreError {
     /// The data directory belongs to another store or cluster, or its header cannot be written.
     #[error(transparent)]
     Header(#[from] pontoon_storage::InitializeError),
-    /// The node cannot start its threads or record its start.
+    /// The node cannot start its threads, or cannot record this start in its data directory.
     #[error(transparent)]
     Start(StartError),
     /// This store already has the group open.
@@ -92,7 +92,7 @@ pub enum StoreError {
     /// The log or one of the node's threads has failed.
     #[error("the store has failed: {reason}; restart the process")]
     Failed {
-        /// The first failure.
+        /// A description of the first failure of the log or of a thread.
         reason: String,
     },
 }
@@ -121,7 +121,7 @@ pub enum CommandError {
     TooLarge {
         /// The command's size.
         bytes: usize,
-        /// The limit.
+        /// The maximum size of a command, in bytes.
         max: usize,
     },
     /// The node rejected the command, or does not know its outcome.

@@ -37,14 +37,14 @@ pub trait MemoryState: Default + Send + 'static {
     fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>>;
 }
 
-/// The state and the index of the last entry that it includes.
+/// The application's in-memory state, and the index of the last entry that it includes.
 #[derive(Default)]
 pub(super) struct Applied<S> {
     pub(super) index: LogIndex,
     pub(super) state: S,
 }
 
-/// The state, shared between the apply worker and readers.
+/// The application's in-memory state, shared between the apply worker and readers.
 pub(super) struct SharedState<S>(Mutex<Applied<S>>);
 
 impl<S> SharedState<S> {

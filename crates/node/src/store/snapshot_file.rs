@@ -37,7 +37,8 @@ impl SnapshotFile {
         self.dir.join(&self.name)
     }
 
-    /// Returns the applied index and the state, or `None` if the file does not exist.
+    /// Returns the snapshot's applied index and serialized state, or `None` if the snapshot file does not
+    /// exist.
     pub(super) fn read(&self) -> io::Result<Option<(LogIndex, Bytes)>> {
         let mut content = match fs::read(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -55,7 +56,7 @@ impl SnapshotFile {
         Ok(Some((LogIndex(content.get_u64_le()), content)))
     }
 
-    /// Replaces the file atomically and durably.
+    /// Replaces the snapshot file atomically and durably.
     pub(super) fn write(&self, index: LogIndex, state: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         // Sync the parent even if the directory existed: another group's thread may have created it and not
@@ -73,7 +74,7 @@ impl SnapshotFile {
         sync_dir(&self.dir)
     }
 
-    /// Deletes the file durably, if it exists.
+    /// Deletes the snapshot file durably, if it exists.
     pub(super) fn remove(&self) -> io::Result<()> {
         match fs::remove_file(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

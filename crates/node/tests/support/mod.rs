@@ -33,7 +33,7 @@ pub(crate) type Applied = Arc<Mutex<Vec<Bytes>>>;
 struct Journal {
     applied: Applied,
     index: LogIndex,
-    /// A received snapshot.
+    /// The commands of a received snapshot that has not been activated yet.
     staged: Arc<Mutex<Option<Vec<Bytes>>>>,
     /// Whether a snapshot transfer has already failed at [`TORN`].
     was_torn: Arc<AtomicBool>,

@@ -114,7 +114,8 @@ impl World {
         panic!("the plans do not converge: {:?}", self.plan());
     }
 
-    /// Checks the invariants.
+    /// Checks the registry's invariants, for example that each group has a voter and at most one replica per
+    /// store.
     fn check(&self) {
         for group in self.registry.all_groups() {
             assert!(group.voters().count() > 0, "{} has no voter", group.name);
