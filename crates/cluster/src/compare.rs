@@ -42,18 +42,19 @@ mod verdict;
 
 pub use service::ReplicasService;
 
-/// Interval between checks for groups that are due.
+/// The interval at which the store looks for groups whose replicas are due to be compared.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Groups checked before the task yields.
+/// The number of groups that the task checks for a due replica comparison before it yields to the runtime.
 const GROUPS_PER_YIELD: usize = 256;
-/// Interval between comparisons of a state that has changed.
+/// The interval between comparisons of a group's replica hashes, if the group's state has changed.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Retry interval while some replicas are unreachable. It can be long, because a store's restart triggers a comparison
 /// anyway.
 const UNREACHABLE_RETRY_INTERVAL: Duration = Duration::from_secs(600);
-/// Retry interval while replicas differ, or change too fast to be compared.
+/// The interval before a group's replicas are compared again, while they differ or change too fast to be
+/// compared.
 const UNSETTLED_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum concurrent comparisons. `START_DELAY` is the delay between their starts.
+/// The most groups whose replicas are compared concurrently. `START_DELAY` is the delay between their starts.
 const CONCURRENCY_MAX: usize = 4;
 const START_DELAY: Duration = Duration::from_millis(20);
 /// Timeout for a replica to reach the requested log index.
@@ -67,7 +68,8 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// The member id of the `CORRUPT` alarm. It names no store, because the faulty replica is unknown.
 const ALARM_MEMBER_ID: u64 = 0;
 
-/// The replica set and log position at a comparison. While they are unchanged, no new comparison is needed.
+/// A group's replica set and log position when its replicas' hashes were compared. While they are unchanged,
+/// no new comparison is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Inputs {
     /// The stores that have a replica, each with the number of times that its process has started.
@@ -82,26 +84,27 @@ impl Inputs {
         Self { stores, applied }
     }
 
-    /// Returns whether a comparison is due, given the `last` one.
+    /// Returns whether a group's replicas are due to be compared again, given the `last` comparison.
     fn is_due(&self, last: Option<&Compared>, now: Instant) -> bool {
         let Some(last) = last else { return true };
         self.stores != last.about.stores || self.due_at(last).is_some_and(|at| now >= at)
     }
 
-    /// Returns when the next comparison is due if nothing else changes, or `None` if none is needed.
+    /// Returns when the group's replicas should next be compared if nothing else changes, or `None` if that
+    /// is not needed.
     fn due_at(&self, last: &Compared) -> Option<Instant> {
         let is_settled = last.outcome == Outcome::Same && last.about.applied == self.applied;
         (!is_settled).then(|| last.at + last.outcome.retry_interval())
     }
 }
 
-/// The result of a comparison.
+/// The result of comparing the state hashes of a group's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Same,
-    /// Some replicas could not be queried.
+    /// Some replicas could not be asked for their state hashes.
     Unknown,
-    /// The replicas differ, or the comparison must be repeated.
+    /// The replicas' state hashes differ, or their comparison must be repeated.
     Unsettled,
 }
 
@@ -160,7 +163,7 @@ pub struct Comparer {
 }
 
 impl Comparer {
-    /// Runs comparisons until `stop` is cancelled.
+    /// Compares the replicas of the groups that this store leads, until `stop` is cancelled.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         let Self { node, engine, registry, cluster, links } = self;
         ComparerState { node, engine, registry, cluster, links, lines: Arc::default() }
@@ -195,7 +198,8 @@ impl ComparerState {
         changes.mark_changed();
         let mut next = tokio::time::Instant::now() + POLL_INTERVAL;
         loop {
-            // Record store starts immediately, so that groups created afterwards can skip their first comparison.
+            // Record store starts as soon as the registry shows them, so that groups created afterwards can
+            // skip the first comparison of their replicas.
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep_until(next) => {}
@@ -233,7 +237,8 @@ impl ComparerState {
                 if busy.contains(&group) {
                     continue;
                 }
-                // Use the commit index: the applied index follows shortly, but triggers no change notification.
+                // Use the commit index in place of the applied index, which follows shortly but triggers no
+                // change notification.
                 let applied = self.node.progress(group).map_or(LogIndex::ZERO, |(commit, _)| commit);
                 let about = Inputs::of(&registry, record, applied);
                 let (last, now) = (compared.get(&group), Instant::now());
@@ -391,7 +396,8 @@ impl ComparerState {
         let mut answers: FuturesUnordered<_> =
             asked.map(|store| self.hash_on(store, keyspace, index)).collect();
         let mut hashes = BTreeMap::new();
-        // If one replica cannot hash at this index, returning drops and cancels the other requests.
+        // If one replica cannot hash its state at this log index, returning drops and cancels the hash
+        // requests to the others.
         while let Some((store, hash)) = answers.next().await {
             if let Some(hash) = hash? {
                 hashes.insert(store, hash);
@@ -458,7 +464,7 @@ impl ComparerState {
         registry.stores.get(&store.0).map_or_else(|| store.to_string(), |store| store.name.clone())
     }
 
-    /// Clears the `CORRUPT` alarm, if an earlier comparison raised it.
+    /// Clears the keyspace's `CORRUPT` alarm, if an earlier comparison of its replicas raised it.
     async fn clear_alarm(&self, keyspace: &Keyspace) {
         if is_alarmed(keyspace) {
             tracing::warn!(group = %keyspace.group(), "the replicas match again: clearing the CORRUPT alarm");
@@ -485,7 +491,7 @@ enum HashMiss {
     Behind,
 }
 
-/// Returns whether a comparison has raised the `CORRUPT` alarm on this keyspace.
+/// Returns whether a comparison of this keyspace's replicas has raised the `CORRUPT` alarm.
 fn is_alarmed(keyspace: &Keyspace) -> bool {
     let corrupt = i32::from(AlarmType::Corrupt);
     keyspace.alarms().iter().any(|alarm| alarm.alarm == corrupt && alarm.member_id == ALARM_MEMBER_ID)
@@ -511,8 +517,8 @@ fn hashed(group: GroupId, hash: Result<StateHash, StoreError>) -> Result<Option<
     }
 }
 
-/// Records a finished comparison and returns its group. A group whose comparison panicked stays marked as busy, so it
-/// is not retried.
+/// Records a finished comparison of a group's replicas, and returns that group. A group whose comparison
+/// panicked stays marked as busy, so it is not retried.
 fn note(
     done: Option<Result<(GroupId, Inputs, Outcome), JoinError>>,
     compared: &mut BTreeMap<GroupId, Compared>,

@@ -39,8 +39,8 @@ pub struct InitialStore {
     pub address: HostPort,
 }
 
-/// A marker file for `pontoon inspect`. It is only informational; a metadata record in the log is what prevents a
-/// restart.
+/// The file that tells `pontoon inspect` that the directory's store was removed from its cluster. It is only
+/// informational; a metadata record in the log is what prevents a restart.
 const GONE: &str = "GONE";
 
 /// Returns whether the directory belongs to a store that left its cluster or was kicked.
@@ -48,7 +48,8 @@ pub fn is_gone(dir: &Path) -> bool {
     dir.join(GONE).exists()
 }
 
-/// Writes the marker file that `is_gone` checks, with `reason` as its contents.
+/// Writes the file that marks the directory of a store that was removed from its cluster (see `is_gone`),
+/// with `reason` as its contents.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -56,7 +57,7 @@ pub fn mark_gone(dir: &Path, reason: &str) -> io::Result<()> {
     std::fs::write(dir.join(GONE), reason)
 }
 
-/// Removes the marker of [`mark_gone`], if there is one.
+/// Removes the file with which [`mark_gone`] marks the directory of a removed store, if there is one.
 pub(crate) fn unmark_gone(dir: &Path) -> io::Result<()> {
     if is_gone(dir) { std::fs::remove_file(dir.join(GONE)) } else { Ok(()) }
 }

@@ -36,7 +36,7 @@ pub enum Severity {
     Down,
     /// Requests are served, but more slowly, or one more failure would cause an outage.
     Risk,
-    /// Informational only.
+    /// The problem is only informational, and the cluster still counts as healthy.
     Note,
 }
 

@@ -44,7 +44,7 @@ struct Entries {
 pub(crate) enum Hosted {
     /// An etcd keyspace.
     Kv(Arc<Keyspace>),
-    /// A plain log.
+    /// The state of a log group: an append-only sequence of entries that clients read and tail.
     Log(Arc<LogState>),
 }
 
@@ -122,7 +122,7 @@ impl KeyspaceDirectory {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(group);
     }
 
-    /// Takes the groups that were prioritized since the last call.
+    /// Removes and returns the groups that should be opened first because a client is waiting for them.
     pub(crate) fn take_asked(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -138,7 +138,8 @@ impl KeyspaceDirectory {
         self.note(record, own, None);
     }
 
-    /// Like `follow`, and also registers the newly opened local replica.
+    /// Updates a group's entry from its registry record, like `follow`, and also registers the newly opened
+    /// local replica.
     pub(crate) fn open(&self, record: &GroupRecord, own: StoreId, hosted: Hosted) {
         self.note(record, own, Some(hosted));
     }
@@ -199,7 +200,8 @@ impl KeyspaceDirectory {
         self.read().by_name.get(name) == Some(&group)
     }
 
-    /// Returns whether this store has reconciled the group at least once.
+    /// Returns whether the directory has an entry for the group, which it gets when this store first
+    /// processes the group's registry record.
     pub fn knows(&self, group: GroupId) -> bool {
         self.read().by_group.contains_key(&group)
     }

@@ -28,15 +28,17 @@ use crate::peers;
 
 /// Maximum groups per request, which keeps it below the peer listener's size limit for any values.
 const GROUPS_PER_REQUEST_MAX: usize = 512;
-/// Retry interval for a store that cannot be notified.
+/// The retry interval when the log positions of this store's dormant (unopened) replicas cannot be sent to
+/// another store.
 const RETRY: Duration = Duration::from_secs(2);
 /// The time that the readiness check gives another store to compare the log positions of this store's dormant
 /// replicas with its own.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay after waking a dormant replica whose log position differs from that on another store.
+/// The pause after a dormant (unopened) replica is queued for opening because its log position differs from
+/// that on another store.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum time that a status query waits for a woken keyspace to open and have a leader. The query then proceeds
-/// anyway.
+/// The longest time that a status query waits for a dormant (unopened) keyspace to open and have a leader.
+/// The query then proceeds anyway.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Leaves idle keyspaces dormant if the store has more than `open_max` replicas. It reads the disk, and must be called
@@ -155,7 +157,8 @@ impl Positions {
         }
     }
 
-    /// Sends the positions to one store. Returns the groups in which that store is ahead.
+    /// Sends the last log indexes of this store's dormant (unopened) replicas to `store`. Returns the groups
+    /// in which that store is ahead.
     async fn send_positions(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
         let address = self.node.transport().peer_address(store);
         let channel = address.and_then(|address| peers::channel(&address, self.links.clone()));

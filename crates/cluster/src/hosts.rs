@@ -31,7 +31,8 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
         return Some(HostMeaning::Cluster);
     }
     if let Some(group) = registry.groups.aliased(&host) {
-        // The name of a deleted keyspace may belong to another one by now.
+        // The alias belongs to a soft-deleted keyspace, whose name another keyspace may have taken by now.
+        // Change the name so that it cannot match that one.
         let name =
             if group.retired.is_some() { format!("{} (deleted)", group.name) } else { group.name.clone() };
         return Some(HostMeaning::Keyspace(name.into()));
@@ -110,7 +111,8 @@ pub(crate) fn member_address(
 pub(crate) async fn resolve(host: String) -> BTreeSet<IpAddr> {
     let lookup = async {
         let permit = LOOKUPS.acquire().await.ok()?;
-        // The thread holds the permit, because a timeout cannot cancel the blocking call.
+        // The blocking thread holds the DNS lookup's semaphore permit, because a timeout cannot cancel the
+        // blocking call.
         let lookup = tokio::task::spawn_blocking(move || (permit, (host, 0).to_socket_addrs()).1);
         Some(lookup.await.ok()?.ok()?.map(|address| address.ip()).collect())
     };
@@ -152,8 +154,8 @@ pub(crate) async fn own_host<F: Future<Output = BTreeSet<IpAddr>>>(
             continue;
         }
         let leads_here = addresses.is_subset(&resolve(advertised.trim_matches(['[', ']']).to_owned()).await);
-        // With one wildcard DNS record, any of these names may lead to any store. So this store's certificate
-        // must cover the names of all stores.
+        // With one wildcard DNS record, any of the keyspace's per-store host names may lead to any store. So
+        // this store's certificate must cover the names of all stores.
         let covers_all = || {
             hosts()
                 .filter_map(|it| sibling(registry, &group.name, &candidate, it))

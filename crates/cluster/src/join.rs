@@ -35,9 +35,10 @@ pub use service::{JoinAttempt, JoinAudit, MembershipService};
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a join request. The other store may have to wait for its cluster's disks.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
-/// An unchanged reason for waiting is logged again after this many rounds.
+/// A joining store logs an unchanged reason for waiting again after this many rounds of join requests.
 const LOG_EVERY_ATTEMPTS: u64 = 10;
-/// The most peer addresses to collect from responses. A join never needs more.
+/// The most peer addresses that a joining store collects from the responses to its join requests. A join
+/// never needs more.
 const REMOTES_MAX: usize = 64;
 
 /// Retries until the cluster admits this store, and records the result in `note` (the contents of the `JOIN`

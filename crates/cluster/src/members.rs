@@ -44,7 +44,8 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
-/// The throttle for membership changes: `MovePace` combined with a real clock.
+/// The throttle for the groups' membership changes: the adaptive pause between them (`MovePace`), driven by a
+/// real clock.
 struct StepThrottle {
     origin: Instant,
     pace: MovePace,
@@ -63,7 +64,8 @@ impl StepThrottle {
         self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed() >= DRAIN_DELAY
     }
 
-    /// Drops the drain timers of replicas that no longer exist.
+    /// Drops the timers that delay the removal of replicas, for those replicas that the registry no longer
+    /// lists.
     fn forget_removed(&mut self, registry: &Registry) {
         self.draining.retain(|(group, replica), _| {
             let there = registry.group(*group).and_then(|group| group.on(replica.store.0));
@@ -87,7 +89,8 @@ impl StepThrottle {
         self.pace.stepped(self.now());
     }
 
-    /// Returns the time until the next step is allowed, or the polling interval if it is allowed now.
+    /// Returns the time until the throttle allows the next membership change, or the polling interval if it
+    /// allows one now.
     fn wait(&self) -> Duration {
         match self.pace.wait(self.now()) {
             Duration::ZERO => BUSY_INTERVAL,
@@ -96,7 +99,8 @@ impl StepThrottle {
     }
 }
 
-/// The timeout for a group to confirm its leader. It is short because the other groups wait meanwhile, and the next poll retries.
+/// The timeout for a group's quorum to confirm this store as its leader. It is short because the membership
+/// changes of other groups wait meanwhile, and the next poll retries.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The task that makes each group's membership match the registry.
@@ -109,7 +113,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Runs until `stop` is cancelled.
+    /// Makes the groups' Raft membership match the registry, until `stop` is cancelled.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         self.run_with(Downtime::default(), stop)
     }
@@ -249,7 +253,8 @@ impl Members {
         let drains = replica.state() == ReplicaState::Removing
             && !pace.is_drained(group.id(), id)
             && (id == core.id || is_responsive(core, id));
-        // A change in progress completes by itself. A new one starts only when the throttle allows it.
+        // A membership change in progress completes by itself. A new one starts only when the throttle allows
+        // it.
         let waits = drains
             || core.server_changes.iter().any(|(changing, _)| *changing == id)
             || !(pace.may_step() || is_repair(group, &observed(&self.node).alive));
@@ -263,8 +268,8 @@ impl Members {
             ReplicaState::Joining | ReplicaState::JoiningLearner if waits => None,
             ReplicaState::Joining => self.add(group, self.node.add_server(group.id(), id), pace).await,
             ReplicaState::JoiningLearner if id == core.id => {
-                // This replica is the leader, so transfer the leadership. The next leader demotes it to a
-                // learner.
+                // The replica to be demoted is the leader, so transfer the leadership. The next leader
+                // demotes it to a learner.
                 if core.transferring_to.is_none() {
                     let _ = self.node.transfer_leadership(group.id(), None).await;
                 }
@@ -281,8 +286,8 @@ impl Members {
             }
             ReplicaState::Removing if waits => None,
             ReplicaState::Removing if id == core.id && configuration.voters.len() > 1 => {
-                // This replica is the leader, so transfer the leadership. The next leader removes it. If the
-                // transfer cannot start, this replica removes itself.
+                // The replica to be removed is the leader, so transfer the leadership. The next leader
+                // removes it. If the transfer cannot start, this replica removes itself.
                 match self.node.transfer_leadership(group.id(), None).await {
                     Ok(()) => None,
                     Err(_) => self.remove(group, id, pace).await,
@@ -365,7 +370,7 @@ impl Members {
                     tracing::info!(?change, "applied a registry change");
                 }
             }
-            // Another store changed the registry first.
+            // The registry refused the change as stale, because another store changed the registry first.
             Ok(reply) => {
                 tracing::debug!(?change, error = reply.error, "a registry change was refused as stale");
             }
@@ -431,7 +436,7 @@ fn is_repair(group: &GroupRecord, alive: &BTreeSet<u64>) -> bool {
     group.replicas.iter().filter(has_data).any(|replica| !alive.contains(&replica.store))
 }
 
-/// Returns whether a replica has reached its desired state.
+/// Returns whether a replica is an established voter or learner, and is not being added or removed.
 pub fn is_settled(replica: &ReplicaRecord) -> bool {
     matches!(replica.state(), ReplicaState::Voter | ReplicaState::Learner)
 }

@@ -6,30 +6,34 @@ use std::time::Duration;
 
 use pontoon_flow::LatencyBaseline;
 
-/// The minimum length of a sampling interval.
+/// The minimum length of an interval over which command latency is sampled to throttle replica moves.
 const JUDGE_MS: u64 = 100;
-/// The minimum number of commands in a sampling interval. Fewer are not a meaningful sample.
+/// The minimum number of commands in an interval for sampling command latency. Fewer are not a meaningful
+/// sample.
 const JUDGE_COMMANDS: u64 = 32;
-/// A sampling interval ends after this long even if it has too few commands.
+/// An interval for sampling command latency ends after this long, even if too few commands have completed in
+/// it.
 const JUDGE_MS_MAX: u64 = 1_000;
-/// The first non-zero pause between two steps.
+/// The shortest non-zero pause between two steps of replica moves or leadership transfers.
 const PAUSE_MS_MIN: u64 = 20;
-/// The longest pause, so that moves progress however busy the clients are. It is short because a store leads
-/// hundreds of groups, and an operator who adds a store waits for their moves. Also, on a machine of varying
-/// speed, latency exceeds the baseline half of the time. With a limit four times as high, clients see the
-/// same p99, and the moves take more than three times as long.
+/// The longest pause between two steps of replica moves or leadership transfers, so that moves progress
+/// however busy the clients are. It is short because a store leads hundreds of groups, and an operator who
+/// adds a store waits for their moves. Also, on a machine of varying speed, latency exceeds the baseline half
+/// of the time. With a limit four times as high, clients see the same p99, and the moves take more than three
+/// times as long.
 const PAUSE_MS_MAX: u64 = 250;
 
 /// One store's throttle for moves. See the module documentation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MovePace {
-    /// The current pause between two steps.
+    /// The current pause between two steps of replica moves or leadership transfers.
     pause_ms: u64,
     stepped_at: Option<u64>,
     judged_at: u64,
-    /// Whether a move was in progress during the current sampling interval.
+    /// Whether a replica move was in progress during the current interval for sampling command latency.
     working: bool,
-    /// The node's counters at the start of the interval: completed commands, and their total latency in microseconds.
+    /// The node's counters at the start of the current latency sampling interval: completed commands, and
+    /// their total latency in microseconds.
     counted: (u64, u64),
     usual: LatencyBaseline,
 }
@@ -54,17 +58,17 @@ impl MovePace {
         (self.judged_at, self.counted, self.working) = (now, counted, false);
     }
 
-    /// Whether the next step may be taken now.
+    /// Returns whether the throttle allows the next step of a replica move or leadership transfer now.
     pub(crate) fn may_step(&self, now: u64) -> bool {
         self.wait(now).is_zero()
     }
 
-    /// Records that a step was taken.
+    /// Records that a step of a replica move or leadership transfer was taken, which starts a pause.
     pub(crate) fn stepped(&mut self, now: u64) {
         self.stepped_at = Some(now);
     }
 
-    /// Returns the time until the next step is allowed.
+    /// Returns the time until the throttle allows the next step of a replica move or leadership transfer.
     pub(crate) fn wait(&self, now: u64) -> Duration {
         let at = self.stepped_at.map_or(now, |at| at + self.pause_ms);
         Duration::from_millis(at.saturating_sub(now))

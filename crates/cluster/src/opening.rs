@@ -32,11 +32,11 @@ struct Wanted {
     has_leftover: bool,
 }
 
-/// The result of checking one group against the registry.
+/// The result of checking this store's replica of one group against the registry.
 enum Action {
-    /// The local state matches the registry.
+    /// This store's replica of the group, or its absence, matches the registry.
     Done,
-    /// An action failed and must be retried.
+    /// Reconciling the group's local replica with the registry failed, and must be retried.
     Again,
     /// The local replica must be opened.
     Opens(Box<Wanted>),
@@ -146,7 +146,8 @@ impl Reconciler {
         self.node.failures().around_async(DriverStep::DestroyState, destroyed).await
     }
 
-    /// Reconciles one group, except for opening its replica, which the caller does in a batch.
+    /// Reconciles this store's replica of one group with the registry, except for opening the replica, which
+    /// the caller does in a batch.
     async fn check(&self, record: &GroupRecord) -> Action {
         let (group, store) = (record.id(), self.node.store());
         let own = record.on(store.0).map(|r| r.id());
@@ -167,7 +168,8 @@ impl Reconciler {
             return Action::Done;
         };
         if dormant::stays(&self.node, record) && !self.directory.is_open(group) {
-            // Drop the directory entry, which an older registry may have pointed at another store.
+            // The replica stays unopened. Drop the group's entry in the keyspace directory, which an older
+            // registry may have pointed at another store.
             self.directory.remove(group);
             return Action::Done;
         }
@@ -212,7 +214,8 @@ impl Reconciler {
                 let (group, store) = (record.id(), self.node.store());
                 match opened {
                     Ok(hosted) => {
-                        // Any leftover state of an earlier replica was deleted before opening.
+                        // Any leftover state of an earlier replica of this group was deleted before opening,
+                        // so that replica's destruction is complete.
                         self.directory.destroyed(group);
                         self.directory.open(record, store, hosted);
                     }
@@ -237,7 +240,8 @@ impl Reconciler {
         }
         let mut again = Vec::new();
         for one in wanted {
-            // The failed batch may have opened the group with a state machine whose handle was lost.
+            // Close the group first: the batch that panicked may have opened it with a state machine whose
+            // read handle was lost.
             self.node.close_group(one.record.id()).await;
             again.extend(self.open_all(vec![one]).await);
         }

@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 
 use crate::random::{random_id, random_u64};
 
-/// The prefix that makes a token recognizable wherever it appears.
+/// The prefix that makes an operator's login token recognizable wherever it appears.
 const PREFIX: &str = "ptn_";
 const ID_DIGITS: usize = 16;
 /// The minimum secret length: 128 bits, which cannot be guessed.

@@ -19,7 +19,7 @@ pub struct Patience {
 }
 
 impl Patience {
-    /// Starts the timeout now.
+    /// Starts the timeout that all retried start-up steps share.
     #[expect(clippy::new_without_default, reason = "it depends on when it is made")]
     pub fn new() -> Self {
         Self { until: Instant::now() + TIMEOUT }

@@ -9,7 +9,8 @@ use tonic::transport::{Channel, Endpoint};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Returns a channel that connects on first use; `None` if `address` is invalid.
+/// Returns a gRPC channel to another store's peer listener, which connects on first use; `None` if `address`
+/// is invalid.
 pub(crate) fn channel(address: &str, tls: Option<ClientTls>) -> Option<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
     let endpoint = endpoint

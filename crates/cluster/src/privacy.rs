@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::Mode;
 
-/// The permission bits of the group and of other users.
+/// The Unix file permission bits for the file's group and for other users.
 const OTHERS: u32 = 0o077;
 
 /// Sets the umask so that new files have at most mode 0600 and new directories 0700, regardless of the inherited umask.
@@ -24,7 +24,8 @@ pub fn narrow(dir: &Path) {
             changed,
             "the data directory was open to other users; restricted it to its owner"
         ),
-        // The volume may be owned by another user and only be writable for this one.
+        // Only warn that the permissions cannot be changed: the volume may belong to another user, and merely
+        // be writable for this one.
         Err(error) => tracing::warn!(
             dir = %dir.display(),
             %error,

@@ -28,7 +28,7 @@ use crate::revive::Revivals;
 use crate::vitals;
 use crate::whereabouts::Whereabouts;
 
-/// How long to wait before a step that failed is tried again.
+/// The delay before a failed step of reconciling this store with the registry is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 static DESTROYED: LogDigest = LogDigest::new("destroying more orphaned states");
@@ -74,16 +74,17 @@ pub struct Followed {
 
 /// The result of a sweep for orphaned states: state-machine data whose replica has no Raft log.
 enum Swept {
-    /// No orphaned state is left.
+    /// No orphaned state (state-machine data without a Raft log) is left.
     All,
-    /// Some states belong to groups that the local registry does not know yet.
+    /// Some state-machine data belongs to groups that the local registry does not know yet, and is kept for
+    /// now.
     TooNew,
-    /// The sweep failed and must be retried.
+    /// The sweep for state-machine data without a Raft log failed, and must be retried.
     Failed,
 }
 
 impl Reconciler {
-    /// Reconciles until `stop` is cancelled.
+    /// Reconciles this store's peer connections and replicas with the registry, until `stop` is cancelled.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
         self.reconcile(stop).boxed()
     }
@@ -256,7 +257,7 @@ impl Reconciler {
                 tracing::error!(%error, "cannot list the states of groups");
                 return Swept::Failed;
             }
-            // Fails only while the runtime stops.
+            // The blocking task fails only while the runtime shuts down.
             Err(_) => return Swept::Failed,
         };
         let (mut swept, mut orphans) = (Swept::All, Vec::new());
@@ -270,7 +271,7 @@ impl Reconciler {
                     log.tombstone(group).is_some_and(|destroyed| own.number <= destroyed.number)
                 }),
                 None if group.0 < registry.next_group => true,
-                // After a restart, the local registry may not know this group yet.
+                // After a restart, the local registry may not know this group yet, so keep the group's data.
                 None => {
                     swept = Swept::TooNew;
                     false

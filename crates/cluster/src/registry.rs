@@ -14,7 +14,7 @@ pub async fn change_registry(node: &Node, change: meta_command::Change) -> Resul
         node.failures().reach(step.before());
     }
     let reply = node.propose(META_GROUP, MetaCommand { change: Some(change) }.to_bytes()).await?;
-    // The reply comes from this process's own state machine.
+    // Decoding should not fail, because the reply comes from this process's own registry state machine.
     let reply = MetaReply::decode(reply).unwrap_or_else(|error| MetaReply {
         error: format!("the registry's reply cannot be decoded: {error}"),
         ..MetaReply::default()

@@ -43,12 +43,14 @@ impl fmt::Display for CannotGoOn {
 
 impl std::error::Error for CannotGoOn {}
 
-/// The restart history that a process inherits from its predecessor.
+/// The history of a store's self-restarts after fatal errors, which each process inherits from its
+/// predecessor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Past {
     /// The number of times that the store has restarted itself.
     pub restarts: u64,
-    /// The number of consecutive restarts, which determines the back-off.
+    /// The number of consecutive self-restarts after fatal errors, which determines the back-off before the
+    /// next one.
     in_a_row: u32,
     /// Whether the `ready` line has already been printed.
     announced: bool,
@@ -72,7 +74,8 @@ impl Past {
         })
     }
 
-    /// Returns the history for the next process and the delay before it starts, or `None` if a restart would not help.
+    /// Returns the restart history to pass to the next process and the delay before it starts, or `None` if a
+    /// restart would not help.
     fn next(&self, error: &anyhow::Error, ran: Duration, announced: bool) -> Option<(Self, Duration)> {
         // If the first process fails during start-up, leave that to the operator or supervisor that started it.
         let is_ours = error.is::<CannotGoOn>() || (self.restarts > 0 && exit_code(error) == 1);

@@ -16,7 +16,7 @@ pub struct Revivals(BTreeMap<GroupId, (Instant, Duration)>);
 impl Revivals {
     /// Returns whether a failed replica should be reopened now, and records the attempt if so.
     pub(crate) fn is_due(&mut self, group: GroupId, now: Instant) -> bool {
-        // Forget replicas that have not failed again for a while.
+        // Drop the back-off of replicas that have not failed again for a while.
         self.0.retain(|_, (at, backoff)| now.duration_since(*at) < 2 * *backoff + BACKOFF_MAX);
         let backoff = match self.0.get(&group) {
             Some((at, backoff)) if now.duration_since(*at) < *backoff => return false,

@@ -6,7 +6,8 @@ use pontoon_node::Node;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Timeout for the leadership transfers. Most take one round trip, and the remaining groups hold ordinary elections.
+/// The timeout for transferring this store's leaderships at shutdown. Most transfers take one round trip, and
+/// the remaining groups hold ordinary elections.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Cancels the token at the first SIGTERM or SIGINT and ends the process at the second.

@@ -10,40 +10,44 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::reach::{leads, reached};
 
-/// A difference of up to this many leaderships is always tolerated.
+/// The leader balancer always tolerates a difference of up to this many leaderships between two stores.
 const DIFFERENCE_MIN: usize = 8;
 /// A difference of up to the store's leader count divided by this is also tolerated.
 const DIFFERENCE_DIVISOR: usize = 4;
 /// The minimum batch size of leadership transfers. It is small because each transfer briefly stalls its group.
 const BATCH_MIN: usize = 4;
-/// The batch size grows to the store's leader count divided by this, because scanning many groups costs more than the transfers.
+/// A batch of leadership transfers grows to the store's leader count divided by this, because scanning many
+/// groups costs more than the transfers.
 const BATCH_DIVISOR: usize = 256;
-/// The number of consecutive checks that must find an imbalance, because leaders move by themselves after a restart.
+/// The number of consecutive checks that must find uneven leader counts before leaderships are transferred,
+/// because leaders move by themselves after a restart.
 const IMBALANCED_CHECKS_MIN: u32 = 3;
 /// A scan of all groups is followed by a cool-down of this many times its duration.
 const COOL_DOWN_FACTOR: u32 = 20;
 
-/// The balancer's state between checks.
+/// The state that the leader balancer keeps between its checks of the stores' leader counts.
 #[derive(Debug, Default)]
 pub(crate) struct Spread {
     imbalanced_checks: u32,
     cool_down_until: Option<Instant>,
-    /// Whether a check was skipped because of the cool-down.
+    /// Whether a check of the leader balance was skipped, because the cool-down after the last scan of all
+    /// groups had not ended.
     is_due: bool,
 }
 
 impl Spread {
-    /// Postpones balancing in favour of more urgent work.
+    /// Postpones the balancing of leaders in favour of more urgent work.
     pub(crate) fn wait(&mut self) {
         self.imbalanced_checks = 0;
     }
 
-    /// Returns whether the last check found an imbalance or was skipped.
+    /// Returns whether the last check of the stores' leader counts found an imbalance or was skipped.
     pub(crate) fn is_pending(&self) -> bool {
         self.imbalanced_checks > 0 || self.is_due
     }
 
-    /// Checks the balance, and transfers some leaderships if that improves it.
+    /// Checks whether the stores lead similar numbers of groups, and transfers some of this store's
+    /// leaderships if that improves the balance.
     pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
         let began = Instant::now();
         self.is_due = self.cool_down_until.is_some_and(|until| began < until);

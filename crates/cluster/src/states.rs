@@ -13,11 +13,11 @@ use pontoon_storage::LogStore;
 
 use crate::error::UsageError;
 
-/// Polling interval of the background maintenance.
+/// The polling interval of the key-value engine's background maintenance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while the store waits for its registry, without which it cannot start.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum bytes of log entries per read.
+/// The most bytes of Raft log entries that are read from the log store at once.
 const PAGE_BYTES: u64 = 1 << 20;
 
 /// Opens the key-value engine. A damaged or incomplete engine is quarantined and replaced by an empty one, if all
@@ -37,7 +37,8 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
     };
     let only_here = only_here(log).with_context(cannot)?;
     if !only_here.is_empty() {
-        // Prefer a partly readable engine to losing the only copy.
+        // Use the damaged key-value engine if possible: partly readable data is better than losing a group's
+        // only copy.
         if Engine::clear_suspect_marker(kv).with_context(cannot)? {
             tracing::error!(error = %damage, "the key-value engine is damaged, but holds the only copy of some data: \
                 using it as it is");
@@ -133,7 +134,8 @@ pub async fn look_after(engine: Engine, node: Node) {
     }
 }
 
-/// Returns whether every group of this store has its state.
+/// Returns whether every replica on this store has its state-machine data, so that none is still to be
+/// fetched from another store.
 fn is_complete(engine: &Engine, node: &Node) -> bool {
     let is_there = |group: &GroupId| node.progress(*group).is_some() || node.dormant_at(*group).is_some();
     node.lost_states().is_empty()

@@ -18,7 +18,8 @@ pub(crate) struct Survey {
     with_extra_members: BTreeSet<GroupId>,
 }
 
-/// The inputs of a check.
+/// The registry, leadership counters and reachable stores as of one check for changes of leaders, members and
+/// stores.
 #[derive(Debug)]
 struct Seen {
     registry: Arc<Registry>,

@@ -43,7 +43,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Creates an empty set. Its tasks are expected to end when `stop` is cancelled.
+    /// Creates an empty set of background tasks. They are expected to end when `stop` is cancelled.
     pub fn new(stop: CancellationToken) -> Self {
         Self { tracker: TaskTracker::new(), stop, failed: Arc::default() }
     }
@@ -72,14 +72,15 @@ impl Tasks {
         });
     }
 
-    /// Waits until all tasks have ended.
+    /// Waits until all of the store's background tasks have ended.
     pub async fn end(&self) {
         self.tracker.close();
         self.tracker.wait().await;
     }
 }
 
-/// Waits for a fatal error, and returns its reason.
+/// Waits for a fatal error of the node, the key-value engine, the registry or a background task, and returns
+/// its reason.
 pub async fn until_failed(node: &Node, engine: &Engine, tasks: &Tasks) -> String {
     let mut stopped = node.stopped_replicas();
     tokio::select! {

@@ -17,15 +17,16 @@ use tokio::sync::watch;
 
 use crate::address::{HostPort, NamedAddress};
 
-/// Time spent on one address before trying the other. It covers several connection attempts with back-off.
+/// The time for which an unreachable store is dialled at one of its two candidate addresses before the other
+/// is tried. It covers several connection attempts with back-off.
 const SWITCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Peer addresses from sources other than the registry, by store name.
 #[derive(Debug)]
 pub struct Whereabouts {
-    /// The addresses from `--dial`, which override all others.
+    /// The peer addresses from `--dial`, by store name. They override all other sources.
     fixed: BTreeMap<String, String>,
-    /// The addresses from `--initial-cluster`.
+    /// The peer addresses from `--initial-cluster`, by store name.
     given: BTreeMap<String, String>,
     /// The stores that are currently dialled at their `--initial-cluster` address.
     elsewhere: Mutex<BTreeSet<u64>>,
@@ -55,13 +56,14 @@ impl Whereabouts {
         known.unwrap_or(&store.peer_address).clone()
     }
 
-    /// Returns whether the store has two candidate addresses.
+    /// Returns whether the store's registered peer address differs from its `--initial-cluster` address, and
+    /// `--dial` does not override both.
     fn has_two_addresses(&self, store: &StoreRecord) -> bool {
         let given = self.given.get(&store.name);
         !self.fixed.contains_key(&store.name) && given.is_some_and(|given| *given != store.peer_address)
     }
 
-    /// Switches the store to its other candidate address.
+    /// Switches between dialling the store at its registered address and at its `--initial-cluster` address.
     fn switch_address(&self, store: u64) {
         let mut turns = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
         if !turns.remove(&store) {
@@ -70,7 +72,8 @@ impl Whereabouts {
     }
 }
 
-/// Runs forever, alternating between the candidate addresses of unreachable stores.
+/// Runs forever. Dials each unreachable store alternately at its registered address and at its
+/// `--initial-cluster` address.
 pub async fn seek(
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,

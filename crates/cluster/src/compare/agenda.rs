@@ -12,17 +12,17 @@ pub(super) struct Agenda {
 }
 
 impl Agenda {
-    /// Schedules `groups` for the next check.
+    /// Schedules `groups` for the next check of whether their replicas are due to be compared.
     pub(super) fn add(&mut self, groups: impl IntoIterator<Item = GroupId>) {
         self.next.extend(groups);
     }
 
-    /// Schedules `group` for the first check at or after `at`.
+    /// Schedules `group` to be checked for a due replica comparison, at the first check at or after `at`.
     pub(super) fn add_at(&mut self, at: Instant, group: GroupId) {
         self.later.insert((at, group));
     }
 
-    /// Takes the groups that are scheduled up to `now`.
+    /// Removes and returns the groups that should be checked for a due replica comparison by `now`.
     pub(super) fn take(&mut self, now: Instant) -> BTreeSet<GroupId> {
         while self.later.first().is_some_and(|(at, _)| *at <= now) {
             self.next.extend(self.later.pop_first().map(|(_, group)| group));

@@ -16,7 +16,8 @@ use tonic::{Request, Response, Status};
 use super::{HashMiss, hashed, own_hash};
 use crate::peers::check_cluster;
 
-/// Maximum concurrent hash requests. Each holds a read snapshot and uses part of a core.
+/// The most concurrent requests to hash a replica's state. Each holds a read snapshot and uses part of a CPU
+/// core.
 const HASH_REQUESTS_MAX: usize = 16;
 
 /// The `Replicas` gRPC service of the peer listener.
@@ -79,7 +80,8 @@ impl Replicas for ReplicasService {
         let reason = format!("it differs from the majority's state after entry {index}");
         tracing::error!(%group, index, "the state of a local replica has diverged: {reason}");
         if self.node.wake(group, Need::Now) {
-            // The leader retries at its next comparison.
+            // The leader repeats this request to replace the state when it next compares the group's
+            // replicas.
             return Err(Status::unavailable("the replica is being opened"));
         }
         self.node.replace_state(group, reason).await.map_err(Status::failed_precondition)?;

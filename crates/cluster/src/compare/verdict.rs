@@ -9,13 +9,14 @@ use pontoon_raft_core::types::StoreId;
 pub(crate) enum Verdict {
     /// All replicas match.
     Same,
-    /// The replicas that responded match, but some did not respond.
+    /// The replicas that returned a state hash match, but some replicas did not respond.
     Unknown,
     /// The replicas on these stores differ from a majority.
     Wrong(BTreeSet<StoreId>),
     /// The replicas differ, and no majority agrees.
     Undecided {
-        /// Whether all voters responded, so that no majority can emerge.
+        /// Whether all voters returned a state hash, so that no later response can form a majority for one
+        /// hash.
         for_good: bool,
     },
 }

@@ -16,10 +16,11 @@ use super::{Problem, Severity, groups, problems};
 
 /// A follower that has not responded for this long counts as unresponsive rather than slow.
 const UNRESPONSIVE_MS: u64 = 2000;
-/// The smallest apply backlog that is reported. Fewer entries are applied almost at once.
+/// The smallest number of committed but unapplied entries that is reported as a problem. Fewer are applied
+/// almost at once.
 const UNAPPLIED_MIN: u64 = 2000;
-/// The fair queue is reported as the cause if the p99 wait is at least this long and at least `QUEUED_REQUESTS_MIN` requests
-/// waited.
+/// A store's fair queue, which shares its capacity among keyspaces, is reported as the cause of slow requests
+/// if their p99 wait in it is at least this long and at least `QUEUED_REQUESTS_MIN` requests waited.
 const QUEUED_P99_MIN_US: u64 = 5000;
 const QUEUED_REQUESTS_MIN: u64 = 100;
 
@@ -31,7 +32,7 @@ pub struct Explanation {
     /// [`Severity::Down`]: the group accepts no writes. [`Severity::Risk`]: it accepts writes, but may be slow. `None`: it is
     /// healthy.
     pub state: Option<Severity>,
-    /// The cause.
+    /// The problem that explains why the group rejects writes or is slow, if there is one.
     pub cause: Option<Problem>,
     /// Other problems of the group's stores, which do not explain its condition.
     pub also: Vec<Problem>,
@@ -92,7 +93,8 @@ fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     looks.into_iter().find_map(|look| look(facts, group))
 }
 
-/// Reports an unfinished restore as an outage, because the keyspace serves no requests until it completes.
+/// Reports an unfinished restore from a backup as an outage, because the keyspace serves no requests until it
+/// completes.
 fn restored(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     groups::restored(facts, group).map(|problem| Problem { severity: Severity::Down, ..problem })
 }
@@ -227,7 +229,7 @@ fn leader_cannot_write(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
         let all: Vec<_> = group.stores.iter().copied().filter(stuck).collect();
         let names = facts.names(all.iter().copied());
         let what = format!("{} is led by {name}, whose disk hangs", titled(group));
-        // If too many disks hang, no other store could take over.
+        // If the disks of too many of the group's stores hang, no other store could take over the leadership.
         let next = match all.len() * 2 >= group.stores.len() && all.len() > 1 {
             true => {
                 format!("check the disks of {}: writes resume when a majority of them works", listed(&names))

@@ -79,7 +79,7 @@ pub(super) fn alarmed(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
 pub(super) fn differs(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let corrupt = representative(group)
         .is_some_and(|replica| has_alarm(replica, "CORRUPT") && !replica.corrupt_by_client);
-    // The leader's store reports the result of its replica comparison.
+    // The leader's store compares the replicas' state hashes, so its health report has the result.
     let found: Vec<_> = group
         .replicas
         .iter()

@@ -1,4 +1,4 @@
-//! Unresponsive stores, and the quorums that are lost with them.
+//! Diagnoses unresponsive stores, and the groups that have lost their quorum because of them.
 
 use pontoon_proto::v1::{GroupHealth, GroupKind, MemberStatus, StoreState};
 
@@ -10,8 +10,8 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let missing = facts.missing();
     let members = facts.members().count();
     let led = facts.health.groups_without_leader == 0;
-    // Not every store votes, so half of the stores may be down while every group still has a quorum. `registry_zone` is set only
-    // while the registry has one.
+    // Not every store votes, so half of the stores may be down while every group still has a quorum.
+    // `registry_zone` is set only while the registry's Raft group has a quorum.
     let has_quorum = facts.health.replication.as_ref().is_some_and(|replication| {
         replication.registry_zone.is_some()
             || (led && replication.unavailable.as_ref().is_some_and(|sample| sample.count == 0))
@@ -130,7 +130,7 @@ pub(super) fn hung_disks_advice(stores: &[String]) -> String {
     )
 }
 
-/// Formats a group's kind and name, such as "the keyspace a".
+/// Formats a group's kind and name for a message, such as "the keyspace orders".
 pub(super) fn titled(group: &GroupHealth) -> String {
     match group.kind() {
         GroupKind::Kv => format!("the keyspace {}", group.group),
@@ -162,7 +162,7 @@ fn mute(facts: &Facts<'_>, id: u64) -> Problem {
 
 fn down(facts: &Facts<'_>, id: u64, members: usize) -> Problem {
     let name = facts.name(id);
-    // Check whether a majority would remain after one more failure.
+    // Check whether a majority of the stores would remain if one more failed.
     let left = members - facts.missing().len();
     let spare = (left.saturating_sub(1)) * 2 > members;
     let safety = if spare {

@@ -11,8 +11,8 @@ fn described(sample: &GroupSample, singular: &str, plural: &str) -> String {
     format!("{} {verb}: {}", counted(sample.count, "keyspace"), some_of(&sample.names, sample.count))
 }
 
-/// Adds the replication problems. Must run after the check for stores that are down, because it adds evidence
-/// to their `store-down` problem.
+/// Adds the problems of keyspaces that lack replicas or depend on one zone. Must run after the check for
+/// stores that are down, because it adds evidence to their `store-down` problem.
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let Some(replication) = &facts.health.replication else { return };
     let present = |sample: &Option<GroupSample>| sample.clone().filter(|sample| sample.count > 0);
@@ -20,7 +20,8 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let short =
         short.map(|sample| (described(&sample, "is under-replicated", "are under-replicated"), sample));
     if facts.members().any(|store| !store.alive) {
-        // The store that is down is the cause, and has a problem of its own.
+        // The under-replication is caused by a store that is down. Add it to that `store-down` problem as
+        // evidence, instead of reporting it separately.
         let cause = problems.iter_mut().find(|problem| problem.name == "store-down");
         if let (Some(cause), Some((what, _))) = (cause, short) {
             cause.evidence.push(what);

@@ -3,15 +3,16 @@
 use super::facts::{Facts, listed};
 use super::{Problem, Severity};
 
-/// The prefix of a line about a peer port that accepts connections from non-stores.
+/// The prefix of a health report's warning that the peer port accepts connections from others than stores.
 pub const PEER_PORT_OPEN: &str = "the peer port is open";
-/// A phrase in a `PEER_PORT_OPEN` line if the cluster has an admin, and so relies on logins.
+/// A phrase that the warning about an open peer port (`PEER_PORT_OPEN`) includes if the cluster has an admin,
+/// and so relies on logins.
 pub const BYPASSES_LOGINS: &str = "without a login";
-/// Begins a line about the expiry of the last admin token.
+/// The prefix of a health report's warning about the expiry of the last admin token.
 pub const LAST_ADMIN_TOKEN: &str = "the last admin token";
-/// Begins a line about the expiry of a CA of the listeners.
+/// The prefix of a health report's warning about the expiry of a CA that the store's listeners trust.
 pub const CLUSTER_CA: &str = "the cluster's CA";
-/// Begins a line about the expiry of a keyspace's client certificate or CA.
+/// The prefix of a health report's warning about the expiry of a keyspace's client certificate or CA.
 pub const KEYSPACE_CERTIFICATE: &str = "keyspace certificate";
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
@@ -58,7 +59,8 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
             Problem::new("ca-expires", Severity::Risk, what, next).because(evidence(&cas)).at(names(&cas)),
         );
     }
-    // All stores report the same certificates and the same token.
+    // All stores warn about the same expiring keyspace certificates and admin token, so use the first store's
+    // warnings.
     if let Some((first, _)) = certificates.first() {
         let lines = certificates.iter().filter(|(name, _)| name == first);
         let lines = lines

@@ -12,11 +12,11 @@ use crate::placement::nearly_full_below;
 const SYNC_HANGS_MS: u64 = 1000;
 /// A disk with this p99 sync latency counts as slow. Writes wait for followers' syncs too, so every client notices it.
 const SYNC_SLOW_US: u64 = 100_000;
-/// The minimum number of syncs in the last minute for the latency to be meaningful.
+/// The minimum number of disk syncs in the last minute for a store's sync latency to be meaningful.
 const SYNCS_MIN: u64 = 20;
 /// The clock skew that is reported. Logins, certificate validation and log timestamps depend on the clocks.
 const CLOCK_SKEW_MS: u64 = 2000;
-/// A restart is reported for this long.
+/// The diagnosis reports a store's restart for this long after it happened.
 const RESTART_REPORTED_MS: u64 = 3_600_000;
 /// A certificate is due for renewal when its remaining validity is less than both its lifetime divided by `CERTIFICATE_LIFETIME_DIVISOR` and
 /// `CERTIFICATE_DAYS` days.
@@ -31,7 +31,8 @@ const BACKUP_BEHIND_MS: u64 = 30_000;
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let reports = &facts.health.reports;
     let all = |holds: fn(&DiskHealth) -> bool| reports.iter().all(|r| r.disk.as_ref().is_some_and(holds));
-    // While any store can write, it takes over leadership, so the cluster is only at risk.
+    // A full or hanging disk is an outage only if it affects all stores. Otherwise a store that can write
+    // takes over leadership, and the cluster is only at risk.
     let (all_full, all_hang) = (all(|disk| disk.space_low), all(hangs));
     let severity = |all| if all { Severity::Down } else { Severity::Risk };
     for report in reports {
@@ -54,7 +55,8 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     security::diagnose(facts, problems);
 }
 
-/// Returns whether a sync has been pending for longer than a leader may be unresponsive.
+/// Returns whether a store's disk hangs: a sync has been pending for longer than a leader may be
+/// unresponsive.
 pub(super) fn hangs(disk: &DiskHealth) -> bool {
     disk.sync_pending_ms >= SYNC_HANGS_MS
 }

@@ -11,7 +11,7 @@ use crate::error::UsageError;
 
 /// The file's name.
 const FILE: &str = "JOIN";
-/// The file's format version.
+/// The format version of the `JOIN` file.
 const VERSION: u32 = 1;
 
 /// The contents of the `JOIN` file.
@@ -26,7 +26,7 @@ pub struct JoinNote {
     pub name: String,
     /// The address at which peers will reach the store.
     pub peer_address: String,
-    /// The expected cluster id, if one was specified.
+    /// The id of the cluster that the store expects to join, if one was specified.
     pub cluster: Option<u64>,
     /// The peer addresses of the stores to ask: the configured ones first, then those learned from responses.
     pub remotes: Vec<String>,
@@ -34,7 +34,7 @@ pub struct JoinNote {
     pub granted: Option<Granted>,
 }
 
-/// The cluster's response to an admitted store.
+/// The cluster's response to a join request that it has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Granted {
     /// The cluster's id.
@@ -52,7 +52,7 @@ pub struct Granted {
     pub election_timer_ms: u64,
 }
 
-/// Another store.
+/// A store of the cluster that this store joins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The store's id.
@@ -64,7 +64,7 @@ pub struct Peer {
 }
 
 impl JoinNote {
-    /// Creates the record of a store that has not sent a join request yet.
+    /// Creates the `JOIN` file's contents for a store that has not sent a join request yet.
     pub fn new(
         store: u64,
         name: String,

@@ -37,13 +37,14 @@ pub(super) const TOKEN_METADATA: &str = "authorization";
 pub(super) const FEATURES_METADATA: &str = "pontoon-features";
 /// The most join requests that are handled concurrently.
 const REQUESTS_IN_FLIGHT_MAX: usize = 16;
-/// The timeout of the registry change.
+/// The timeout of the registry change that admits a joining store.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Timeout of the read barrier that precedes the credential check.
+/// The timeout of the read barrier that brings the local registry up to date before a joining store's
+/// credential is checked.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A join, as the audit log records it.
+/// A store's attempt to join the cluster, as the audit log records it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JoinAttempt {
@@ -58,7 +59,8 @@ pub trait JoinAudit: fmt::Debug + Send + Sync + 'static {
     /// Records a join that was refused for lack of a credential. Must not block.
     fn refused(&self, attempt: JoinAttempt, reason: &str);
 
-    /// Records the attempt, runs `change`, and records its outcome, even if the returned future is dropped.
+    /// Records a join attempt in the audit log, runs `change`, and records its outcome, even if the returned
+    /// future is dropped.
     fn run(
         self: Arc<Self>,
         attempt: JoinAttempt,
@@ -80,7 +82,7 @@ pub struct MembershipService {
 }
 
 impl MembershipService {
-    /// Creates the service for the cluster with the id `cluster`.
+    /// Creates the gRPC service that admits new stores to the cluster with the id `cluster`.
     pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, cluster: u64) -> Self {
         let asking = Semaphore::new(REQUESTS_IN_FLIGHT_MAX);
         Self {
@@ -95,7 +97,8 @@ impl MembershipService {
         }
     }
 
-    /// Accepts a certificate of the peer listener's CA as a credential, unless the client listeners trust that CA too.
+    /// Accepts a certificate of the peer listener's CA as a joining store's credential, unless the client
+    /// listeners trust that CA too.
     #[must_use]
     pub fn with_tls(self, peer_tls: Option<ServerTls>, client_tls: Option<ServerTls>) -> Self {
         Self { peer_tls, client_tls, ..self }
@@ -223,8 +226,8 @@ impl MembershipService {
         let kick = replaced
             .map(|store| meta_command::Change::RemoveStore(meta_command::RemoveStore { store, kick: true }));
         let change = meta_command::Change::AddStore(joiner);
-        // A store whose name is taken retries every second. Apply the change to a copy of the registry first,
-        // so that those failing retries stay out of the audit log.
+        // A joining store whose name is taken retries every second. Try the change on a copy of the registry
+        // first, so that those failing retries stay out of the audit log.
         if kick.is_some() {
             copy.apply(&MetaCommand { change: kick.clone() }.to_bytes());
         }
@@ -322,11 +325,13 @@ fn needs_no_certificate(registry: &Registry, request: &JoinRequest) -> bool {
     };
     let is_expected =
         match registry.stores.values().find(|store| store.lineage != 0 && store.lineage == request.lineage) {
-            // An admitted store may ask again. A data-directory id is not secret, so the name and address must match too.
+            // A store that was already admitted may repeat its join request. A data-directory id is not
+            // secret, so the name and address must match too.
             Some(known) => known.name == request.name && known.peer_address == request.peer_address,
             None => registry.stores.values().any(is_announced),
         };
-    // The registry refuses a removed store permanently. The store must receive that refusal in order to stop.
+    // Let a removed store's join request through without a credential: the registry refuses it permanently,
+    // and the store must receive that refusal in order to stop.
     let is_removed =
         || registry.removed.values().any(|gone| gone.lineage != 0 && gone.lineage == request.lineage);
     !registry.operators.ask_for_login() || is_expected || is_removed()

@@ -14,14 +14,15 @@ use tokio::sync::watch;
 use crate::dormant::Positions;
 use crate::members::observed;
 
-/// The most read barriers in flight.
+/// The most read barriers in flight while the readiness check waits for this store's replicas to catch up.
 const BARRIERS_MAX: usize = 64;
-/// The time that a probe waits for the result: less than the kubelet's default timeout.
+/// The time that a readiness probe waits for this store's replicas to catch up: less than the kubelet's
+/// default timeout.
 const PROBE_WAIT: Duration = Duration::from_millis(800);
 /// The longest wait for a dormant replica to open. A replica that cannot be opened must not keep the store unready.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The delay before a barrier is retried.
+/// The delay before the readiness check retries a failed read barrier.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Returns the group that health probes read on this store: the keyspace `default`, or the registry's group
@@ -31,34 +32,38 @@ pub fn probed_group(node: &Node) -> GroupId {
     if node.leadership(DEFAULT_GROUP).is_some() { DEFAULT_GROUP } else { META_GROUP }
 }
 
-/// A latch that opens once every local replica has applied what its leader had committed.
+/// The readiness check of a started store: a latch that opens once every local replica has applied what its
+/// leader had committed.
 ///
-/// The check starts with the first probe, because it wakes quiescent groups. A group without a leader, or with a failed replica here,
-/// is skipped: one broken keyspace must not take a store out of service.
+/// The check starts with the first readiness probe, because it wakes quiescent groups. A group without a
+/// leader, or with a failed replica here, is skipped: one broken keyspace must not take a store out of
+/// service.
 #[derive(Debug)]
 pub struct CatchUp {
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
     /// Finds the dormant (unopened) replicas that are behind. If `None`, only open replicas are checked.
     positions: Option<Positions>,
-    /// The number of replicas that are not known to be current.
+    /// The number of local replicas that are not yet known to have caught up with their leaders.
     pending: OnceLock<watch::Receiver<usize>>,
 }
 
 impl CatchUp {
-    /// Creates the latch of a store.
+    /// Creates the readiness check that waits for this store's replicas to catch up with their leaders.
     #[must_use]
     pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self { node, registry, positions: None, pending: OnceLock::new() }
     }
 
-    /// Also waits for the dormant replicas that missed writes while this store was down.
+    /// Makes the readiness check also wait for the dormant (unopened) replicas that missed writes while this
+    /// store was down.
     #[must_use]
     pub fn with_dormant(self, positions: Positions) -> Self {
         Self { positions: Some(positions), ..self }
     }
 
-    /// Waits briefly for the latch. Call it only after the store has opened its replicas.
+    /// Waits briefly until all local replicas have caught up with their leaders. Call it only after the store
+    /// has opened its replicas.
     ///
     /// # Errors
     /// Returns how many replicas are still behind.

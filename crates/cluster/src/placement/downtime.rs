@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use pontoon_node::meta::{Registry, StoreRecord};
 
-/// The default of `--rebuild-after`.
+/// The default of `--rebuild-after`: how long a store may be down before its replicas are rebuilt on other
+/// stores.
 const REBUILD_AFTER: Duration = Duration::from_secs(5 * 60);
 /// A member may be replaced by a new store with an empty data directory and the same name and address once it
 /// has been down for this long, or for `--rebuild-after` if that is shorter. The delay covers a volume that
@@ -46,7 +47,8 @@ impl Downtime {
     /// Records which members are reachable now.
     pub(crate) fn observe(&self, registry: &Registry, alive: &BTreeSet<u64>, now: Instant) {
         let is_down = |store: &StoreRecord| store.stays() && !alive.contains(&store.store);
-        // If no quorum is reachable, this store may be the one that is partitioned.
+        // If no quorum of the meta group is reachable, this store may be the one that is partitioned, so it
+        // counts no other store as down.
         let is_connected = registry.meta.as_ref().is_some_and(|meta| meta.has_quorum(alive));
         let mut since = self.since();
         let down = registry.stores.values().filter(|store| is_connected && is_down(store));
@@ -54,7 +56,8 @@ impl Downtime {
         *since = down;
     }
 
-    /// Returns the stores whose replicas are to be rebuilt elsewhere.
+    /// Returns the stores that have been down for so long that their replicas are to be rebuilt on other
+    /// stores.
     pub(crate) fn lost(&self, registry: &Registry, now: Instant) -> BTreeSet<u64> {
         let members = registry.stores.values().filter(|store| store.stays()).count();
         let since = self.since();

@@ -11,33 +11,39 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::reach::reached;
 
-/// The most groups that one step tries to hand over.
+/// The most leadership transfers that one call of `step` attempts.
 const ATTEMPTS_MAX: usize = 64;
-/// A follower that is further behind, in entries, is not offered the leadership: writes would wait until it had caught up.
+/// A follower that lags by more than this many entries is not offered the leadership: writes would wait until
+/// it had caught up.
 const LAG_MAX: u64 = 256;
 /// A group's back-off doubles from `BACKOFF_MIN` to `BACKOFF_MAX`, because each failed transfer stalls its writes.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// A scan of the groups is followed by a pause of this many times its duration.
+/// A scan of the groups for leaders on the wrong store is followed by a pause of this many times its
+/// duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// The state of the task that transfers misplaced leaderships: its cool-down and each group's back-off.
+/// The state of the task that transfers away the leaderships that this store should not hold: its cool-down
+/// and each group's back-off.
 #[derive(Debug, Default)]
 pub(crate) struct Steering {
-    /// Set if a step was skipped, or if the last step found a leadership on the wrong store.
+    /// Set if a scan for leaderships on the wrong store was skipped, or if the last one found any.
     is_pending: bool,
     paused_until: Option<Instant>,
-    /// The time of the next attempt and the current back-off, for each group that was tried and is still led here.
+    /// For each group that this store still leads after trying to transfer its leadership: the time of the
+    /// next attempt, and the current back-off.
     retries: BTreeMap<GroupId, (Instant, Duration)>,
 }
 
 impl Steering {
-    /// Returns whether another step is needed even if nothing changes.
+    /// Returns whether leaderships may still be on the wrong store, so that `step` must run again even if
+    /// nothing changes.
     pub(crate) fn is_pending(&self) -> bool {
         self.is_pending
     }
 
-    /// Starts up to [`ATTEMPTS_MAX`] transfers of misplaced leaderships.
+    /// Starts up to [`ATTEMPTS_MAX`] transfers of leaderships that this store should not hold, because it is
+    /// being drained or the keyspace prefers another zone.
     pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
         let now = Instant::now();
         self.is_pending = !registry.sites.stores.is_empty();
@@ -52,7 +58,8 @@ impl Steering {
         }
     }
 
-    /// Returns the `misplaced` groups whose back-off has ended, and doubles their back-off. Forgets all other groups.
+    /// Returns the `misplaced` groups (led by the wrong store) whose back-off between leadership transfers
+    /// has ended, and doubles that back-off. Forgets the back-off of groups that are not misplaced.
     fn take_due(&mut self, misplaced: &BTreeMap<GroupId, Vec<u64>>, now: Instant) -> Vec<GroupId> {
         self.retries.retain(|group, _| misplaced.contains_key(group));
         let is_due = |group: &GroupId| self.retries.get(group).is_none_or(|(at, _)| *at <= now);
@@ -103,7 +110,7 @@ async fn offer(node: &Node, group: GroupId, successors: &[u64]) {
             && follower.match_index.0 + LAG_MAX >= status.commit_index.0
     });
     let current: Vec<StoreId> = followers.map(|follower| follower.id.store).collect();
-    // The group's id spreads the leaderships over the candidates.
+    // Choose the successor by group id, which spreads the leaderships over the candidates.
     let successor = current.get((group.0 % current.len().max(1) as u64) as usize);
     if let Some(successor) = successor.filter(|_| status.transferring_to.is_none())
         && let Err(error) = node.offer_leadership(group, *successor).await

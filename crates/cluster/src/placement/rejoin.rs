@@ -14,7 +14,8 @@ use pontoon_storage::LogStore;
 use crate::join::JoinNote;
 use crate::random::random_id;
 
-/// The marker's file name.
+/// The name of the file that marks a data directory to be cleared at the next start, so that its store joins
+/// as a new one.
 const MARKER: &str = "REJOIN";
 
 /// Marks a data directory that the cluster has refused, so that [`resume`] clears it at the next start. Does
@@ -31,7 +32,8 @@ pub fn begin(dir: &Path, log: &LogStore) -> io::Result<bool> {
     Ok(true)
 }
 
-/// If the directory is marked, clears it and prepares it to join through `remotes`. Safe to repeat after a crash at any point.
+/// If the data directory has the `REJOIN` marker, clears it and prepares it to join the cluster as a new
+/// store through `remotes`. Safe to repeat after a crash at any point.
 ///
 /// # Errors
 /// The directory cannot be changed.
@@ -40,7 +42,8 @@ pub fn resume(dir: &Path, name: &str, peer_address: &str, remotes: &[String]) ->
     if !marker.exists() {
         return Ok(());
     }
-    // Keep the subdirectories themselves, because they may be mount points.
+    // Delete the contents of the data directory's subdirectories, but keep the subdirectories, because they
+    // may be mount points.
     for part in ["log", "meta", "kv"].map(|part| dir.join(part)).iter().filter(|part| part.exists()) {
         for entry in fs::read_dir(part)? {
             let entry = entry?;

@@ -17,19 +17,19 @@ use tokio::sync::watch;
 
 use crate::registry::change_registry;
 
-/// The interval of the free space check.
+/// The interval at which a store checks whether its disk is nearly full.
 const SPACE_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval over which read and write rates are measured. The keyspaces' weights (their size and load,
 /// for balancing) are reported at most this often.
 const WEIGHT_INTERVAL: Duration = Duration::from_secs(60);
-/// The delay after a report, or after a failed attempt.
+/// The delay after the store has reported its zone, free space and load to the registry, or has failed to.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Groups below this weight are not reported, and are balanced by replica count alone. A group's weight is
 /// its size in MiB plus its load in writes per second.
 const WEIGHT_MIN: u64 = 64;
 /// This many reads weigh as much as one write: a read is served by one replica, and needs no log entry or disk sync.
 const READS_PER_WRITE: u64 = 4;
-/// The most groups in a report.
+/// The most groups whose weights (size and load) a store reports to the registry.
 const WEIGHTS_MAX: usize = 32;
 /// A file system is nearly full when its free space is below its size divided by this, capped at [`NEARLY_FULL_BYTES_MAX`].
 const NEARLY_FULL_DIVISOR: u64 = 20;
@@ -49,16 +49,16 @@ pub struct SiteReporter {
     pub node: Node,
     /// The key-value engine, which provides the sizes of this store's keyspaces.
     pub engine: Engine,
-    /// The registry.
+    /// The cluster's metadata, which holds this store's last report.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The directory whose free space is reported.
     pub data_dir: PathBuf,
-    /// The parts of the report that do not change: the zone and the listeners.
+    /// The parts of this store's report to the registry that do not change: its zone and its listeners.
     pub site: Site,
 }
 
 impl SiteReporter {
-    /// Reports until the future is dropped.
+    /// Reports this store's zone, free space and load to the registry, until the future is dropped.
     #[must_use]
     pub fn run(self) -> BoxFuture<'static, ()> {
         self.report().boxed()
@@ -69,7 +69,8 @@ impl SiteReporter {
         let mut ticks = tokio::time::interval(SPACE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut weighed_at, mut counters) = (Instant::now(), BTreeMap::new());
-        // Until they are measured again, the weights from before the restart hold.
+        // Keep the keyspace weights (size and load) that this store reported before its restart, until they
+        // are measured again.
         if let Some(known) = self.registry.borrow().sites.stores.get(&own) {
             self.site.weights.clone_from(&known.weights);
         }
@@ -95,7 +96,8 @@ impl SiteReporter {
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {
-                    // With one store there is nowhere else to place anything.
+                    // A cluster's only store never reports low space, because no other store could take its
+                    // replicas.
                     self.site.low_space = registry.stores.len() > 1 && self.is_nearly_full().await;
                     if weighed_at.elapsed() >= WEIGHT_INTERVAL {
                         self.site.weights = self.weigh(&registry, &mut counters, weighed_at.elapsed());
@@ -112,7 +114,8 @@ impl SiteReporter {
         let (parts, was_full) = (["log", "kv"].map(|part| self.data_dir.join(part)), self.site.low_space);
         let is_full = move |stat: rustix::fs::StatVfs| {
             let bound = nearly_full_below(stat.f_blocks * stat.f_frsize, reserve);
-            // The hysteresis keeps a disk that hovers at the bound from flooding the registry.
+            // The hysteresis keeps a disk that hovers at the nearly-full threshold from flooding the registry
+            // with reports.
             let bound = if was_full { bound + bound / 4 } else { bound };
             stat.f_blocks > 0 && stat.f_bavail * stat.f_frsize < bound
         };
@@ -147,15 +150,16 @@ impl SiteReporter {
     }
 }
 
-/// A keyspace's cumulative load on this store.
+/// A keyspace's cumulative read and write counts on this store.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counters {
-    /// Applied log entries.
+    /// The number of log entries that the keyspace has applied.
     writes: u64,
     reads: u64,
 }
 
-/// Returns a keyspace's weight for balancing, or `None` if it is below [`WEIGHT_MIN`].
+/// Returns a keyspace's weight for balancing (its size in MiB plus its load per second), or `None` if that is
+/// below [`WEIGHT_MIN`].
 fn weight(size_bytes: u64, before: Counters, now: Counters, elapsed: Duration) -> Option<u64> {
     let load =
         now.writes.saturating_sub(before.writes) + now.reads.saturating_sub(before.reads) / READS_PER_WRITE;

@@ -15,7 +15,8 @@ use super::plan::{Plan, usage_error};
 use crate::data_dir::wrong_state;
 use crate::random::random_entry_id;
 
-/// The file in a survivor's data directory that lists the applied plans, one JSON summary per line.
+/// The file in a surviving store's data directory that lists the applied recovery plans, one JSON summary per
+/// line.
 const RECORD_FILE: &str = "RECOVERIES";
 
 impl Plan {
@@ -29,7 +30,8 @@ impl Plan {
     }
 }
 
-/// The registry commands to append after the meta group's new configuration.
+/// Returns the registry commands of a recovery, which are appended to the meta group's log after its new
+/// configuration.
 fn commands(plan: &Plan, note: &str) -> anyhow::Result<Vec<(EntryId, MetaCommand)>> {
     let at_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let summary = &plan.summary;
@@ -114,7 +116,7 @@ fn write(log: &LogStore, batch: Batch) -> anyhow::Result<()> {
     log.submit(
         batch,
         Box::new(move |result| {
-            // The receiver waits below.
+            // The send cannot fail, because this function waits on the receiver below.
             let _ = done.send(result);
         }),
     );

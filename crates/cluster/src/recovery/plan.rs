@@ -20,11 +20,12 @@ use crate::error::{UsageError, one_line};
 pub enum GroupFate {
     /// A majority of its voters survives, so it needs no change.
     Intact,
-    /// It gets a new configuration with only the surviving voters.
+    /// The group has lost its quorum, and gets a new configuration with only the surviving voters.
     Forced,
-    /// No replica survives.
+    /// No replica of the group survives.
     Gone,
-    /// A surviving store has one of its voters, but that store's directory was not given.
+    /// A surviving store has one of the group's voters, but that store's data directory was not given to the
+    /// recovery.
     Missing,
 }
 
@@ -38,11 +39,11 @@ pub struct GroupSummary {
     pub group_id: u64,
     /// The effect of the recovery on the group.
     pub fate: GroupFate,
-    /// The store with the most up-to-date log.
+    /// The surviving store with the group's most up-to-date log.
     pub from: Option<String>,
     /// The index of the last entry in that store's log.
     pub last_index: Option<u64>,
-    /// The term of the last entry in that store's log.
+    /// The term of the last entry in the most up-to-date surviving log.
     pub last_term: Option<u64>,
     /// The number of entries above that store's commit index. Recovery commits them.
     pub uncertain: Option<u64>,
@@ -50,7 +51,7 @@ pub struct GroupSummary {
     pub may_lose: bool,
     /// The stores that vote in the new configuration.
     pub voters: Vec<String>,
-    /// The epoch of the new configuration.
+    /// The Raft term in which the recovery writes the group's new configuration.
     pub epoch: Option<u64>,
     /// The names of the stores whose directories are also required.
     pub missing: Vec<String>,
@@ -66,9 +67,10 @@ pub struct PlanSummary {
     pub survivors: Vec<String>,
     /// The names of the stores that are declared lost.
     pub lost: Vec<String>,
-    /// The groups that the plan covers.
+    /// The groups that the recovery plan covers.
     pub groups: Vec<GroupSummary>,
-    /// The code for [`Plan::apply`]; absent if the plan is empty or cannot be applied.
+    /// The confirmation code that the operator passes to [`Plan::apply`]; absent if the plan is empty or
+    /// cannot be applied.
     pub confirm: Option<String>,
 }
 

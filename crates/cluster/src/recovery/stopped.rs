@@ -11,13 +11,13 @@ use pontoon_storage::records::StoreRecords;
 use crate::data_dir::wrong_state;
 use crate::error::UsageError;
 
-/// A stopped store.
+/// The data read from the data directory of a stopped store.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Stopped {
     /// Its data directory.
     pub dir: PathBuf,
-    /// The contents of its log store.
+    /// The contents of the stopped store's Raft log storage.
     pub records: StoreRecords,
     /// The store's copy of the registry; empty if the directory holds only a log store.
     pub registry: Registry,
