@@ -23,7 +23,8 @@ const NAMES_MAX: usize = 10_000;
 /// The most registry changes in flight. Concurrent changes share Raft commits, and the limit leaves capacity
 /// for other callers.
 const CHANGES_IN_FLIGHT_MAX: usize = 1_000;
-/// Requests in flight per stream: the next request commits while the previous one's replicas are opened.
+/// The most requests in flight on one stream of bulk keyspace changes: the next request commits while the
+/// previous one's replicas are opened.
 const REQUESTS_IN_FLIGHT_MAX: usize = 2;
 /// Keyspaces that one response describes.
 const PAGE: usize = 1_000;
@@ -130,7 +131,7 @@ impl AdminService {
         if reply.exists
             && let Some(there) = self.registry().group_named(name)
         {
-            // Another caller created it concurrently.
+            // Another caller created a group with this name concurrently.
             return Ok(self.compare(&new, there));
         }
         if let Some(settings) = new.settings.clone().filter(|_| reply.is_done()) {

@@ -23,7 +23,7 @@ impl AdminService {
     }
 }
 
-/// Returns the mode and limits after applying `request`, or the rule that the request breaks.
+/// Returns the flow-control mode and limits after applying `request`, or the rule that the request breaks.
 fn changed(
     request: &api::SetFlowControlRequest,
     mode: Mode,

@@ -49,7 +49,7 @@ impl AdminService {
         change: impl FnOnce(meta_command::CreateGroup) -> meta_command::Change,
     ) -> Result<GroupRecord, Status> {
         check_group_name(&name).map_err(Status::invalid_argument)?;
-        // The default is three replicas, reached once there are enough stores.
+        // By default a new group aims at three replicas, which it reaches once there are enough stores.
         let create = meta_command::CreateGroup {
             name: name.clone(),
             kind: kind as i32,

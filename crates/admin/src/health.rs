@@ -25,7 +25,7 @@ use super::{AdminService, owners, status};
 
 /// The timeout for another store's report. It is short because the caller is usually interactive.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Size limits of the lists in a store's report and in the response to a client.
+/// Limits on the length of the lists in a store's health report and in the `Health` response to a client.
 const REPLICAS_MAX: usize = 1000;
 const GROUPS_MAX: usize = 100;
 const BUSIEST_MAX: usize = 20;
@@ -33,7 +33,7 @@ const BUSIEST_MAX: usize = 20;
 /// investigating it.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
-/// The inputs that only `Health` needs.
+/// The parts of a store that only the `Health` RPC needs, to build the store's health report.
 #[derive(Debug)]
 pub struct HealthFacts {
     started: Instant,
@@ -44,7 +44,7 @@ pub struct HealthFacts {
 }
 
 impl HealthFacts {
-    /// Creates the inputs for a store that starts now.
+    /// Creates the health report's inputs, and records the current time as the store's start time.
     pub fn new(data_dir: PathBuf, limits: Limits, tls: Tls, lately: Arc<RecentStats>) -> Self {
         Self { started: Instant::now(), data_dir, tls, limits, lately }
     }
@@ -62,7 +62,8 @@ impl AdminService {
             return Err(owners::whole_cluster());
         }
         if request.alone && !is_owner {
-            // For a group that is unknown here, the report has no replica.
+            // If the request names a group that this store does not know, the health report describes no
+            // replica of it.
             let named = self.registry().group_named(&request.group).map(GroupRecord::id);
             let reports = vec![self.own_health(named).await];
             return Ok(api::HealthResponse { cluster, store, reports, ..Default::default() });
@@ -236,7 +237,8 @@ impl AdminService {
         usages
     }
 
-    /// Returns the unhealthy local replicas, truncated in group order, and their total number.
+    /// Returns the health reports of the first unhealthy local replicas in group id order, and the total
+    /// number of unhealthy ones.
     fn unwell(&self, registry: &Registry) -> (Vec<api::ReplicaHealth>, u64) {
         let mut unwell: BTreeSet<_> = self.node.stopped_replicas().borrow().clone();
         unwell.extend(self.node.lost_states());
@@ -339,7 +341,8 @@ fn merged(
         for replica in std::mem::take(&mut report.unwell) {
             replicas.entry(replica.group_id).or_default().push(replica);
         }
-        // The full report of a replica supersedes its summary.
+        // The detailed report on the requested group's replica replaces that replica's entry in the unhealthy
+        // list.
         if let Some(whole) = report.replica.take() {
             let others = replicas.entry(whole.group_id).or_default();
             others.retain(|replica| replica.store != whole.store);

@@ -18,7 +18,8 @@ mod save;
 
 /// The default grace period of a deleted keyspace, which gives its users a day to notice a mistake.
 const GRACE: Duration = Duration::from_secs(24 * 3600);
-/// The longest grace period. `keyspace save` is the better tool for archiving.
+/// The longest time for which a deleted keyspace is kept for undeletion. `keyspace save` is the better tool
+/// for archiving.
 const GRACE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
 fn millis(duration: Duration) -> u64 {
@@ -26,7 +27,8 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl AdminService {
-    /// Returns the grace period, in milliseconds, for a keyspace that is being deleted.
+    /// Returns how long a keyspace that is being deleted is kept for undeletion (its grace period), in
+    /// milliseconds.
     pub(super) fn grace(&self, asked_ms: Option<u64>) -> Result<u64, Status> {
         if asked_ms == Some(0) {
             return Ok(0);
@@ -110,7 +112,7 @@ impl Keyspaces for AdminService {
         let api::UndeleteRequest { name, id, new_name } = request.into_inner();
         let new_name = if new_name.is_empty() { name.clone() } else { new_name };
         self.catch_up().await;
-        // The request may be a retry after a lost response.
+        // The keyspace may already be undeleted, if this request is a retry after a lost response.
         let is_back = self.registry().group_named(&new_name).is_some_and(|group| group.group == id);
         let group = if is_back { GroupId(id) } else { self.retired_one(&name, id)? };
         let undelete = meta_command::UndeleteGroup { group: group.0, name: new_name.clone() };

@@ -72,23 +72,23 @@ pub struct AdminService {
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The keyspaces and logs that are served here.
     pub directory: Arc<KeyspaceDirectory>,
-    /// The store's identity.
+    /// The header of the store's log, which identifies the store and its cluster.
     pub header: Header,
-    /// The advertised peer address.
+    /// The address that this store advertises to other stores.
     pub peer_address: String,
-    /// The advertised client address.
+    /// The address that this store advertises to clients.
     pub client_address: String,
-    /// Connects with other stores' client listeners.
+    /// Connects to other stores' client listeners, to send admin requests to them.
     pub dialer: StoreDialer,
-    /// Attaches the caller's identity to forwarded requests.
+    /// Attaches the caller's identity to requests that this store forwards to another store.
     pub relay: Relay,
     /// Whether the client listener requests client certificates.
     pub sees_certificates: bool,
     /// The network exposure of the admin API.
     pub exposure: Exposure,
-    /// The limit on open files.
+    /// This process's limit on open files.
     pub files: Files,
-    /// The inputs that only `Health` needs.
+    /// The parts of the store that only the `Health` RPC needs, to build the store's health report.
     pub health: Arc<HealthFacts>,
     /// The callback that implements `SetLogFilter`.
     pub set_log_filter: SetLogFilter,
@@ -112,7 +112,8 @@ impl AdminService {
             return Ok((META_GROUP, GroupKind::Meta));
         }
         if self.registry().group_named(name).is_none() {
-            // The group may have just been created through another store.
+            // The group may have just been created through another store, so bring the local registry up to
+            // date.
             self.catch_up().await;
         }
         let registry = self.registry();
@@ -291,7 +292,8 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(etcd.inspect())
         .add_service(etcd.lock())
         .add_service(etcd.maintenance())
-        // An import carries values of any size that the source allowed.
+        // A keyspace restore carries values of any size that the source cluster allowed, so raise the message
+        // size limit.
         .add_service(etcd.restore().max_decoding_message_size(64 << 20));
     reflection::add_to(routes.into_axum_router()).into()
 }
@@ -513,8 +515,8 @@ impl Admin for AdminService {
             if before.and_then(|(_, leader)| leader) != Some(own) {
                 self.node.take_leadership(group).await.map_err(Status::failed_precondition)?;
             }
-            // This store loses the election if it lacks the latest entries or the vote is split. The winner can then transfer
-            // leadership.
+            // This store loses the election if it lacks the latest entries or the vote is split. The winner
+            // can then transfer leadership to this store.
             let before = before.map_or(0, |(term, _)| term);
             let elected = self.wait_for_leader(group, |leader, term| leader == own || term > before);
             match tokio::time::timeout(2 * self.election_timer(group).await, elected).await {

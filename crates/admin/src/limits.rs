@@ -11,7 +11,8 @@ use tonic::{Request, Response, Status};
 
 use super::AdminService;
 
-/// The lowest storage quota, as for the store-wide setting. Below it, a single request could exceed the quota.
+/// The lowest storage quota that a keyspace may be given, as for the store-wide setting. Below it, a single
+/// request could exceed the quota.
 const STORAGE_BYTES_MIN: u64 = 2 << 20;
 /// The lowest traffic rate limit. At a lower rate, one large request would block the keyspace for a long time.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;

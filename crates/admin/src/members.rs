@@ -22,7 +22,7 @@ impl AdminService {
         let meant = match self.store_meant(text) {
             Ok(store) => store,
             Err(unknown) => {
-                // The request may be a retry after a lost response.
+                // The store may already have been removed, if this request is a retry after a lost response.
                 let registry = self.registry();
                 let found = registry.removed.iter().find(gone);
                 let Some((id, gone)) = found else { return Err(unknown) };

@@ -1,11 +1,11 @@
-//! A store's memory, by purpose.
+//! Reports a store's memory usage, broken down by purpose.
 
 use pontoon_gateway::health::resident_bytes;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_proto::v1::MemoryFigure;
 
-/// Every figure, in a stable order; the unit is the last word of the name.
+/// Returns the store's memory usage figures in a stable order. The last word of a figure's name is its unit.
 pub(super) fn figures(node: &Node, engine: &Engine) -> Vec<MemoryFigure> {
     let log = node.log().stats();
     let load = node.load();

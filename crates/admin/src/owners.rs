@@ -37,7 +37,8 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::Store
     }
 }
 
-/// Removes everything from a single-group response that does not concern that group.
+/// Filters a health response about one group for that group's owner: removes everything that does not concern
+/// the group.
 pub(crate) fn health(answer: api::HealthResponse) -> api::HealthResponse {
     let group = answer.group.unwrap_or_default();
     let holds = |store: u64| group.stores.contains(&store);

@@ -1,4 +1,4 @@
-//! Manual replica moves.
+//! Moves a replica from one store to another at an operator's request.
 
 use pontoon_cluster::observed;
 use pontoon_node::meta::meta_command::{Change, MoveReplica, Step};
@@ -31,7 +31,8 @@ impl AdminService {
             let there = record.on(to.store).filter(|replica| replica.state() != ReplicaState::Removing);
             if let Some(there) = there {
                 let is_gone = |from: &u64| record.on(*from).is_none();
-                // The request may be a retry after a lost response.
+                // The target store already has a replica, so this request may be a retry after a lost
+                // response.
                 return match from
                     .filter(is_gone)
                     .or_else(|| Some(there.replaces).filter(|replaced| *replaced != 0))
@@ -63,7 +64,8 @@ impl AdminService {
         Err(Status::aborted(refused))
     }
 
-    /// Refuses a move that the planner would undo, or that could not finish.
+    /// Refuses a manual replica move that the automatic placement planner would undo, or that could not
+    /// finish.
     fn check_move(&self, record: &GroupRecord, from: u64, to: &StoreRecord) -> Result<(), Status> {
         let registry = self.registry();
         let sites = &registry.sites;

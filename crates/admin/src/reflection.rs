@@ -8,7 +8,8 @@ use tonic::service::Routes;
 use tonic_reflection::server::Builder;
 use tower::ServiceExt as _;
 
-/// Built on first use, because the decoded descriptors take megabytes.
+/// The gRPC reflection services. They are built on first use, because the decoded protobuf descriptors take
+/// megabytes.
 static SERVICES: LazyLock<Routes> = LazyLock::new(|| {
     let builder = || {
         Builder::configure()

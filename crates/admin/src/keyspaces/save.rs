@@ -22,9 +22,11 @@ use tonic::{Request, Status};
 use crate::bulk::Answers;
 use crate::{AdminService, PATIENCE};
 
-/// Limits concurrent streams: each holds a thread and a snapshot of the engine. Further calls wait.
+/// Limits the keyspaces that are saved concurrently: each stream holds a thread and a snapshot of the
+/// key-value engine. Further calls wait.
 static STREAMS: Semaphore = Semaphore::const_new(4);
-/// A client that reads nothing for this long is disconnected, which releases the snapshot.
+/// A client that reads nothing of a keyspace's backup stream for this long is disconnected, which releases
+/// the engine's snapshot.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// How often a replica that is still opening is polled.
 const POLL: Duration = Duration::from_millis(20);
