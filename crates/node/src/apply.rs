@@ -391,8 +391,8 @@ impl Worker {
                 }
                 applier.shared.stop(StopReason::MachineFailed);
                 (applier.report)(Done::Failed);
-                // Drop the state machine before reporting the failure, so that the application can then open
-                // a new one.
+                // Drop the state machine before notifying the application, so that it can then open a new
+                // one.
                 let _ = end(applier);
                 self.vitals.replica_stopped(group);
             }

@@ -230,8 +230,9 @@ impl GroupFlow {
         }
     }
 
-    /// Announces the commit index with a heartbeat round while large entries are in flight. Followers normally learn
-    /// it from the next append, which would then delay callers on other stores. Heartbeats have their own connection.
+    /// Announces the commit index with a heartbeat round while large entries are in flight. Followers
+    /// normally learn it from the next append, but that append queues behind the large entries, and the
+    /// followers' clients would wait for it. Heartbeats have their own connection.
     pub(crate) fn announce_commit(&mut self, core: &mut Group<GroupLog>, now: u64) {
         let commit = core.commit_index();
         if self.berths.is_busy() && core.is_leader() && commit > self.announced_commit {

@@ -24,7 +24,7 @@ pub(crate) async fn has_admin(session: &Session) -> anyhow::Result<bool> {
     }
 }
 
-/// The operators to restore.
+/// The saved operators (accounts of the admin API) to restore.
 pub(crate) struct OperatorRestore {
     operators: Operators,
     /// The name of the admin in the backup whose token the caller uses, if any.

@@ -65,8 +65,9 @@ impl CompactionProgress {
         self.freed.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    /// Records the bytes of compacted versions removed from the state with the key prefix `slot`. Ignored if
-    /// that state has been replaced.
+    /// Adds to the bytes that compaction has freed. `slot` is the key prefix under which the removed versions
+    /// were stored. The call is ignored if a snapshot has since replaced the keyspace's data, which then has
+    /// another prefix.
     fn note_freed(&self, slot: u64, bytes: u64) {
         let mut freed = self.freed.lock().unwrap_or_else(PoisonError::into_inner);
         if freed.0 == slot {

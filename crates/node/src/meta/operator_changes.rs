@@ -12,7 +12,7 @@ const TOKENS_PER_OPERATOR_MAX: usize = 32;
 const CERTIFICATES_PER_OPERATOR_MAX: usize = 32;
 const OWNED_MAX: usize = 1000;
 /// The size limit of the common name of an operator's client certificate. X.509 limits that name to 64
-/// characters.
+/// characters, which take up to 4 bytes each in UTF-8.
 const CERTIFICATE_BYTES_MAX: usize = 256;
 /// The length of a SHA-256 digest.
 const HASH_BYTES: usize = 32;

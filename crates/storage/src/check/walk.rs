@@ -336,8 +336,9 @@ impl Walk<'_> {
             let what = format!("the entry is of term {}, and its replica only in term {term}", mark.term);
             let index = first + n as u64;
             self.violated(Rule::TermsNeverDecrease, Some(index), Some(mark.term), what);
-            // Raise the replica's term to the entry's, so that this violation is reported only once and later
-            // commits are not attributed to too early a term.
+            // Raise the replica's term to the entry's, so that this violation is reported only once. The
+            // checker records each later commit under the replica's term, and a stale term would make those
+            // records wrong too.
             life.term = Some(mark.term);
         }
     }
