@@ -153,6 +153,9 @@ async fn the_commands_of_the_page_on_backups_work() {
     let cluster = Cluster::start(1, &[]);
     cluster.put(0, "w/x", "1").await;
     let (dir, endpoint) = (cluster.beside("backup").display().to_string(), cluster.endpoint(0));
+    for setup in ["keyspace create tenant-a", "put k v --keyspace tenant-a"] {
+        done(&words(&format!("{setup} --endpoints {endpoint}")), &[]);
+    }
     let mut seen = Vec::new();
     // Skip the commands that need object storage; `archive.rs` runs those.
     let needs_none = |command: &Vec<String>| !command.iter().any(|word| word.starts_with("s3://"));
@@ -161,7 +164,7 @@ async fn the_commands_of_the_page_on_backups_work() {
         done(&online, &[("/var/backups/pontoon", &dir)]);
         seen.push(command[0].clone());
     }
-    assert_eq!(seen, ["backup", "restore"], "the page's commands");
+    assert_eq!(seen, ["backup", "restore", "keyspace"], "the page's commands");
 }
 
 #[test]

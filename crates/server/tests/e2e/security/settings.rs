@@ -29,14 +29,18 @@ async fn serve_warns_about_keys_that_it_ignores() {
         let (key, meant) = (format!("ignores `{key}` in"), format!("did you mean `{meant}`?"));
         assert!(warnings.iter().any(|line| line.contains(&key) && line.contains(&meant)), "{log}");
     }
-    for (key, meant) in [("tls_crt", "`tls_cert`"), ("client-cert-auth", "`tls_client_auth`")] {
+    for (key, hint) in [
+        ("tls_crt", "did you mean `tls_cert`?"),
+        // etcd's spelling is a valid key, so only the value is wrong.
+        ("client-cert-auth", "--client-cert-auth is x; give true or false"),
+    ] {
         std::fs::write(&file, format!("{key} = 'x'")).expect("written");
         let error = Cli::at(&cluster.endpoint(0)).fail(&[
             "serve",
             "--config",
             file.to_str().expect("a printable path"),
         ]);
-        assert!(error.contains(&format!("did you mean {meant}?")), "{error}");
+        assert!(error.contains(hint), "{error}");
     }
 }
 
