@@ -61,6 +61,20 @@ pub(super) async fn from_last_point(context: &Context, tenant: &Tenant, revision
     from_revision(context, tenant, revision, &current_limits(tenant)).await
 }
 
+/// Verifies the continuous backup, once it has recorded the deletion of the last restored copy. Until then it may
+/// list that copy without any data, which `backup verify` reports as a problem.
+pub(super) async fn verify_continuous_backup(context: &Context) -> anyhow::Result<()> {
+    let url = context.bucket.url(BACKUP_PREFIX);
+    let copy_is_gone = retry(async || {
+        let list = context.cli.run(&format!("backup list {url}")).await?;
+        let is_live_copy = |group: &Value| group["name"] == COPY && group["deleted"] != true;
+        ensure!(!items(&list["groups"]).iter().any(is_live_copy), "the backup still lists {COPY}");
+        Ok(())
+    });
+    copy_is_gone.await?;
+    context.cli.run(&format!("backup verify {url}")).await.map(drop)
+}
+
 fn current_limits(tenant: &Tenant) -> Vec<Limits> {
     lock(&tenant.limits).last().copied().into_iter().collect()
 }

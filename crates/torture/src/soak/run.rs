@@ -235,11 +235,7 @@ async fn exercise(
         let revision = check_final_state(tenant).await?;
         restore::from_last_point(context, tenant, revision).await?;
     }
-    context
-        .cli
-        .run(&format!("backup verify {}", context.bucket.url(BACKUP_PREFIX)))
-        .await
-        .context(Check::Restores)?;
+    restore::verify_continuous_backup(context).await.context(Check::Restores)?;
     let records = context.cli.run_until_success("audit").await.context(Check::Audit)?;
     let changes = lock(&context.cli.changes);
     lock(&context.recorder.outcomes).count(Check::Audit, changes.len());
