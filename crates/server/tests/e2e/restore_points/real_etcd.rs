@@ -141,7 +141,7 @@ async fn the_directory_of_a_killed_member_has_its_last_write_or_is_refused() {
         }
         // Follow the error's advice: after a start and a clean stop of etcd, its directory has the write.
         etcd.start().await;
-        etcd.stop("TERM");
+        etcd.shut_down().await;
         assert_eq!(sum(EtcdFile::open(&etcd.directory).expect(write)), 4, "{write}");
     }
 }
@@ -162,7 +162,7 @@ async fn the_directory_of_a_stopped_member_is_accepted_after_requests_without_ef
     leases.lease_grant(LeaseGrantRequest { id: 2, ttl: 600 }).await.expect("grants");
     leases.lease_revoke(LeaseRevokeRequest { id: 1 }).await.expect("revokes");
     AuthClient::new(channel).user_list(AuthUserListRequest {}).await.expect("lists");
-    etcd.stop("TERM");
+    etcd.shut_down().await;
     assert_eq!(EtcdFile::open(&etcd.directory).expect("a stopped member").revision(), 2);
 }
 

@@ -118,6 +118,22 @@ impl Member {
         self.signal(signal);
         self.child.take().expect("runs").wait().expect("ends");
     }
+
+    /// Stops the member so that it commits its database. etcd serves requests shortly before it installs its handler
+    /// for SIGTERM, and an earlier signal kills it. The member is then started and stopped again.
+    pub(super) async fn shut_down(&mut self) {
+        let log = self.directory.with_extension("log");
+        let shutdowns = || std::fs::read_to_string(&log).expect("a log").matches("shutting down").count();
+        for _ in 0..10 {
+            let before = shutdowns();
+            self.stop("TERM");
+            if shutdowns() > before {
+                return;
+            }
+            self.start().await;
+        }
+        panic!("etcd did not log a clean shutdown");
+    }
 }
 
 impl Drop for Member {

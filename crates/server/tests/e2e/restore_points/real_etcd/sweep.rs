@@ -204,7 +204,7 @@ async fn check(shape: Shape) {
     assert_eq!(put(&kv, "k-new").await, Ok(revision));
     kv.compact(CompactionRequest { revision, physical: true }).await.expect("compacts");
 
-    etcd.stop("TERM");
+    etcd.shut_down().await;
     let channel = etcd.start().await;
     assert_eq!(count(KvClient::new(channel.clone())).await, (revision, 2));
     let leases = LeaseClient::new(channel.clone()).lease_leases(LeaseLeasesRequest {}).await.expect("lists");
@@ -214,7 +214,7 @@ async fn check(shape: Shape) {
         (leases_left, shape.roles / 4)
     );
 
-    etcd.stop("TERM");
+    etcd.shut_down().await;
     let left = EtcdFile::open(&etcd.directory).expect("a stopped member");
     let keys: Vec<_> = left.changes().expect("keys").map(|change| change.expect("a change").kv.key).collect();
     assert_eq!(keys, [key(0), "k-new".to_owned()]);
