@@ -300,7 +300,7 @@ def scaling(rig: Rig) -> None:
         rig.stores.pop(pod).kill()
     until("two dead stores", lambda: [name for name, store in stores().items() if not store["alive"]] == down)
     assert is_refused(lambda: shrink("upgrade", "replicas=3"), "pre-upgrade hooks failed")
-    assert "cannot go now" in (rig.directory / "pontoon-scale-down.log").read_text()
+    assert "cannot be removed now" in (rig.directory / "pontoon-scale-down.log").read_text()
     rig.sync_stores()
     until("five stores", lambda: [store["alive"] for store in stores().values()] == [True] * 5)
 
