@@ -284,7 +284,9 @@ fn check_recordings(context: &Context) -> anyhow::Result<()> {
         // Search the stores' logs for panics, divergence and damaged data. A store survives these by
         // restarting itself or by fetching its state again, so no other check would notice them.
         let is_bug = |line: &&str| {
-            ["panicked", "differs from the majority", "damaged"].iter().any(|text| line.contains(text))
+            // An injected power cut may tear the log's last record, which is not damage.
+            !line.contains("the log's last record was torn")
+                && ["panicked", "differs from the majority", "damaged"].iter().any(|text| line.contains(text))
         };
         for line in String::from_utf8_lossy(&log).lines().filter(is_bug) {
             context.recorder.violate(Check::Processes, format!("{}: {line}", name(store)));
