@@ -101,7 +101,10 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     let curl = |host: &str, store: usize, path: &str, more: &[&str]| {
         let port = ports[store];
         let mut curl = Command::new("curl");
-        curl.args(["-s", "--max-time", "60", "--cacert", &ca, "--cert", &cert, "--key", &key]);
+        // Over HTTP/2, a store that refuses a request before its body has arrived ends the stream with
+        // RST_STREAM(NO_ERROR). curl 7.88 then fails instead of printing the response.
+        curl.arg("--http1.1");
+        curl.args(["-sS", "--max-time", "60", "--cacert", &ca, "--cert", &cert, "--key", &key]);
         curl.args(["--resolve", &format!("{host}:{port}:127.0.0.1")]).args(more);
         text(&done(curl.arg(format!("https://{host}:{port}{path}"))).stdout)
     };
