@@ -245,6 +245,37 @@ async fn a_compacted_start_is_refused_before_any_event() {
     assert_eq!(r.events[1].prev_kv.as_ref().unwrap().mod_revision, 8);
 }
 
+/// As in etcd, where a watcher that is caught up gets each event before a compaction can remove it.
+#[tokio::test(flavor = "multi_thread")]
+async fn compactions_right_after_writes_do_not_cancel_a_watcher_that_keeps_up() {
+    const WRITERS: usize = 16;
+    const PUTS: usize = 20;
+    let server = Running::start().await;
+    let kv = kv(&server).await;
+    let mut w = Watching::start(&server).await;
+    w.create(one("a")).await;
+    kv.clone().put(put("a", "first")).await.unwrap();
+    w.next().await;
+    let mut writers = tokio::task::JoinSet::new();
+    for mut kv in vec![kv; WRITERS] {
+        writers.spawn(async move {
+            for _ in 0..PUTS {
+                let revision = kv.put(put("a", "v")).await.unwrap().into_inner().header.unwrap().revision;
+                // Fails if another writer has compacted a later revision.
+                let _ = kv.compact(CompactionRequest { revision, physical: false }).await;
+            }
+        });
+    }
+    let mut revisions = Vec::new();
+    while revisions.len() < WRITERS * PUTS {
+        let r = w.next().await;
+        assert!(!r.canceled, "{r:?}");
+        revisions.extend(r.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
+    }
+    assert_eq!(revisions, (3..).take(WRITERS * PUTS).collect::<Vec<_>>());
+    writers.join_all().await;
+}
+
 /// As in etcd since 3.5.16, a watch from the compacted revision gets that revision's deletions. A client that
 /// listed just before it still holds the deleted key.
 #[tokio::test(flavor = "multi_thread")]

@@ -5,10 +5,14 @@
 //!
 //! The deletions of revision C itself stay on disk until the next compaction, because a watch may start at C and must
 //! receive them. The cursor therefore stops before C, as if that revision had not been scanned.
+//!
+//! The removal also stops before the first revision that the watch hub has not read. A compaction therefore never cancels
+//! a watcher that is caught up, as in etcd.
 
 use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use crate::db::{Batch, Snapshot, Table};
 use crate::engine::background::Job;
@@ -23,6 +27,9 @@ use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
 /// That bounds steps over large values.
 const STEP_BYTES_PER_RECORD: usize = 4 << 10;
 
+/// The pause after a step that has reached the revisions that the watch hub has not read yet.
+const HUB_WAIT: Duration = Duration::from_millis(1);
+
 /// The compaction state of a keyspace that is shared with the background thread.
 #[derive(Debug)]
 pub(crate) struct CompactionProgress {
@@ -30,6 +37,8 @@ pub(crate) struct CompactionProgress {
     pub(crate) slot: AtomicU64,
     /// The revision that clients have compacted to, once that is committed to the database.
     pub(crate) wanted: AtomicI64,
+    /// The first revision that the watch hub has not read yet; `i64::MAX` while the hub has no watchers.
+    pub(crate) unread: AtomicI64,
     /// The revision up to which old versions have been removed.
     done: Observable<i64>,
     awaited: AtomicUsize,
@@ -47,6 +56,7 @@ impl CompactionProgress {
             seen: Mutex::default(),
             slot: AtomicU64::new(slot),
             wanted: AtomicI64::new(wanted),
+            unread: AtomicI64::new(i64::MAX),
             done: Observable::new(i64::MIN),
             awaited: AtomicUsize::new(0),
         }
@@ -142,7 +152,13 @@ impl Removal {
 
 impl Job for Removal {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
-        remove_some(tables, &self.physical, records_max)
+        let unread = self.physical.unread.load(Ordering::Acquire);
+        let more = remove_some(tables, &self.physical, unread, records_max)?;
+        let waits_for_hub = !more && unread < self.revision;
+        if waits_for_hub {
+            std::thread::sleep(HUB_WAIT);
+        }
+        Ok(more || waits_for_hub)
     }
 
     fn is_awaited(&self) -> bool {
@@ -154,14 +170,16 @@ impl Job for Removal {
     }
 }
 
-/// Removes one step's worth of compacted versions, and returns whether more remain.
+/// Removes one step's worth of compacted versions, as if no compaction had passed `revision_max`. Returns whether more
+/// remain.
 fn remove_some(
     tables: &Tables,
     physical: &CompactionProgress,
+    revision_max: i64,
     records_max: usize,
 ) -> Result<bool, StoreError> {
     let slot = physical.slot.load(Ordering::Acquire);
-    let wanted = physical.wanted.load(Ordering::Acquire);
+    let wanted = physical.wanted.load(Ordering::Acquire).min(revision_max);
     let snapshot = tables.snapshot();
     let mut cursor = cursor(&snapshot, slot)?;
     let mut batch = Batch::default();

@@ -1,6 +1,7 @@
 //! Reads watch events from `history`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use pontoon_proto::mvccpb::Event;
 use pontoon_proto::mvccpb::event::EventType;
@@ -34,6 +35,17 @@ impl Keyspace {
     /// one.
     pub(crate) fn events(&self, from: i64, bytes_max: usize, prev_kv: bool) -> Result<Page, StoreError> {
         page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX)
+    }
+
+    /// Reads the hub's next page. Compacted revisions count as readable until their removal has begun.
+    fn new_events(&self, from: i64, prev_kv: bool) -> Result<Page, StoreError> {
+        let read_snapshot = self.read_snapshot()?;
+        let mut page = page(&read_snapshot, from, PAGE_BYTES, prev_kv, &|_| true, usize::MAX)?;
+        if page.compact_revision > from {
+            let removed = compaction::cursor(&read_snapshot.snapshot, read_snapshot.slot)?.revision.main;
+            page.compact_revision = page.compact_revision.min(removed + 1);
+        }
+        Ok(page)
     }
 
     /// Like [`events`](Self::events), but may leave out changes that match none of `interests`.
@@ -135,19 +147,20 @@ fn event(
 /// is closed.
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
     let (mut revision, mut ended) = (keyspace.subscribe(), keyspace.ended());
-    while let Some((from, with_prev)) = keyspace.hub.wanted() {
+    let unread = &keyspace.physical.unread;
+    while let Some((from, with_prev)) = keyspace.hub.wanted(unread) {
         if *revision.borrow_and_update() < from {
             tokio::select! {
-                changed = revision.changed() => if changed.is_err() { return },
-                () = async { drop(ended.wait_for(|ended| *ended).await) } => return,
-                () = keyspace.hub.emptied.notified() => {}
+                Ok(()) = revision.changed() => continue,
+                () = keyspace.hub.emptied.notified() => continue,
+                () = async { drop(ended.wait_for(|ended| *ended).await) } => {}
             }
-            continue;
+            return unread.store(i64::MAX, Ordering::Release);
         }
         let (reads, (done, handed_out)) = (Arc::clone(&keyspace), tokio::sync::oneshot::channel());
         // Distributing a page to thousands of watchers takes milliseconds, too long for a runtime thread.
         keyspace.run_long_read(move || {
-            if let Ok(page) = reads.events(from, PAGE_BYTES, with_prev) {
+            if let Ok(page) = reads.new_events(from, with_prev) {
                 reads.hub.distribute(from, with_prev, &page);
                 let _ = done.send(());
             }

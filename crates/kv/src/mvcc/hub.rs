@@ -11,12 +11,13 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use pontoon_proto::mvccpb::event::EventType;
 use pontoon_proto::mvccpb::{Event, KeyValue};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use super::interest::Interests;
 use crate::limits::responses::{ResponseCharge, StreamMemory};
@@ -28,6 +29,12 @@ const MAILBOX_BYTES_MAX: usize = 1 << 20;
 /// same keys. Watchers beyond the limit read those events from the history themselves.
 const SHARES_BYTES_MAX: usize = 32 << 20;
 
+/// A page of events for more watchers than this is a large fan-out, and its streams take turns.
+const FAN_OUT_WATCHERS: usize = 64;
+/// During a large fan-out, the streams of one keyspace send this many responses between two passes of the async runtime
+/// over its other tasks. Otherwise every step of another keyspace's request would queue behind all the streams.
+const RESPONSES_PER_TURN: usize = 8;
+
 /// The events of complete revisions, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
@@ -37,7 +44,7 @@ pub(crate) struct Page {
     /// The keyspace's revision when these events were read. If `next` is greater, they reach the end of the
     /// history.
     pub(crate) revision: i64,
-    /// The keyspace's compacted revision when these events were read. Earlier revisions may lack events.
+    /// The revision before which a compaction may have removed events.
     pub(crate) compact_revision: i64,
 }
 
@@ -136,11 +143,25 @@ impl Mailbox {
 }
 
 /// Distributes one keyspace's new events to its up-to-date watchers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Hub {
     state: Mutex<State>,
+    /// Whether the last page went to more than [`FAN_OUT_WATCHERS`] watchers.
+    is_fanning_out: AtomicBool,
+    turn: Semaphore,
     /// Notified when the hub's last watcher leaves.
     pub(super) emptied: Notify,
+}
+
+impl Default for Hub {
+    fn default() -> Self {
+        Self {
+            state: Mutex::default(),
+            is_fanning_out: AtomicBool::default(),
+            turn: Semaphore::new(RESPONSES_PER_TURN),
+            emptied: Notify::new(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -189,6 +210,17 @@ impl Hub {
         if mem::replace(&mut state.runs, true) { Followed::Yes } else { Followed::First }
     }
 
+    /// Waits for a stream's turn to send `wanted` responses, and returns how many it may send before it asks again. The
+    /// turn ends before the stream sends, so a client that does not read delays no other.
+    pub(crate) async fn take_turn(&self, wanted: usize) -> usize {
+        let granted = wanted.min(RESPONSES_PER_TURN);
+        if self.is_fanning_out.load(Ordering::Relaxed) {
+            let _turn = self.turn.acquire_many(granted as u32).await;
+            tokio::task::yield_now().await;
+        }
+        granted
+    }
+
     /// Removes a watcher from the hub, if the hub serves it.
     pub(crate) fn leave(&self, follower: &Arc<SyncedWatcher>) {
         let mut state = lock(&self.state);
@@ -216,10 +248,12 @@ impl Hub {
     }
 
     /// Returns the next revision to read events from, and whether a watcher needs previous versions
-    /// (`prev_kv`). Returns `None`, which ends the task that reads events, if the hub has no watchers.
-    pub(super) fn wanted(&self) -> Option<(i64, bool)> {
+    /// (`prev_kv`). Returns `None`, which ends the task that reads events, if the hub has no watchers. Also stores
+    /// that revision in `unread`, under the lock, so that a task that ends cannot overwrite the value of its successor.
+    pub(super) fn wanted(&self, unread: &AtomicI64) -> Option<(i64, bool)> {
         let mut state = lock(&self.state);
         state.runs = state.followers > 0;
+        unread.store(if state.runs { state.next } else { i64::MAX }, Ordering::Release);
         state.runs.then(|| (state.next, state.with_prev > 0))
     }
 
@@ -249,6 +283,9 @@ impl Hub {
                     share.events.push(event);
                 }
             });
+        }
+        if !shares.is_empty() {
+            self.is_fanning_out.store(shares.len() > FAN_OUT_WATCHERS, Ordering::Relaxed);
         }
         for mut share in shares.into_values() {
             // A watcher that needs previous versions may have joined while the page was being read without
@@ -378,7 +415,7 @@ mod tests {
         assert_eq!(hub.follow(&follower(&mailbox, 0, "a", 5), 5), Followed::Behind);
         assert_eq!(hub.follow(&follower(&mailbox, 0, "a", 6), 5), Followed::First);
         assert_eq!(hub.follow(&follower(&mailbox, 1, "b", 8), 5), Followed::Yes);
-        assert_eq!(hub.wanted(), Some((6, false)));
+        assert_eq!(hub.wanted(&AtomicI64::default()), Some((6, false)));
         assert_eq!(hub.settled(&mailbox, 5), Some(5));
         assert_eq!(hub.settled(&mailbox, 8), None, "not read yet");
         hub.distribute(6, false, &page(vec![put("a", 6, 1), put("b", 7, 1), put("b", 8, 1)], 9));
@@ -402,9 +439,9 @@ mod tests {
         let held = slow.take();
         assert_eq!(told(&held), [(0, vec![1])]);
         assert_eq!(held.lagging, [(0, 2)]);
-        assert_eq!(hub.wanted(), Some((4, false)), "the other one follows");
+        assert_eq!(hub.wanted(&AtomicI64::default()), Some((4, false)), "the other one follows");
         hub.leave(&follower(&slow, 0, "a", 1));
-        assert_eq!(hub.wanted(), Some((4, false)), "who does not follow cannot leave");
+        assert_eq!(hub.wanted(&AtomicI64::default()), Some((4, false)), "who does not follow cannot leave");
     }
 
     #[test]
@@ -463,6 +500,6 @@ mod tests {
         let held = mailbox.take();
         assert!(held.deliveries.is_empty());
         assert_eq!(held.lagging, [(0, 1), (1, 90)]);
-        assert_eq!(hub.wanted(), None);
+        assert_eq!(hub.wanted(&AtomicI64::default()), None);
     }
 }

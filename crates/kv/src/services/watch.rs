@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -320,7 +321,11 @@ impl<C: Consensus> Stream<C> {
     fn follow(&mut self, id: i64, current: i64) {
         let Some(watcher) = self.watchers.get(&id) else { return };
         let follower = &watcher.follower;
-        match self.keyspace.hub.follow(follower, current) {
+        // The hub may still be reading compacted revisions, but a watcher must not start in them.
+        let is_compacted = follower.from < self.keyspace.physical.wanted.load(Ordering::Acquire);
+        let followed =
+            if is_compacted { Followed::Behind } else { self.keyspace.hub.follow(follower, current) };
+        match followed {
             Followed::Behind => {
                 self.lagging.insert(id);
                 return;
@@ -337,7 +342,11 @@ impl<C: Consensus> Stream<C> {
     /// Sends the new events that are queued in this stream's mailbox.
     async fn distribute(&mut self) -> Result<(), Gone> {
         let held = self.mailbox.take();
-        for delivery in held.deliveries {
+        let (count, mut turn_end) = (held.deliveries.len(), 0);
+        for (n, delivery) in held.deliveries.into_iter().enumerate() {
+            if n == turn_end {
+                turn_end += self.keyspace.hub.take_turn(count - n).await;
+            }
             let Some(&id) = self.serials.get(&delivery.serial) else { continue };
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             watcher.busy = true;

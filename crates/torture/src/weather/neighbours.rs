@@ -132,13 +132,18 @@ struct Round {
     busy_together: Vec<f64>,
     quiet_alone_ms: f64,
     quiet_together_ms: f64,
-    probe_ms: f64,
+    /// The busy tenant's slowest health check, lease renewal and progress notification.
+    probes_ms: [f64; 3],
     /// Failed requests of quiet tenants, and of busy ones.
     failed: u64,
     rejected: u64,
 }
 
 impl Round {
+    fn probe_ms(&self) -> f64 {
+        self.probes_ms.into_iter().fold(0.0, f64::max)
+    }
+
     fn busy_total(&self) -> f64 {
         self.busy_together.iter().sum()
     }
@@ -221,7 +226,8 @@ impl NeighbourArguments {
                 take();
                 let end = tokio::time::sleep(length);
                 if let Some(probes) = probes.as_mut().filter(|_| phase == Phase::Together) {
-                    round.probe_ms = millis(probes.slowest(length).await.context("probing the busy tenant")?);
+                    round.probes_ms =
+                        probes.slowest(length).await.context("probing the busy tenant")?.map(millis);
                 }
                 end.await;
                 let (rates, figures) = take();
@@ -346,7 +352,7 @@ impl Row {
             let error = busy.iter().enumerate().map(error).fold(0.0, f64::max);
             verdict.at_most(&what("largest error of a share"), error, SHARE_ERROR_MAX);
         }
-        verdict.at_most(&what("slowest probe, ms"), self.median(|round| round.probe_ms), PROBE_MS_MAX);
+        verdict.at_most(&what("slowest probe, ms"), self.median(Round::probe_ms), PROBE_MS_MAX);
         let failed: u64 = self.rounds.iter().map(|round| round.failed + round.rejected).sum();
         verdict.at_most(&what("failed requests"), failed as f64, 0.0);
     }
@@ -368,7 +374,7 @@ impl std::fmt::Display for Row {
             self.median(|round| round.quiet_alone_ms),
             self.median(|round| round.quiet_together_ms),
             or_dash(self.etcd_ms),
-            or_dash(Some(self.median(|round| round.probe_ms)).filter(|ms| *ms > 0.0)),
+            or_dash(Some(self.median(Round::probe_ms)).filter(|ms| *ms > 0.0)),
         )
     }
 }

@@ -55,10 +55,10 @@ impl Probes {
         Ok(Self { channel, keyspace: keyspace.to_owned(), lease, requests, responses })
     }
 
-    /// Sends health checks, lease renewals and watch progress requests for `length`, and returns the latency
-    /// of the slowest call.
-    pub(super) async fn slowest(&mut self, length: Duration) -> anyhow::Result<Duration> {
-        let (until, mut slowest) = (Instant::now() + length, Duration::ZERO);
+    /// Sends health checks, lease renewals and watch progress requests for `length`, and returns the highest
+    /// latency of each of the three.
+    pub(super) async fn slowest(&mut self, length: Duration) -> anyhow::Result<[Duration; 3]> {
+        let (until, mut slowest) = (Instant::now() + length, [Duration::ZERO; 3]);
         let Self { channel, keyspace, lease, requests, responses } = self;
         while Instant::now() + INTERVAL < until {
             let health = timed(async {
@@ -74,10 +74,12 @@ impl Probes {
             let progress = timed(async {
                 let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
                 requests.send(WatchRequest { request_union: Some(request) }).await?;
-                responses.message().await?.context("the watch ended")
+                let response = responses.message().await?.context("the watch ended")?;
+                anyhow::ensure!(!response.canceled, "the watcher was cancelled: {response:?}");
+                Ok(())
             });
             let (health, renewal, progress) = tokio::try_join!(health, renewal, progress)?;
-            slowest = slowest.max(health).max(renewal).max(progress);
+            slowest = [slowest[0].max(health), slowest[1].max(renewal), slowest[2].max(progress)];
             tokio::time::sleep(INTERVAL).await;
         }
         Ok(slowest)
