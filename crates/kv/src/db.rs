@@ -20,6 +20,7 @@
 //! | `table.rs`, `batch.rs`, `snapshot.rs` | the interface: tables, atomic changes, reads |
 //! | `entries.rs`, `page.rs`, `edit.rs` | pages in memory, and the B+tree algorithms |
 //! | `segments.rs`, `manifest.rs` | the files, and the page cache |
+//! | `no_wait.rs` | reads that must not wait for the disk |
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
 //! | `worker.rs` | the thread that schedules those three |
 //! | `shared.rs`, `health.rs` | the state that callers share with that thread; failures |
@@ -31,6 +32,7 @@ mod edit;
 mod entries;
 mod health;
 mod manifest;
+mod no_wait;
 mod page;
 mod segments;
 mod shared;
@@ -55,6 +57,7 @@ use pontoon_storage::disk::make_directory;
 pub(crate) use self::batch::Batch;
 pub(crate) use self::health::Health;
 use self::manifest::Manifest;
+pub(crate) use self::no_wait::if_in_memory;
 use self::page::{Child, Page};
 use self::segments::Segments;
 use self::shared::Shared;

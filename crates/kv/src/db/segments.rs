@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::num::NonZeroU64;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,6 +16,7 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use rustix::fs::{Advice, fadvise};
 
+use super::no_wait;
 use super::page::{Address, Page};
 use crate::error::StoreError;
 
@@ -131,7 +131,7 @@ impl Segments {
         let Address { segment, offset, len, crc } = address;
         let file = self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
         let mut stored = vec![0; len as usize];
-        file.and_then(|file| file.read_exact_at(&mut stored, offset.into()))
+        file.and_then(|file| no_wait::read_exact_at(&file, &mut stored, offset.into()))
             .map_err(|error| StoreError::at(&self.path(segment), &error))?;
         self.read_bytes.fetch_add(len.into(), Ordering::Relaxed);
         let page = match stored.first() {

@@ -51,6 +51,7 @@ use tonic::{Request, Response, Status};
 use crate::check::Limits;
 use crate::command::{Command, decode_reply};
 use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
+use crate::db;
 use crate::error::{EtcdError, Fault, ResponseError, outcome};
 use crate::idempotency_key::IdempotencyKey;
 use crate::keyspace::Directory;
@@ -386,8 +387,8 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Runs `read` to build a possibly large response, and charges it to the memory budget for responses, waiting
-/// if that is exhausted. If `is_short`, the first attempt runs on the calling task, because it cannot stall
-/// other requests.
+/// if that is exhausted. If `is_short`, the first attempt runs on the calling task, and is abandoned if it
+/// would wait for the disk.
 async fn gather<T: Send + 'static>(
     keyspace: &Arc<Keyspace>,
     is_short: bool,
@@ -399,7 +400,11 @@ async fn gather<T: Send + 'static>(
     let mut at_once = is_short;
     loop {
         let gathered = if std::mem::take(&mut at_once) {
-            read(keyspace, &mut meter).map(|gathered| (gathered, meter))
+            let Some(gathered) = db::if_in_memory(|| read(keyspace, &mut meter)) else {
+                meter = answers.meter().within(bytes_max);
+                continue;
+            };
+            gathered.map(|gathered| (gathered, meter))
         } else {
             let read = Arc::clone(&read);
             let work = move |keyspace: &_| Ok(read(keyspace, &mut meter).map(|gathered| (gathered, meter)));
