@@ -30,7 +30,7 @@ use pontoon_storage::LogStore;
 
 use self::entries::{ApplyBatch, Applying, Remainder};
 use self::slow_thread::Offloaded;
-pub(crate) use self::slow_thread::SlowCallCounter;
+pub(crate) use self::slow_thread::{ApplyLag, SlowCallCounter};
 use crate::error::StopReason;
 use crate::monitoring::latency::NodeTimes;
 use crate::monitoring::log_digest::LogDigest;
@@ -62,6 +62,7 @@ pub(crate) struct Applier {
     /// The snapshot metadata (index, term, configuration) of the state at its applied index.
     pub(crate) meta: SnapshotMeta,
     pub(crate) weight: SlowCallCounter,
+    pub(crate) lag: ApplyLag,
 }
 
 /// A received snapshot that replaces the log and the state.
@@ -153,7 +154,10 @@ impl ApplyPool {
             times: times.clone(),
         };
         for (n, work) in works.into_iter().enumerate() {
-            let (aside, thread) = slow_thread::start(format!("apply-aside-{n}"), applying.clone())?;
+            let (aside, thread) = slow_thread::start(format!("apply-aside-{n}"), true, applying.clone())?;
+            pool.threads.push(thread);
+            let (lagging, thread) =
+                slow_thread::start(format!("apply-lagging-{n}"), false, applying.clone())?;
             pool.threads.push(thread);
             let worker = Worker {
                 applying: applying.clone(),
@@ -162,6 +166,7 @@ impl ApplyPool {
                 backlogs: VecDeque::new(),
                 prepared: Vec::new(),
                 aside,
+                lagging,
                 home: (Arc::downgrade(&pool.queues), n),
                 offloaded: GroupMap::default(),
                 light_at: None,
@@ -229,7 +234,9 @@ struct Worker {
     /// Batches that state machines have prepared but not yet published (made visible). They are published
     /// together once the work that is already queued for other groups is done.
     prepared: Vec<(GroupId, ApplyBatch)>,
+    /// The queues of the slow-apply threads: that of low priority, and that for groups that lag.
     aside: Sender<Offloaded>,
+    lagging: Sender<Offloaded>,
     /// The worker's own queue: the queues of all workers, and this worker's index among them. The reference
     /// is weak, so that the worker does not keep the queue open.
     home: (Weak<[Sender<Work>]>, usize),
@@ -423,10 +430,12 @@ impl Worker {
             self.light_at = Some((group, Instant::now()));
         } else if self.light_at.is_some_and(|(light, at)| light != group && at.elapsed() < LIGHT_IDLE_TIMEOUT)
             && let Some(home) = self.home.0.upgrade().map(|queues| queues[self.home.1].clone())
-            && let Some(applier) = self.groups.remove(&group)
+            && let Some(mut applier) = self.groups.remove(&group)
         {
+            let thread =
+                if applier.lag.is_lagging(&range, Instant::now()) { &self.lagging } else { &self.aside };
             // Fails only if the slow-apply thread panicked, which fails the store.
-            if self.aside.send(Offloaded { applier, range, home }).is_ok() {
+            if thread.send(Offloaded { applier, range, home }).is_ok() {
                 self.offloaded.insert(group, Vec::new());
             }
             return;

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 use std::sync::mpsc::{Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pontoon_raft_core::types::LogIndex;
 
@@ -36,6 +36,34 @@ impl SlowCallCounter {
     }
 }
 
+/// A slow state machine runs on a second thread, of normal priority, while its committed entries wait longer than this.
+/// Its linearizable reads and lease renewals wait for those entries, and the group's other stores keep adding more.
+const LAG_MAX: Duration = Duration::from_millis(100);
+
+/// Measures how long a group's committed entries wait to be applied, by following one entry at a time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ApplyLag {
+    /// The end of the backlog when the measurement began, and that time.
+    sample: Option<(LogIndex, Instant)>,
+    was_lagging: bool,
+}
+
+impl ApplyLag {
+    /// Returns whether entries wait longer than [`LAG_MAX`]. `backlog` is the range that remains to be applied.
+    pub(super) fn is_lagging(&mut self, backlog: &Range<LogIndex>, now: Instant) -> bool {
+        let is_late = |since: Instant| now.duration_since(since) > LAG_MAX;
+        match self.sample {
+            Some((end, since)) if backlog.start < end => self.was_lagging |= is_late(since),
+            // A finished sample can only end the lag, because its age includes any time that the group was idle.
+            sample => {
+                self.was_lagging &= sample.is_some_and(|(_, since)| is_late(since));
+                self.sample = Some((backlog.end, now));
+            }
+        }
+        self.was_lagging
+    }
+}
+
 /// A job for the slow-apply thread: a state machine, the index range of which it applies the first batch, and
 /// the queue of the worker to return it to.
 pub(super) struct Offloaded {
@@ -48,13 +76,16 @@ pub(super) struct Offloaded {
 /// is dropped.
 pub(super) fn start(
     name: String,
+    is_low_priority: bool,
     applying: Applying,
 ) -> std::io::Result<(Sender<Offloaded>, std::thread::JoinHandle<()>)> {
     let (queue, offloaded) = channel();
     let thread = std::thread::Builder::new().name(name).spawn(move || {
         // Only Linux sets the priority per thread. If the call fails, the thread keeps the normal priority.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(NICE);
+        if is_low_priority {
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::nice(NICE);
+        }
         for Offloaded { mut applier, range, home } in offloaded {
             let remainder = call(|| applying.apply(&mut applier, range));
             // Fails only if the worker panicked.
@@ -62,4 +93,22 @@ pub(super) fn start(
         }
     })?;
     Ok((queue, thread))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_lags_from_a_late_entry_until_one_is_applied_in_time() {
+        let (mut lag, start) = (ApplyLag::default(), Instant::now());
+        let mut at =
+            |ms, from, to| lag.is_lagging(&(LogIndex(from)..LogIndex(to)), start + Duration::from_millis(ms));
+        assert!(!at(0, 1, 2));
+        assert!(!at(5_000, 2, 50), "an idle group does not lag");
+        assert!(!at(5_100, 30, 80));
+        assert!(at(5_101, 31, 80));
+        assert!(at(5_200, 50, 90));
+        assert!(!at(5_290, 90, 95));
+    }
 }

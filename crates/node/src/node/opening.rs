@@ -11,7 +11,7 @@ use pontoon_storage::{Batch, GroupState, GroupWrite};
 use tokio::sync::oneshot;
 
 use super::Node;
-use crate::apply::{Applier, SlowCallCounter, Work};
+use crate::apply::{Applier, ApplyLag, SlowCallCounter, Work};
 use crate::error::OpenGroupError;
 use crate::flow::GroupFlow;
 use crate::group_host::{GroupHost, LogSize};
@@ -252,6 +252,7 @@ impl Node {
             report,
             meta,
             weight: SlowCallCounter::default(),
+            lag: ApplyLag::default(),
         };
         Ok((host, applier))
     }
