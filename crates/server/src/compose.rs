@@ -594,7 +594,9 @@ fn start_node(
             let refused = || fenced(config, header, &Fenced { by: None, reason, removed });
             Err(placement::begin_rejoin(config, &log).unwrap_or_else(refused))
         }
-        started => started.context("cannot start the node"),
+        started => started
+            .inspect(|node| node.transport().set_snapshot_rate(config.snapshot_rate))
+            .context("cannot start the node"),
     }
 }
 

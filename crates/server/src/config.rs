@@ -109,6 +109,10 @@ pub(crate) struct ServeArgs {
     #[arg(value_parser = BoolishValueParser::new())]
     pub(crate) fair_queueing: bool,
 
+    /// Bytes per second of each snapshot that this store sends to rebuild or move a replica, 8MiB or more; 0: unlimited
+    #[arg(long, value_name = "SIZE", default_value = "40MiB", value_parser = snapshot_rate)]
+    pub(crate) snapshot_rate: u64,
+
     /// Allow `pontoon failure-test` to make this store fail; for tests, never for production
     #[arg(long)]
     pub(crate) enable_failure_injection: bool,
@@ -248,6 +252,8 @@ pub(crate) struct Config {
     pub(crate) answers_bytes_max: u64,
     pub(crate) memory_budget: u64,
     pub(crate) fair_queueing: bool,
+    /// The rate limit of each outgoing snapshot in bytes per second; 0 means no limit.
+    pub(crate) snapshot_rate: u64,
     pub(crate) keyspace_metrics: bool,
     /// With more replicas than this, idle keyspaces are not opened at start-up, but on demand.
     pub(crate) dormant_above: usize,
@@ -269,6 +275,14 @@ fn state_directory() -> Option<&'static str> {
         all.split(':').find(|path| !path.is_empty()).map(str::to_owned)
     });
     FIRST.as_deref()
+}
+
+/// Parses `--snapshot-rate`. A snapshot times out after 30 minutes, and the minimum rate moves 14 GiB in that time.
+fn snapshot_rate(text: &str) -> Result<u64, String> {
+    match units::size(text.strip_suffix("/s").unwrap_or(text))? {
+        1..0x80_0000 => Err("it must be 8MiB or more, or 0 for no limit".into()),
+        bytes => Ok(bytes),
+    }
 }
 
 /// Parses the URL of an OpenTelemetry collector.
@@ -382,6 +396,7 @@ impl Config {
             },
             answers_bytes_max: args.answers_bytes_max,
             fair_queueing: args.fair_queueing,
+            snapshot_rate: args.snapshot_rate,
             keyspace_metrics: args.etcd.keyspace_metrics,
             memory_budget: args.memory.budget(),
             dormant_above: args.dormant_above,

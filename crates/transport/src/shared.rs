@@ -54,6 +54,8 @@ pub(crate) struct Shared {
     pub(crate) election_timer: watch::Sender<u64>,
     pub(crate) acceptor: Acceptor,
     pub(crate) snapshot_sends: Arc<Semaphore>,
+    /// The rate limit of each outgoing snapshot in bytes per second; 0 means no limit.
+    pub(crate) snapshot_rate: AtomicU64,
     /// A single permit, because the store receives one snapshot at a time.
     pub(crate) snapshot_receive: Arc<Semaphore>,
     /// A partially received snapshot, kept until the sender continues with the next gRPC call or retries a

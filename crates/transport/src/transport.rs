@@ -70,6 +70,7 @@ impl Transport {
             election_timer: watch::Sender::new(config.election_timer_ms),
             acceptor: Acceptor::default(),
             snapshot_sends: Arc::new(Semaphore::new(limits.snapshot_sends_max)),
+            snapshot_rate: AtomicU64::new(0),
             snapshot_receive: Arc::new(Semaphore::new(1)),
             snapshot_parked: Mutex::default(),
             snapshot_call: Mutex::default(),
@@ -312,6 +313,12 @@ impl Transport {
     pub fn set_backlog_threshold(&self, messages: usize, bytes: usize) {
         self.shared.queue_limits.messages.store(messages.max(1), Ordering::Relaxed);
         self.shared.queue_limits.bytes.store(bytes.max(1), Ordering::Relaxed);
+    }
+
+    /// Limits each outgoing snapshot to `bytes_per_second`, including those in flight. 0, the default, means no limit.
+    /// A transfer must still end within [`Limits::snapshot_duration_max`](crate::Limits::snapshot_duration_max).
+    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.shared.snapshot_rate.store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Returns the message and byte limits of every send queue.

@@ -3,6 +3,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tonic::transport::Channel;
 use crate::outbound::dial::{self, DialError};
 use crate::outbound::socket::KillOnDrop;
 use crate::shared::{Peer, Shared};
+use crate::snapshot::pacer::Pacer;
 use crate::snapshot::resume::{Chunk, Outgoing, Position};
 use crate::snapshot_io::{FRAME_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 use crate::status::Lane;
@@ -136,7 +138,8 @@ async fn stream(
         image: RandomState::new().hash_one(group.0).max(1),
         offset: 0,
     };
-    let mut sending = Sending { outgoing: Outgoing::default(), source: Source::Idle(reader) };
+    let mut sending =
+        Sending { outgoing: Outgoing::default(), source: Source::Idle(reader), pacer: Pacer::new() };
     let (mut connection, mut tries) = (None, 0);
     loop {
         match segment(shared, peer, &header, &mut sending, &mut connection).await {
@@ -167,6 +170,7 @@ async fn stream(
 struct Sending {
     outgoing: Outgoing,
     source: Source,
+    pacer: Pacer,
 }
 
 /// The result of a read: the chunk (`None` at the end), and the reader for the next read.
@@ -209,7 +213,7 @@ async fn segment(
     let mut fed = None;
     // The receiver may reject the snapshot before everything is sent.
     let answer = {
-        let feed = feed(frames, Part::Header(header), sending, stall);
+        let feed = feed(frames, Part::Header(header), sending, &shared.snapshot_rate, stall);
         tokio::pin!(call, feed);
         loop {
             tokio::select! {
@@ -252,6 +256,7 @@ async fn feed(
     frames: mpsc::Sender<pb::SnapshotFrame>,
     header: Part,
     sending: &mut Sending,
+    rate: &AtomicU64,
     stall: Duration,
 ) -> Result<FeedOutcome, SendError> {
     // Sends one message on the gRPC call. Returns false if the call has ended.
@@ -270,11 +275,15 @@ async fn feed(
             if sending.outgoing.is_full() {
                 break FeedOutcome::Segment;
             }
+            sending.pacer.ready().await;
             match sending.source.next().await? {
                 Some(piece) if piece.data.len() > SNAPSHOT_CHUNK_BYTES_MAX => {
                     return Err(SendError::ChunkSize(piece.data.len()));
                 }
-                Some(piece) => sending.outgoing.read(piece),
+                Some(piece) => {
+                    sending.pacer.spend(piece.data.len(), rate.load(Ordering::Relaxed));
+                    sending.outgoing.read(piece);
+                }
                 None => break FeedOutcome::Image,
             }
             continue;
