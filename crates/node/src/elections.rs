@@ -1,4 +1,5 @@
-//! Control over who leads: transfers away from a failing disk, and a store's first elections after a start.
+//! Leadership on stores with full or failing disks, and a store's first elections after a start.
 
 pub(crate) mod first_elections;
+pub(crate) mod full_disks;
 pub(crate) mod leader_transfer;

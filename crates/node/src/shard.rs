@@ -41,6 +41,7 @@ use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
 use crate::elections::first_elections::{EarlyVotes, FirstElections};
+use crate::elections::full_disks::FullDisks;
 use crate::elections::leader_transfer::DiskHealth;
 use crate::error::{ControlError, ReadError, StopReason};
 use crate::failure::{FailureTest, Failures};
@@ -234,6 +235,7 @@ pub(crate) struct Shard {
     /// The connected stores. An idle group suspends its heartbeats without waiting for followers on
     /// disconnected stores.
     pub(crate) linked: BTreeSet<StoreId>,
+    pub(crate) full_disks: Arc<FullDisks>,
     /// Pending notifications to groups about a store's loss or return.
     pub(crate) waking: StoreEventQueue,
     /// The queue that staggers the elections of opened groups that have not found a leader yet.
@@ -300,6 +302,7 @@ impl Shard {
                 self.handle(now, input);
             }
             let disk = DiskHealth::of(&self.log);
+            self.full_disks.note_space(disk.space);
             self.check_disk(disk);
             self.check_segments();
             self.wake_some(now);

@@ -129,6 +129,27 @@ async fn a_follower_with_a_nearly_full_disk_drops_appends_until_it_has_space() {
     cluster.stop().await;
 }
 
+/// The leader has space, so only its followers can tell it to stop. A put that they dropped would block the deletion.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_the_followers_disks_full_puts_are_rejected_and_deletions_commit() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    for at in followers {
+        leave(&cluster, at, 20 << 10);
+        space_becomes(&cluster, at, Space::AlmostNone).await;
+    }
+    for at in [leader, followers[0]] {
+        let error = until("a rejection", || async { cluster.try_propose(at, "put").await.err() }).await;
+        let ProposeError::NoSpace { what } = &error else { panic!("{error:?}") };
+        assert!(what.contains("other stores that this group needs for a quorum"), "{what}");
+        cluster.try_propose(at, "delete").await.expect("a deletion commits");
+    }
+    cluster.stores[followers[1]].disk.set_capacity(None);
+    cluster.propose(leader, "two of three have space").await;
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_the_leaders_disk_hangs_the_others_go_on() {
     let cluster = Cluster::start(3).await;

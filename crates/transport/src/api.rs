@@ -312,6 +312,12 @@ pub trait Inbound: Send + Sync + 'static {
         let _ = (from, length);
     }
 
+    /// Reports whether the disk of `from` is almost full ([`EntrySource::is_disk_full`]), whenever that changes. It is
+    /// called before the messages of the same frame are delivered.
+    fn disk_full(&self, from: StoreId, is_full: bool) {
+        let _ = (from, is_full);
+    }
+
     /// Returns why `store` was permanently removed from the cluster, or `None` if it is not known to have been a
     /// member. It is called only for stores that are not peers.
     fn removed(&self, store: StoreId) -> Option<String> {
@@ -381,6 +387,11 @@ pub trait EntrySource: Send + Sync + 'static {
     /// Returns how long this store's log has been waiting for its disk. Long stalls are reported to peers.
     fn disk_waits(&self) -> Duration {
         Duration::ZERO
+    }
+
+    /// Returns whether this store drops appends for lack of disk space. Peers are told through [`Inbound::disk_full`].
+    fn is_disk_full(&self) -> bool {
+        false
     }
 
     /// Returns the number of groups that this store leads, which peers see as

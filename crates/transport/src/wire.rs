@@ -52,6 +52,8 @@ pub(crate) struct Frame {
     pub(crate) reached: u64,
     /// How long the sender's log has been stalled on its disk, in milliseconds.
     pub(crate) disk_waits_ms: u64,
+    /// Whether the sender's disk is almost full.
+    pub(crate) disk_full: bool,
     /// The number of groups that the sender reports leading.
     pub(crate) leads: u64,
     /// The byte offset up to which the sender requests flow-control credit; 0 if it requests none.
@@ -322,6 +324,7 @@ fn check(
         ping: frame.ping,
         reached,
         disk_waits_ms: frame.disk_waits_ms,
+        disk_full: frame.disk_full,
         leads: frame.leads,
         wants,
         messages,

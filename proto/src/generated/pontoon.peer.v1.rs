@@ -476,6 +476,9 @@ pub struct LaneFrame {
     /// feature bit 5.
     #[prost(message, repeated, tag = "13")]
     pub states_wanted: ::prost::alloc::vec::Vec<StateWanted>,
+    /// The dialer's disk is almost full, so its replicas drop appends that need space. Control lane only.
+    #[prost(bool, tag = "14")]
+    pub disk_full: bool,
 }
 /// A replica's request for a snapshot. Its log is intact, so Raft would not send one by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -11,7 +11,7 @@
 //! are rejected, reads continue, and the leader tries again periodically.
 //!
 //! The log store keeps a reserve, 64 MiB by default, and one spare segment. Commands are rejected once the reserve is
-//! touched. With half of it gone, a follower drops appends that carry entries, as if they were lost in transit.
+//! touched. With half of it gone, a follower drops appends that need space, as if they were lost (`full_disks.rs`).
 //! Normal operation resumes when there is space for the reserve and a segment again. With no space at all, the next
 //! write fails, which is fatal.
 
@@ -23,6 +23,7 @@ use pontoon_raft_core::message::{Body, Entries};
 use pontoon_raft_core::types::{Entry, GroupId, Payload, ReplicaId, StoreId};
 use pontoon_storage::{GroupLog, LogStore, Space};
 
+use super::full_disks::FullDisks;
 use crate::monitoring::log_digest::LogDigest;
 use crate::state_machine::Admitted;
 
@@ -59,8 +60,14 @@ impl Admission {
         admits
     }
 
-    fn needs_space(&self, entry: &Entry) -> bool {
-        matches!(&entry.payload, Payload::Command(command) if !self.commands.includes(command))
+    /// Returns the log bytes of an entry, or 0 if a store with a nearly full disk accepts it anyway.
+    fn space_needed(&self, entry: &Entry) -> u64 {
+        match &entry.payload {
+            Payload::Command(command) if !self.commands.includes(command) => {
+                (command.len() + COMMAND_OVERHEAD_BYTES) as u64
+            }
+            _ => 0,
+        }
     }
 }
 
@@ -84,14 +91,23 @@ impl DiskHealth {
     }
 
     /// Returns whether this replica should ignore a message because of the state of its disk.
-    pub(crate) fn declines(self, core: &Group<GroupLog>, admission: &Admission, body: &Body) -> bool {
+    pub(crate) fn declines(
+        self,
+        core: &Group<GroupLog>,
+        admission: &Admission,
+        full_disks: &FullDisks,
+        body: &Body,
+    ) -> bool {
         match body {
             Body::TimeoutNow => self.hangs(core) || self.space != Space::Enough,
             // The disk is nearly full, and the remaining space is reserved for votes and for commands that
             // free space. Drop appends with other entries; the leader sends them again later.
-            Body::AppendEntries(append) => {
-                self.space == Space::AlmostNone
-                    && matches!(&append.entries, Entries::Inline(entries) if entries.iter().any(|e| admission.needs_space(e)))
+            Body::AppendEntries(append) if self.space == Space::AlmostNone => {
+                let Entries::Inline(entries) = &append.entries else { return false };
+                let bytes: u64 = entries.iter().map(|entry| admission.space_needed(entry)).sum();
+                // If the leader has committed entries that this replica lacks, the quorum does not depend on it.
+                let is_lagging = append.leader_commit > core.last_index();
+                bytes > 0 && (is_lagging || !full_disks.take_allowance(bytes))
             }
             _ => false,
         }
@@ -105,8 +121,8 @@ pub(crate) enum SpaceState {
     Enough,
     /// The leader's disk is full and it is trying to transfer leadership. Commands wait for the result.
     Asking,
-    /// The leader's disk is full and no other replica takes over: commands are rejected, except those that
-    /// free space.
+    /// The leader's disk is full and no other replica takes over, or the quorum needs followers whose disks are
+    /// almost full. Commands are rejected, except those that free space.
     Refused,
 }
 
@@ -165,7 +181,8 @@ impl HandOver {
     }
 
     /// Transfers leadership to another voter if this replica leads and either lacks disk space or has `lost`
-    /// its state (`repair/lost_state.rs`). Called each time the shard processes the group.
+    /// its state (`repair/lost_state.rs`). Called each time the shard processes the group. `quorum_is_full` means that
+    /// no leader could commit a command that needs space, so a full disk is no reason for a transfer.
     pub(crate) fn find_successor(
         &mut self,
         core: &mut Group<GroupLog>,
@@ -173,8 +190,9 @@ impl HandOver {
         now: u64,
         disk: DiskHealth,
         lost: bool,
+        quorum_is_full: bool,
     ) {
-        if (disk.space == Space::Enough && !lost) || !core.is_leader() {
+        if (disk.space == Space::Enough && !lost && !quorum_is_full) || !core.is_leader() {
             if self.room != SpaceState::Enough {
                 self.room = SpaceState::Enough;
                 self.asked = 0;
@@ -189,7 +207,7 @@ impl HandOver {
             return;
         }
         let timer = core.election_timer_ms();
-        let stays = !lost && matches!(self.admission.commands, Admitted::All);
+        let stays = !lost && (quorum_is_full || matches!(self.admission.commands, Admitted::All));
         let others = if stays { Vec::new() } else { other_voters(core) };
         // Give up transferring leadership if there is no other voter, or all attempts have failed. The first
         // attempt goes to the most up-to-date follower, and then one goes to each voter.

@@ -16,6 +16,7 @@ use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
 use crate::elections::first_elections::{EarlyVotes, FirstElections, RequestedGroups};
+use crate::elections::full_disks::FullDisks;
 use crate::error::StartError;
 use crate::flow::Flow;
 use crate::group_host::EVENTS_MAX;
@@ -79,12 +80,14 @@ impl Node {
         let features = Arc::<Features>::default();
         let leases = Arc::new(Leases::new(Arc::clone(&features)));
         let failures = Arc::clone(&config.failures);
+        let full_disks = Arc::new(FullDisks::new(log.space_reserve_bytes()));
         let delivery = Delivery {
             shards: Arc::clone(&shards),
             apply: apply.clone(),
             lineages: Arc::clone(&lineages),
             flow: Arc::clone(&flow),
             features: Arc::clone(&features),
+            full_disks: Arc::clone(&full_disks),
             timeout: Duration::from_millis(config.election_timer_ms),
         };
         let transport = Transport::start(
@@ -126,6 +129,7 @@ impl Node {
                     doubts: Arc::clone(&doubts),
                     snapshot_permit: Arc::clone(&snapshot_permit),
                     linked: std::collections::BTreeSet::new(),
+                    full_disks: Arc::clone(&full_disks),
                     waking: StoreEventQueue::default(),
                     starting: FirstElections::default(),
                     early: EarlyVotes::new(asked.clone()),

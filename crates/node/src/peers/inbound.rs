@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
-use pontoon_storage::LogStore;
+use pontoon_storage::{LogStore, Space};
 use pontoon_transport::{
     Claim, EntrySource, Inbound, OnDisk, PeerRejected, ProposalReply, ReceivePermit, Refused,
     RelayedProposal, Report, SnapshotSink, StateWanted,
@@ -20,6 +20,7 @@ use pontoon_transport::{
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::apply::{ApplyHandle, Work};
+use crate::elections::full_disks::FullDisks;
 use crate::flow::Flow;
 use crate::lineage::{Fenced, Lineages};
 use crate::peers::features::Features;
@@ -32,6 +33,7 @@ pub(crate) struct Delivery {
     pub(crate) lineages: Arc<Lineages>,
     pub(crate) flow: Arc<Flow>,
     pub(crate) features: Arc<Features>,
+    pub(crate) full_disks: Arc<FullDisks>,
     /// A peer whose disk sync takes longer than this counts as stalled, and flow control does not wait for
     /// it.
     pub(crate) timeout: Duration,
@@ -141,6 +143,10 @@ impl Inbound for Delivery {
 
     fn disk_waits(&self, from: StoreId, length: Duration) {
         self.flow.note_disk(from, length > self.timeout);
+    }
+
+    fn disk_full(&self, from: StoreId, is_full: bool) {
+        self.full_disks.set_peer(from, is_full);
     }
 
     fn fenced(&self, by: StoreId, reason: String) {
@@ -279,6 +285,10 @@ impl EntrySource for LogEntries {
 
     fn disk_waits(&self) -> Duration {
         Duration::from_micros(self.log.sync_pending_micros())
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.log.space() == Space::AlmostNone
     }
 
     fn leads(&self) -> u64 {

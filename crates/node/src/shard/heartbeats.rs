@@ -24,7 +24,7 @@ impl Shard {
         };
         let disk = DiskHealth::of(&self.log);
         let asks_to_lead = matches!(message.body, Body::TimeoutNow);
-        if disk.declines(&host.core, &host.hand_over.admission, &message.body)
+        if disk.declines(&host.core, &host.hand_over.admission, &self.full_disks, &message.body)
             || (asks_to_lead && host.lost.is_some())
         {
             tracing::debug!(%group, message = %message.body, "ignored a message: the disk hangs or is full, or the state is lost");

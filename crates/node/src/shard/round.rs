@@ -12,9 +12,10 @@ use pontoon_raft_core::message::Body;
 use pontoon_raft_core::ready::StateChange;
 use pontoon_raft_core::relay::Relay;
 use pontoon_raft_core::types::{LogIndex, Role, Term};
-use pontoon_storage::{Batch, GroupWrite};
+use pontoon_storage::{Batch, GroupWrite, NoSpace};
 
 use crate::apply::{Restore, Work};
+use crate::elections::full_disks::quorum_is_full;
 use crate::elections::leader_transfer::DiskHealth;
 use crate::flow::ReadyEffects;
 use crate::group_host::{Election, GroupHost};
@@ -36,8 +37,17 @@ impl Shard {
         let disk = DiskHealth::of(&self.log);
         let no_space = self.log.no_space();
         let armed = self.failures.is_armed();
+        let with_space = self.full_disks.with_space(&self.linked);
+        let is_quorum_full = |host: &GroupHost| {
+            with_space.as_ref().is_some_and(|with_space| quorum_is_full(&host.core, &self.linked, with_space))
+        };
         let route = |host: &mut GroupHost| {
-            let (transport, flow, no_space) = (&self.transport, &*self.flow, no_space.as_ref());
+            let on_followers = is_quorum_full(host).then(|| NoSpace {
+                dir: "other stores that this group needs for a quorum".to_owned(),
+                reserve_mib: self.log.space_reserve_bytes() >> 20,
+            });
+            let (transport, flow) = (&self.transport, &*self.flow);
+            let no_space = no_space.as_ref().or(on_followers.as_ref());
             if armed {
                 self.failures.route(host, transport, flow, now, no_space);
             } else {
@@ -60,7 +70,8 @@ impl Shard {
             if !self.failed {
                 state_fetch::advance(host, &self.transport, &self.apply, &self.snapshot_permit, now);
                 let lost = host.lost.is_some();
-                host.hand_over.find_successor(&mut host.core, group, now, disk, lost);
+                let quorum_is_full = is_quorum_full(host);
+                host.hand_over.find_successor(&mut host.core, group, now, disk, lost, quorum_is_full);
                 if host.core.are_elections_suspended()
                     && !(host.arrived.is_empty() && host.readers.is_empty())
                 {

@@ -25,7 +25,7 @@ use crate::requests::proposals::Waiter;
 pub(crate) const RETRY_MS: u64 = 50;
 
 /// Passes waiting commands to the leader: the local core, or the leader's store. `no_space` is set if the local disk
-/// is full.
+/// is full, or those of followers that the quorum needs.
 pub(crate) fn route_commands(
     host: &mut GroupHost,
     transport: &Transport,

@@ -99,6 +99,9 @@ impl StateMachine for Journal {
         }
         Ok(replies)
     }
+    fn admitted_on_full_disk(&self) -> pontoon_node::state_machine::Admitted {
+        pontoon_node::state_machine::Admitted::Some(|command| command.starts_with(b"delete"))
+    }
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
     }

@@ -219,12 +219,9 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
             .ok_or_else(|| "missing".to_owned())
     })
     .await;
-    // Another process fills the disks, slowly enough for the stores to notice: the leader must reject writes
-    // before its followers drop them, which they do below 32 MiB.
-    for free in [60 * MIB, 16 * MIB] {
-        disks.iter().for_each(|disk| disk.fill(free));
-        until_rejected(&cluster).await;
-    }
+    // Another process fills the disks at once, so the followers may notice before the leader does.
+    disks.iter().for_each(|disk| disk.fill(16 * MIB));
+    until_rejected(&cluster).await;
     disks.iter().for_each(|disk| disk.fill(0));
     run(&cluster, &[&["keyspace", "delete", "other", "--grace", "0", "--yes"], &login[..]].concat());
     for (store, disk) in disks.iter().enumerate() {

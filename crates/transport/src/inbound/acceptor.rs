@@ -2,7 +2,7 @@
 //! the counters of each.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,8 @@ pub(crate) struct ReceiveCounters {
     /// How long the peer's log has been waiting for a disk sync, as the peer last reported; 0 if its disk is
     /// not stalled.
     pub(crate) disk_waits_ms: AtomicU64,
+    /// Whether the peer's disk is almost full, as last reported.
+    pub(crate) disk_full: AtomicBool,
     /// The number of groups that the peer leads, as last reported.
     pub(crate) leads: AtomicU64,
     /// Arrival time of the last frame, in milliseconds since the transport started.

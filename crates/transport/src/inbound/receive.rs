@@ -371,6 +371,7 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
         states_wanted,
         reached,
         disk_waits_ms,
+        disk_full,
         leads,
         wants,
         ping: _,
@@ -391,6 +392,9 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     }
     if accepted_stream.lane == Lane::Control && accepted_stream.admitted {
         accepted_stream.counters.leads.store(leads, Ordering::Relaxed);
+        if accepted_stream.counters.disk_full.swap(disk_full, Ordering::Relaxed) != disk_full {
+            shared.inbound.disk_full(accepted_stream.store, disk_full);
+        }
     }
     if !reports.is_empty() && accepted_stream.admitted {
         shared.inbound.reports(accepted_stream.store, reports);

@@ -183,6 +183,7 @@ impl FrameStream {
         if waits >= DISK_STALL_REPORT_MIN {
             built.rest.disk_waits_ms = u64::try_from(waits.as_millis()).unwrap_or(u64::MAX);
         }
+        built.rest.disk_full = self.reads.source().is_disk_full();
         built.rest.leads = self.reads.source().leads();
         if self.sent.reads {
             self.reads.begin(rest.iter().chain(waiting.as_slice()), self.limits.target as u64);

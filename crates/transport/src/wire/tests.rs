@@ -222,6 +222,7 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
         reached: 77,
         wants: 78,
         disk_waits_ms: 79,
+        disk_full: true,
         leads: 80,
         hello: None,
         ping,
