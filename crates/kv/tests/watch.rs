@@ -246,34 +246,32 @@ async fn a_compacted_start_is_refused_before_any_event() {
 }
 
 /// As in etcd, where a watcher that is caught up gets each event before a compaction can remove it.
-#[tokio::test(flavor = "multi_thread")]
-async fn compactions_right_after_writes_do_not_cancel_a_watcher_that_keeps_up() {
-    const WRITERS: usize = 16;
-    const PUTS: usize = 20;
-    let server = Running::start().await;
-    let kv = kv(&server).await;
-    let mut w = Watching::start(&server).await;
-    w.create(one("a")).await;
-    kv.clone().put(put("a", "first")).await.unwrap();
-    w.next().await;
-    let mut writers = tokio::task::JoinSet::new();
-    for mut kv in vec![kv; WRITERS] {
-        writers.spawn(async move {
-            for _ in 0..PUTS {
-                let revision = kv.put(put("a", "v")).await.unwrap().into_inner().header.unwrap().revision;
-                // Fails if another writer has compacted a later revision.
-                let _ = kv.compact(CompactionRequest { revision, physical: false }).await;
-            }
-        });
-    }
-    let mut revisions = Vec::new();
-    while revisions.len() < WRITERS * PUTS {
+#[test]
+fn a_compaction_right_after_writes_does_not_cancel_a_watcher_that_keeps_up() {
+    // The hub reads events on the blocking pool. Occupying its only thread delays the hub until after the compaction.
+    let runtime = tokio::runtime::Builder::new_multi_thread().max_blocking_threads(1).enable_all().build();
+    runtime.unwrap().block_on(async {
+        let server = Running::start().await;
+        let mut kv = kv(&server).await;
+        let mut w = Watching::start(&server).await;
+        w.create(one("a")).await;
+        kv.put(put("a", "first")).await.unwrap();
+        w.next().await;
+        let (resume, paused) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || paused.recv());
+        for value in ["x", "y", "z"] {
+            kv.put(put("a", value)).await.unwrap();
+        }
+        kv.compact(CompactionRequest { revision: 5, physical: false }).await.unwrap();
+        // Give the background thread time to remove the old versions, if it wrongly does so.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        drop(resume);
         let r = w.next().await;
-        assert!(!r.canceled, "{r:?}");
-        revisions.extend(r.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision));
-    }
-    assert_eq!(revisions, (3..).take(WRITERS * PUTS).collect::<Vec<_>>());
-    writers.join_all().await;
+        assert_eq!(describe(&r.events), ["a=x@3", "a=y@4", "a=z@5"], "{r:?}");
+        // The removal continues once the hub has read the events.
+        kv.put(put("b", "0")).await.unwrap();
+        kv.compact(CompactionRequest { revision: 6, physical: true }).await.unwrap();
+    });
 }
 
 /// As in etcd since 3.5.16, a watch from the compacted revision gets that revision's deletions. A client that
