@@ -119,6 +119,7 @@ pub use lineage::{create_joining_lineage, create_lineage};
 pub use monitoring::activity::ChangedGroups;
 pub use monitoring::lags::Lag;
 pub use monitoring::log_digest::LogDigest;
+pub use monitoring::rejections::overload_rejections;
 pub use node::{Load, Node, Opening};
 pub use peers::features::Lacking;
 pub use requests::work_class::with_class;

@@ -4,3 +4,4 @@ pub(crate) mod activity;
 pub(crate) mod lags;
 pub(crate) mod latency;
 pub(crate) mod log_digest;
+pub(crate) mod rejections;

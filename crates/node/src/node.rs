@@ -36,6 +36,7 @@ use crate::lineage::Lineages;
 use crate::meta::{META_GROUP, Registry};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::latency::{NodeTimes, Timed};
+use crate::monitoring::rejections::{Limiter, PENDING_READS, PENDING_WRITES};
 use crate::peers::features::{Features, Lacking};
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::failure_monitor::FailureMonitor;
@@ -247,11 +248,13 @@ impl Node {
         let _permit = inner
             .proposals
             .take(data.len())
-            .ok_or(ProposeError::Overloaded { what: "this store's budget of waiting commands" })?;
+            .ok_or(ProposeError::Overloaded { what: "this store's budget of waiting commands" })
+            .inspect_err(|_| PENDING_WRITES.count())?;
         let _elastic_permit = match class {
             Class::Regular => None,
-            Class::Elastic => Some(inner.elastic.take(data.len()).ok_or(ProposeError::Overloaded {
-                what: "this store's budget of waiting elastic commands",
+            Class::Elastic => Some(inner.elastic.take(data.len()).ok_or_else(|| {
+                PENDING_WRITES.count();
+                ProposeError::Overloaded { what: "this store's budget of waiting elastic commands" }
             })?),
         };
         let id = inner.ids.next();
@@ -305,6 +308,7 @@ impl Node {
             }
             return match waiters.remove(&id) {
                 Some(waiter) if !waiter.attempt.is_in_flight() && shared.waits_for_room() => {
+                    Limiter::of_flow_control(class, waiter.data.len()).count();
                     Err(ProposeError::Overloaded { what: "the flow-control window of the replicas' stores" })
                 }
                 Some(waiter) if !waiter.attempt.is_in_flight() => Err(ProposeError::NoLeader),
@@ -328,7 +332,8 @@ impl Node {
         let _permit = inner
             .reads
             .take(0)
-            .ok_or(ReadError::Overloaded { what: "this store's budget of waiting reads" })?;
+            .ok_or(ReadError::Overloaded { what: "this store's budget of waiting reads" })
+            .inspect_err(|_| PENDING_READS.count())?;
         let (reader, answer) = oneshot::channel();
         inner.shards[shared.shard]
             .send(Input::Read { group, reader })

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::{Shard, set_timer};
 use crate::error::ProposeError;
 use crate::group_host::RelayedCommand;
+use crate::monitoring::rejections::REMOTE_LEADER;
 use crate::shard::routing::RETRY_MS;
 
 impl Shard {
@@ -79,7 +80,11 @@ impl Shard {
                 Heard::End(status) => {
                     tracing::debug!(group = %reply.group, %status, outcome = ?reply.outcome, "the leader's store rejected a command");
                     if let Some(waiter) = waiters.remove(&reply.id) {
-                        let _ = waiter.reply.send(Err(ProposeError::refused(reply.outcome)));
+                        let error = ProposeError::refused(reply.outcome);
+                        if matches!(error, ProposeError::Overloaded { .. }) {
+                            REMOTE_LEADER.count();
+                        }
+                        let _ = waiter.reply.send(Err(error));
                     }
                 }
             }

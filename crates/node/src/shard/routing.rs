@@ -19,6 +19,7 @@ use crate::error::{ProposeError, ReadError};
 use crate::flow::wait_queue::QueuePass;
 use crate::flow::{Flow, Gate};
 use crate::group_host::{GroupHost, ReadBatch, RelayedCommand};
+use crate::monitoring::rejections::{Limiter, PEER_SEND_QUEUE, UNCOMMITTED_LOG};
 use crate::requests::proposals::Waiter;
 
 /// The retry interval of a command or read that found no leader.
@@ -78,6 +79,7 @@ pub(crate) fn route_commands(
                 if look.waits(&mut waiter.slot, class, bytes) {
                     host.arrived.push(*id);
                 } else if let Some(waiter) = waiters.remove(id) {
+                    Limiter::of_flow_control(class, bytes).count();
                     let what = "the flow-control window of the replicas' stores";
                     let _ = waiter.reply.send(Err(ProposeError::Overloaded { what }));
                 }
@@ -109,6 +111,7 @@ pub(crate) fn route_commands(
                 host.flow.not_begun();
                 for id in &ids {
                     if let Some(waiter) = waiters.remove(id) {
+                        UNCOMMITTED_LOG.count();
                         let _ = waiter.reply.send(Err(ProposeError::Overloaded {
                             what: "the group's budget of uncommitted bytes",
                         }));
@@ -178,6 +181,7 @@ pub(crate) fn route_commands(
 
 fn refuse_relay(waiters: &mut HashMap<EntryId, Waiter>, id: EntryId) {
     if let Some(waiter) = waiters.remove(&id) {
+        PEER_SEND_QUEUE.count();
         let _ = waiter.reply.send(Err(ProposeError::Overloaded { what: "the queue to the leader's store" }));
     }
 }
