@@ -288,7 +288,7 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(LimitsServer::new(admin))
         .add_service(etcd.auth())
         .add_service(etcd.cluster())
-        .add_service(etcd.election())
+        .add_service(pontoon_kv::Streams::new(etcd.election()))
         .add_service(etcd.inspect())
         .add_service(etcd.lock())
         .add_service(etcd.maintenance())

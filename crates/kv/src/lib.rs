@@ -89,8 +89,10 @@ pub use error::{EtcdError, StoreError, outcome};
 pub use etcd::{FromEtcdError, saved_from_etcd, saved_from_etcd_prefix};
 pub use idempotency_key::IdempotencyKey;
 pub use limits::demand::Demand;
-pub use limits::responses::ResponseCharge;
+pub use limits::responses::{ChargedStream, ResponseCharge};
 pub use limits::shares::{WatcherShare, on_connection};
+pub use limits::slow_watcher::StreamAbort;
+pub use limits::stats::{PoolUsage, pool_usage};
 pub use limits::throttle::{Served, Turn};
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
@@ -102,4 +104,6 @@ pub use mvcc::frames::saved_revision;
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
 pub use mvcc::state::{Keyspace, KvHash, Limited, ReadFailure, Taken};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
-pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall};
+pub use services::{
+    Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall, Streams,
+};

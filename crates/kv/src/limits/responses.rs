@@ -10,7 +10,8 @@
 //! the response is omitted: the command is executed, and its client gets [`EtcdError::AnswerTooLarge`].
 //!
 //! Streams have a third pool, for data that waits for their clients to read. Some clients never do, so no task waits
-//! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]).
+//! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]). A watch cannot split a
+//! revision, so it takes the memory for a large one from the first pool (`limits/slow_watcher.rs`).
 //!
 //! Connections and keyspaces each get a share of these pools; see `limits/shares.rs`.
 
@@ -27,6 +28,7 @@ use tonic::{Response, Status};
 
 use crate::error::{EtcdError, ResponseError};
 use crate::limits::shares::{Holder, Permit, SharedPool};
+use crate::limits::stats::{LARGE_RESPONSES, STREAM_BUFFERS, WRITE_RESPONSES};
 
 /// The first bytes of each response, which are not charged to a memory pool. At the store's limit of 50,000
 /// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.
@@ -125,6 +127,10 @@ impl fmt::Debug for ResponseCharge {
         f.debug_tuple("ResponseCharge").finish_non_exhaustive()
     }
 }
+
+/// A response extension: the service charges the memory of each of the stream's messages until the next one is polled.
+#[derive(Clone, Copy, Debug)]
+pub struct ChargedStream;
 
 /// The unsent chunks of an encoded response. The database read that produces its last chunks may still be
 /// running.
@@ -230,10 +236,11 @@ impl ResponsePools {
     fn waiting(bytes_max: u64, wait_max: Duration) -> Self {
         let bytes_max =
             usize::try_from(bytes_max).unwrap_or(usize::MAX).clamp(CHARGE_STEP_BYTES, Semaphore::MAX_PERMITS);
-        let pool = || Arc::new(SharedPool::new(bytes_max / UNIT_BYTES));
+        let pool = |stats| Arc::new(SharedPool::of_memory(bytes_max / UNIT_BYTES, UNIT_BYTES, stats));
+        let (reads, applied) = (pool(&LARGE_RESPONSES), pool(&WRITE_RESPONSES));
         let streams = (bytes_max / STREAM_POOL_DIVISOR).max(STREAMS_BYTES_MIN) / STREAM_UNIT_BYTES;
-        let streams = Arc::new(SharedPool::new(streams));
-        Self(Arc::new(Pools { reads: pool(), applied: pool(), streams, bytes_max, wait_max }), GroupId(0))
+        let streams = Arc::new(SharedPool::of_memory(streams, STREAM_UNIT_BYTES, &STREAM_BUFFERS));
+        Self(Arc::new(Pools { reads, applied, streams, bytes_max, wait_max }), GroupId(0))
     }
 
     /// Returns a handle to the same memory pools that charges the share of `keyspace`.
@@ -244,7 +251,7 @@ impl ResponsePools {
     /// Creates the memory budget for the queued responses of a new stream.
     pub(crate) fn stream(&self) -> StreamMemory {
         let own = Arc::new(Semaphore::new(STREAM_BYTES / STREAM_UNIT_BYTES));
-        StreamMemory { own, shared: Arc::clone(&self.0.streams), holder: Holder::current(self.1) }
+        StreamMemory { own, pools: self.clone(), holder: Holder::current(self.1) }
     }
 
     /// Creates a memory meter for a read's response. If memory runs out, the read can wait and build the
@@ -271,7 +278,10 @@ impl ResponsePools {
         match tokio::time::timeout(self.0.wait_max, taken).await {
             // `None` would mean that the pool was closed, which never happens.
             Ok(Some(permit)) => meter.charge = Some(Charge { permit }),
-            Ok(None) | Err(_) => return Err(ResponseError::Full { wanted: bytes }),
+            Ok(None) | Err(_) => {
+                LARGE_RESPONSES.count_rejection();
+                return Err(ResponseError::Full { wanted: bytes });
+            }
         }
         Ok(meter)
     }
@@ -299,7 +309,7 @@ impl ResponsePools {
 #[derive(Debug)]
 pub(crate) struct StreamMemory {
     own: Arc<Semaphore>,
-    shared: Arc<SharedPool>,
+    pools: ResponsePools,
     holder: Holder,
 }
 
@@ -312,8 +322,23 @@ impl StreamMemory {
             return Some(ResponseCharge::new(own));
         }
         let mut shared = None;
-        self.shared.try_grow(self.holder, &mut shared, units);
+        if !self.pools.0.streams.try_grow(self.holder, &mut shared, units) {
+            STREAM_BUFFERS.count_delay();
+        }
         shared.map(ResponseCharge::new)
+    }
+
+    /// Creates a meter for a message that cannot be split. It charges the memory pool for reads.
+    pub(crate) fn meter(&self) -> Meter {
+        Meter::of(&self.pools.0.reads, self.holder, self.pools.0.bytes_max)
+    }
+
+    /// Like [`meter`](Self::meter), but first waits for `bytes`, without a timeout.
+    pub(crate) async fn meter_with(&self, bytes: usize) -> Meter {
+        let mut meter = self.meter();
+        let permit = meter.pool.acquire(self.holder, units(bytes.min(meter.revision_bytes_max()))).await;
+        meter.charge = permit.map(|permit| Charge { permit });
+        meter
     }
 }
 
@@ -386,6 +411,26 @@ impl Meter {
         let is_granted = self.pool.try_grow(self.holder, &mut permit, units(more));
         self.charge = permit.map(|permit| Charge { permit });
         if is_granted { Ok(()) } else { Err(full) }
+    }
+
+    /// The most that one revision is charged. A watch must deliver a revision of any size, and one stalled watcher must
+    /// not hold all of its keyspace's memory.
+    fn revision_bytes_max(&self) -> usize {
+        self.bytes_max / 2
+    }
+
+    /// Charges a revision of which `bytes` have been read so far.
+    ///
+    /// # Errors
+    /// The pool is empty. The error is the size to wait for.
+    pub(crate) fn cover_revision(&mut self, bytes: usize) -> Result<(), usize> {
+        let more = bytes.min(self.revision_bytes_max()).saturating_sub(self.used);
+        self.add(more).map_err(|_| 2 * self.used)
+    }
+
+    /// Returns the counted size and the pool, if the meter holds any of the pool's memory.
+    pub(super) fn held(&self) -> Option<(usize, Arc<SharedPool>)> {
+        self.charge.as_ref().map(|_| (self.used, Arc::clone(&self.pool)))
     }
 
     /// Subtracts bytes that were dropped from the response from its counted size.
@@ -462,7 +507,9 @@ impl Reply {
     /// Records that part of the reply did not fit in memory. The client gets an error, so the rest need not
     /// be built.
     pub(crate) fn leave_out(&mut self) {
-        self.left_out = true;
+        if !std::mem::replace(&mut self.left_out, true) {
+            WRITE_RESPONSES.count_rejection();
+        }
         self.meter = self.answers.meter_applied();
     }
 
@@ -473,137 +520,4 @@ impl Reply {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-
-    #[test]
-    fn only_large_responses_are_charged() {
-        let answers = ResponsePools::new(4 << 20);
-        let mut small = answers.meter();
-        small.add(UNCHARGED_BYTES).expect("free");
-        let mut large = answers.meter();
-        large.add(3 * MIB).expect("there is room");
-        let mut third = answers.meter();
-        assert_eq!(third.add(2 * MIB), Err(ResponseError::Full { wanted: 4 * MIB }));
-        let response = large.respond(());
-        assert_eq!(
-            answers.meter().add(2 * MIB),
-            Err(ResponseError::Full { wanted: 4 * MIB }),
-            "it is being sent"
-        );
-        drop(response);
-        answers.meter().add(2 * MIB).expect("it is sent");
-        assert_eq!(answers.meter().add(4 * MIB + 1), Err(ResponseError::TooLarge { bytes_max: 4 * MIB }));
-        answers.meter_applied().add(4 * MIB).expect("commands have their own");
-    }
-
-    #[test]
-    fn a_keyspace_limit_applies_even_if_memory_is_free() {
-        let answers = ResponsePools::new(4 << 20);
-        let mut own = answers.meter().within(Some(10_000));
-        own.add(10_000).expect("as much as it may");
-        assert_eq!(own.add(1), Err(ResponseError::OverLimit { bytes_max: 10_000 }));
-        let mut wide = answers.meter().within(Some(64 << 20));
-        assert_eq!(wide.add(5 * MIB), Err(ResponseError::TooLarge { bytes_max: 4 * MIB }));
-    }
-
-    #[test]
-    fn all_charges_are_returned_to_the_pool() {
-        let answers = ResponsePools::new(8 << 20);
-        let free = || 8 * MIB - answers.0.reads.used() * UNIT_BYTES;
-        for keys in [1, 2, 10, 100] {
-            let mut meter = answers.meter();
-            for _ in 0..keys {
-                meter.add(100_000).expect("there is room for one");
-                meter.remove(30_000);
-            }
-            let held = meter.hold(Bytes::from_static(b"x"));
-            assert!(
-                free() + keys * 70_000 <= 8 * MIB + UNCHARGED_BYTES,
-                "{} are free with {keys} keys",
-                free()
-            );
-            drop((meter, held));
-            assert_eq!(free(), 8 * MIB);
-        }
-    }
-
-    fn next(rest: &Rest) -> Poll<Result<Option<usize>, ResponseAborted>> {
-        let piece = rest.poll_next(&Context::from_waker(Waker::noop()));
-        piece.map_ok(|piece| piece.map(|piece| piece.len()))
-    }
-
-    #[test]
-    fn a_response_is_sent_while_it_is_read() {
-        let rest = Rest::default();
-        assert_eq!(next(&rest), Poll::Pending);
-        assert!(rest.add([Bytes::from_static(b"abc"), Bytes::from_static(b"d")]));
-        assert_eq!(next(&rest), Poll::Ready(Ok(Some(3))));
-        rest.end(Ok(()));
-        assert!(!rest.add([Bytes::from_static(b"e")]), "it has ended");
-        assert_eq!(next(&rest), Poll::Ready(Ok(Some(1))));
-        assert_eq!(next(&rest), Poll::Ready(Ok(None)));
-        let broken = Rest::default();
-        broken.end(Err(ResponseAborted::NotRead));
-        broken.end(Ok(()));
-        assert_eq!(next(&broken), Poll::Ready(Err(ResponseAborted::NotRead)));
-    }
-
-    #[test]
-    fn a_discarded_response_frees_its_memory_and_ends_its_body() {
-        let answers = ResponsePools::new(4 << 20);
-        let mut meter = answers.meter();
-        meter.add(3 * MIB).expect("there is room");
-        let rest = Arc::new(Rest::whole(vec![Bytes::from(vec![1; MIB]), Bytes::from(vec![2; MIB])]));
-        let response = meter.respond_with((), &rest);
-        let charge = response.extensions().get::<ResponseCharge>().expect("it is large").clone();
-        assert_eq!(charge.left(), 2 * MIB);
-        assert_eq!(next(&rest), Poll::Ready(Ok(Some(MIB))));
-        assert_eq!(charge.left(), MIB);
-        charge.throw_away();
-        assert_eq!(charge.left(), 0);
-        assert_eq!(next(&rest), Poll::Ready(Err(ResponseAborted::NotTaken)));
-        drop((response, charge));
-        answers.meter().add(4 * MIB).expect("given back");
-    }
-
-    #[test]
-    fn a_stream_keeps_its_private_budget_when_the_pool_is_empty() {
-        let answers = ResponsePools::new(4 << 20);
-        let (stuck, other) = (answers.stream(), answers.stream());
-        let much: Vec<_> = std::iter::from_fn(|| stuck.take(MIB)).collect();
-        assert_eq!(much.len(), STREAMS_BYTES_MIN / MIB);
-        assert!(other.take(STREAM_BYTES + 1).is_none());
-        let little = other.take(STREAM_BYTES).expect("its own");
-        assert!(other.take(1).is_none());
-        answers.meter().add(4 * MIB).expect("other answers do not feel it");
-        drop(much);
-        other.take(MIB).expect("given back");
-        drop(little);
-        other.take(1).expect("given back");
-    }
-
-    #[tokio::test]
-    async fn a_response_waits_for_memory_until_a_timeout() {
-        let answers = ResponsePools::waiting(4 << 20, Duration::from_secs(60));
-        let mut first = answers.meter();
-        first.add(4 * MIB).expect("there is room");
-        let waiting = tokio::spawn({
-            let answers = answers.clone();
-            async move { answers.meter_with(3 * MIB).await.map(|meter| meter.granted()) }
-        });
-        tokio::task::yield_now().await;
-        drop(first);
-        assert_eq!(waiting.await.expect("ends"), Ok(UNCHARGED_BYTES + 3 * MIB));
-        let answers = ResponsePools::waiting(4 << 20, Duration::from_millis(10));
-        let mut again = answers.meter();
-        again.add(4 * MIB).expect("given back");
-        assert_eq!(answers.meter_with(MIB).await.map(drop), Err(ResponseError::Full { wanted: MIB }));
-        assert_eq!(
-            answers.meter_with(5 * MIB).await.map(drop),
-            Err(ResponseError::TooLarge { bytes_max: 4 * MIB })
-        );
-    }
-}
+mod tests;

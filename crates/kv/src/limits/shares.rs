@@ -1,12 +1,16 @@
-//! Shares of the store-wide limits on response memory and watchers, so that one connection or keyspace cannot exhaust them.
+//! Shares of the store-wide limits on response memory, watchers, password hashes and snapshots, so that one connection or
+//! keyspace cannot exhaust them.
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::futures::TaskLocalFuture;
+
+use super::stats::{InUse, PoolStats};
 
 /// The store's memory pool is 1/N larger than the share of one keyspace, so that one keyspace cannot exhaust
 /// it.
@@ -71,7 +75,7 @@ impl Holder {
     }
 }
 
-/// A pool of response memory with three levels of FIFO semaphores: connection, keyspace and store. A request
+/// A pool of memory or slots with three levels of FIFO semaphores: connection, keyspace and store. A request
 /// waits at the first level that is exhausted, so the backlog of one connection or keyspace is never ahead of
 /// another's requests.
 #[derive(Debug)]
@@ -79,14 +83,28 @@ pub(crate) struct SharedPool {
     store: Arc<Semaphore>,
     keyspace_units: usize,
     shares: Mutex<HashMap<Holder, Weak<Semaphore>>>,
+    /// The bytes that one unit stands for; 1 in a pool of slots.
+    unit_size: usize,
+    waiters: AtomicUsize,
+    stats: &'static PoolStats,
 }
 
-/// Units of memory taken from a [`SharedPool`], released on drop.
+/// Counts a task among a pool's waiters until it is dropped.
+struct Waiter<'a>(&'a AtomicUsize);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Units taken from a [`SharedPool`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     connection: Option<OwnedSemaphorePermit>,
     keyspace: OwnedSemaphorePermit,
     store: OwnedSemaphorePermit,
+    in_use: InUse,
 }
 
 impl Permit {
@@ -100,13 +118,35 @@ impl Permit {
         }
         self.keyspace.merge(more.keyspace);
         self.store.merge(more.store);
+        self.in_use.merge(more.in_use);
     }
 }
 
 impl SharedPool {
-    pub(crate) fn new(keyspace_units: usize) -> Self {
+    /// Creates a pool of memory in which one keyspace may take `keyspace_units` of `unit_bytes` each.
+    pub(crate) fn of_memory(keyspace_units: usize, unit_bytes: usize, stats: &'static PoolStats) -> Self {
         let store = (keyspace_units + keyspace_units / RESERVE_DIVISOR).min(Semaphore::MAX_PERMITS);
-        Self { store: Arc::new(Semaphore::new(store)), keyspace_units, shares: Mutex::default() }
+        Self { unit_size: unit_bytes, ..Self::of_slots(keyspace_units, store, stats) }
+    }
+
+    /// Creates a pool of `store_slots`, of which one keyspace may take `keyspace_slots`.
+    pub(crate) fn of_slots(keyspace_slots: usize, store_slots: usize, stats: &'static PoolStats) -> Self {
+        Self {
+            store: Arc::new(Semaphore::new(store_slots)),
+            keyspace_units: keyspace_slots,
+            shares: Mutex::default(),
+            unit_size: 1,
+            waiters: AtomicUsize::new(0),
+            stats,
+        }
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.waiters.load(Relaxed) > 0
+    }
+
+    fn count_use(&self, units: u32) -> InUse {
+        self.stats.count_use(u64::from(units) * self.unit_size as u64)
     }
 
     fn share(&self, holder: Holder, units: usize) -> Arc<Semaphore> {
@@ -151,6 +191,7 @@ impl SharedPool {
                 connection,
                 keyspace,
                 store: Arc::clone(&self.store).try_acquire_many_owned(units).ok()?,
+                in_use: self.count_use(units),
             })
         };
         let Some(more) = take() else { return false };
@@ -161,9 +202,16 @@ impl SharedPool {
         true
     }
 
-    /// Waits for `units` of the pool's memory for `holder`. The semaphores are never closed, so the result is
+    /// Waits for `units` of the pool for `holder`. The semaphores are never closed, so the result is
     /// never `None`.
     pub(crate) async fn acquire(&self, holder: Holder, units: u32) -> Option<Permit> {
+        let mut permit = None;
+        if self.try_grow(holder, &mut permit, units) {
+            return permit;
+        }
+        self.stats.count_delay();
+        self.waiters.fetch_add(1, Relaxed);
+        let _waiter = Waiter(&self.waiters);
         let connection = match self.connection_share(holder, 0, units) {
             Some((share, units)) => Some(share.acquire_many_owned(units).await.ok()?),
             None => None,
@@ -173,6 +221,7 @@ impl SharedPool {
             connection,
             keyspace,
             store: Arc::clone(&self.store).acquire_many_owned(units).await.ok()?,
+            in_use: self.count_use(units),
         })
     }
 
@@ -187,6 +236,11 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+    use crate::limits::stats::{LARGE_RESPONSES, PASSWORD_HASHES};
+
+    fn pool() -> SharedPool {
+        SharedPool::of_memory(400, 1, &LARGE_RESPONSES)
+    }
 
     fn holder(keyspace: u64, connection: u64) -> Holder {
         Holder { keyspace: GroupId(keyspace), connection: Some(connection) }
@@ -204,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_connection_leaves_half_to_its_keyspace_and_a_keyspace_leaves_the_reserve() {
-        let pool = SharedPool::new(400);
+        let pool = pool();
         let held = [(1, 1), (1, 2), (1, 3)]
             .map(|(keyspace, connection)| take_all(&pool, holder(keyspace, connection)));
         assert_eq!(held.each_ref().map(Vec::len), [20, 20, 0]);
@@ -218,14 +272,27 @@ mod tests {
 
     #[test]
     fn one_response_may_exceed_the_share_of_its_connection() {
-        let (pool, mut permit) = (SharedPool::new(400), None);
+        let (pool, mut permit) = (pool(), None);
         assert!((0..3).all(|_| pool.try_grow(holder(1, 1), &mut permit, 120)));
         assert_eq!([take_all(&pool, holder(1, 1)).len(), take_all(&pool, holder(1, 2)).len()], [0, 4]);
     }
 
     #[test]
+    fn a_keyspace_waits_for_a_slot_behind_few_requests_of_another() {
+        let pool = SharedPool::of_slots(2, 2, &PASSWORD_HASHES);
+        let acquire = |keyspace| Box::pin(pool.acquire(Holder::keyspace(GroupId(keyspace)), 1));
+        let running = [1, 1].map(|keyspace| acquire(keyspace).now_or_never().expect("free"));
+        let mut queued = [1, 1, 1, 1, 2].map(acquire);
+        assert!(queued.iter_mut().all(|waiter| waiter.now_or_never().is_none()) && pool.has_waiters());
+        drop(running);
+        assert!(queued[4].as_mut().now_or_never().is_some());
+        drop(queued);
+        assert!(!pool.has_waiters());
+    }
+
+    #[test]
     fn unused_shares_are_dropped() {
-        let pool = SharedPool::new(400);
+        let pool = pool();
         for connection in 0..1_000 {
             assert_eq!(take_all(&pool, holder(1, connection)).len(), 20);
         }

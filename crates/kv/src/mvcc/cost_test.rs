@@ -49,7 +49,9 @@ fn interest(key: &'static str, range_end: &'static str) -> Interest {
 fn catch_up(keyspace: &Keyspace, interest: &Interest, mut from: i64, bytes_max: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while from <= keyspace.revision() {
-        let page = keyspace.events_for(std::slice::from_ref(interest), from, bytes_max).unwrap();
+        let meter = &mut keyspace.answers().meter();
+        let page =
+            keyspace.events_for(std::slice::from_ref(interest), from, bytes_max, meter).unwrap().unwrap();
         events.extend(page.events);
         from = page.next;
     }

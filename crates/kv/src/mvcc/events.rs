@@ -7,6 +7,7 @@ use pontoon_proto::mvccpb::event::EventType;
 
 use crate::db::Table;
 use crate::error::StoreError;
+use crate::limits::responses::Meter;
 use crate::mvcc::hub::{Interest, Page};
 use crate::mvcc::next_change::next_change;
 use crate::mvcc::read_snapshot::ReadSnapshot;
@@ -33,19 +34,36 @@ impl Keyspace {
     /// Reads the events from a revision on: as many complete revisions as fit into `bytes_max` of memory, and at least
     /// one.
     pub(crate) fn events(&self, from: i64, bytes_max: usize, prev_kv: bool) -> Result<Page, StoreError> {
-        page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX)
+        page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX, &mut |_| true)
     }
 
-    /// Like [`events`](Self::events), but may leave out changes that match none of `interests`.
+    /// Like [`events`](Self::events), but may leave out changes that match none of `interests`. The first revision is read
+    /// whatever its size, so it is charged to `meter`. If that fails, the inner error is the memory to wait for.
     pub(crate) fn events_for(
         &self,
         interests: &[Interest],
         from: i64,
         bytes_max: usize,
+        meter: &mut Meter,
+    ) -> Result<Result<Page, usize>, StoreError> {
+        let mut charged = Ok(());
+        let page = self.filtered_page(interests, from, bytes_max, &mut |bytes| {
+            charged = meter.cover_revision(bytes);
+            charged.is_ok()
+        })?;
+        Ok(charged.map(|()| page))
+    }
+
+    fn filtered_page(
+        &self,
+        interests: &[Interest],
+        from: i64,
+        bytes_max: usize,
+        fits: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Page, StoreError> {
         let prev_kv = interests.iter().any(|interest| interest.prev_kv);
         if interests.len() > FILTERS_MAX {
-            return self.events(from, bytes_max, prev_kv);
+            return page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX, fits);
         }
         let read_snapshot = self.read_snapshot()?;
         let ranges: Vec<_> = interests.iter().map(|i| KeyRange::new(&i.key, &i.range_end)).collect();
@@ -60,10 +78,12 @@ impl Keyspace {
             prev_kv,
             &|key| ranges.iter().any(|range| range.contains(key)),
             skipped_max,
+            fits,
         )
     }
 }
 
+/// Reads a page. `fits` gets the size of the first revision as it grows, and abandons the read by returning `false`.
 fn page(
     read_snapshot: &ReadSnapshot<'_>,
     from: i64,
@@ -71,6 +91,7 @@ fn page(
     prev_kv: bool,
     is_wanted: &dyn Fn(&[u8]) -> bool,
     skipped_max: usize,
+    fits: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Page, StoreError> {
     let meta = &read_snapshot.meta;
     let mut page = Page {
@@ -100,7 +121,7 @@ fn page(
         }
         let event = event(read_snapshot, revision, record, prev_kv)?;
         bytes += Page::memory(&event);
-        if bytes > bytes_max && whole > 0 {
+        if whole > 0 && bytes > bytes_max || whole == 0 && !fits(bytes) {
             page.events.truncate(whole);
             page.next = revision.main;
             break;

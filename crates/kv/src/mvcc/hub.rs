@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
 use pontoon_proto::mvccpb::event::EventType;
@@ -155,8 +155,8 @@ struct State {
     /// The number of the hub's watchers that asked for previous versions (`prev_kv`).
     with_prev: usize,
     /// The mailboxes of watch streams that wait to report progress, each with the revision that must be
-    /// distributed before it is notified.
-    waiting: Vec<(i64, Arc<Mailbox>)>,
+    /// distributed before it is notified. That revision may never come, so an entry must not outlive its stream.
+    waiting: Vec<(i64, Weak<Mailbox>)>,
 }
 
 /// The result of subscribing a watcher to new events with [`Hub::follow`].
@@ -204,10 +204,11 @@ impl Hub {
     pub(crate) fn settled(&self, mailbox: &Arc<Mailbox>, wanted: i64) -> Option<i64> {
         let mut state = lock(&self.state);
         if state.runs && state.next <= wanted {
+            state.waiting.retain(|(_, other)| other.strong_count() > 0);
             // Keep one waiting entry per watch stream, however often its client requests progress.
-            match state.waiting.iter_mut().find(|(_, other)| Arc::ptr_eq(other, mailbox)) {
+            match state.waiting.iter_mut().find(|(_, other)| other.as_ptr() == Arc::as_ptr(mailbox)) {
                 Some((revision, _)) => *revision = wanted.max(*revision),
-                None => state.waiting.push((wanted, Arc::clone(mailbox))),
+                None => state.waiting.push((wanted, Arc::downgrade(mailbox))),
             }
             return None;
         }
@@ -261,6 +262,7 @@ impl Hub {
         }
         state.next = page.next;
         state.waiting.retain(|(wanted, mailbox)| {
+            let Some(mailbox) = mailbox.upgrade() else { return false };
             let waits = page.next <= *wanted;
             if !waits {
                 mailbox.notify.notify_one();
@@ -451,6 +453,10 @@ mod tests {
         assert_eq!(waiting(&hub), [99, 6]);
         hub.distribute(6, false, &page(vec![], 7));
         assert_eq!(waiting(&hub), [99]);
+        for _ in 0..100 {
+            assert_eq!(hub.settled(&mailbox(), i64::MAX), None);
+        }
+        assert_eq!(waiting(&hub), [99, i64::MAX], "closed streams leave no entries");
     }
 
     #[test]

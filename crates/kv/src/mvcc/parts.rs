@@ -12,7 +12,7 @@ use crate::mvcc::state::{Keyspace, validate_revision};
 use crate::mvcc::view::{Now, Past};
 
 /// The cursor of a range request whose keys are read and streamed in several parts.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Parts {
     /// The key at which the next part of the range starts.
     key: Bytes,

@@ -25,6 +25,8 @@ use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::keyspace::OtherLogins;
+use crate::limits::shares::Holder;
+use crate::mvcc::state::Keyspace;
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Status> {
     let mut bytes = [0; N];
@@ -38,15 +40,22 @@ impl<C: Consensus> EtcdServices<C> {
     /// Hashes or verifies a password on a blocking thread, with bounded concurrency.
     async fn with_password<T: Send + 'static>(
         &self,
+        keyspace: &Keyspace,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let stopped = || Status::unavailable("etcdserver: server stopped");
-        let _place = self.0.hashing.acquire().await.map_err(|_| stopped())?;
+        let permit =
+            self.0.hashing.acquire(Holder::keyspace(keyspace.group()), 1).await.ok_or_else(stopped)?;
+        // The thread holds the permit, because it continues if the client cancels the call.
+        let work = move || {
+            let _permit = permit;
+            work()
+        };
         tokio::task::spawn_blocking(work).await.map_err(|_| stopped())
     }
 
     /// Returns the hash to store for a new password: the client's own hash if it sent one, or else that of `password`.
-    async fn hash(&self, password: String, hashed: String) -> Result<String, Status> {
+    async fn hash(&self, keyspace: &Keyspace, password: String, hashed: String) -> Result<String, Status> {
         if !hashed.is_empty() {
             if !password::is_usable(&hashed) {
                 return Err(EtcdError::BadPasswordHash.status());
@@ -54,7 +63,9 @@ impl<C: Consensus> EtcdServices<C> {
             return Ok(hashed);
         }
         let salt = random()?;
-        self.with_password(move || password::hash(&password, salt)).await?.map_err(EtcdError::status)
+        self.with_password(keyspace, move || password::hash(&password, salt))
+            .await?
+            .map_err(EtcdError::status)
     }
 
     async fn change_auth(
@@ -172,13 +183,13 @@ changes! {
     };
     auth_disable(AuthDisableRequest) -> AuthDisableResponse, |session, _s, _r| AuthChange::Disable;
     user_add(AuthUserAddRequest) -> AuthUserAddResponse, |session, services, r| {
-        AuthChange::UserAdd(services.hashed_user(r).await?)
+        AuthChange::UserAdd(services.hashed_user(&session, r).await?)
     };
     user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse, |session, _s, r| AuthChange::UserDelete(r);
     user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse,
         |session, services, r| {
             let AuthUserChangePasswordRequest { name, password, hashed_password } = r;
-            let hashed_password = services.hash(password, hashed_password).await?;
+            let hashed_password = services.hash(&session, password, hashed_password).await?;
             AuthChange::UserChangePassword(AuthUserChangePasswordRequest {
                 name,
                 password: String::new(),
@@ -199,13 +210,17 @@ changes! {
 
 impl<C: Consensus> EtcdServices<C> {
     /// Replaces the password by its hash, so that the log never holds it.
-    async fn hashed_user(&self, r: AuthUserAddRequest) -> Result<AuthUserAddRequest, Status> {
+    async fn hashed_user(
+        &self,
+        keyspace: &Keyspace,
+        r: AuthUserAddRequest,
+    ) -> Result<AuthUserAddRequest, Status> {
         if r.name.is_empty() {
             return Err(EtcdError::UserEmpty.status());
         }
         let hashed_password = match r.options {
             Some(options) if options.no_password => String::new(),
-            _ => self.hash(r.password, r.hashed_password).await?,
+            _ => self.hash(keyspace, r.password, r.hashed_password).await?,
         };
         Ok(AuthUserAddRequest { name: r.name, password: String::new(), options: r.options, hashed_password })
     }
@@ -234,7 +249,8 @@ impl<C: Consensus> EtcdServices<C> {
         let AuthenticateRequest { name, password } = request.into_inner();
         let hash = control.auth.password_hash(&name).map(str::to_owned);
         let tried = hash.clone();
-        let fits = self.with_password(move || password::verify(&password, tried.as_deref())).await?;
+        let fits =
+            self.with_password(&keyspace, move || password::verify(&password, tried.as_deref())).await?;
         let (true, Some(hash)) = (fits, hash) else { return Err(EtcdError::AuthFailed.status()) };
         let end = now_seconds().saturating_add(self.limits().auth_token_ttl.as_secs());
         let token = control.auth.issue_token(&name, &hash, end);

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::session::Session;
 use super::wait_queue::{check_name, if_made_at, nearest, permit_queue};
-use super::{EtcdServices, blocking};
+use super::{EtcdServices, blocking, streams};
 use crate::consensus::Consensus;
 
 /// The size limit of one read of past events, when an `Observe` stream looks for its election leader's next
@@ -40,6 +40,11 @@ struct Observer<C> {
     following: Option<(KeyValue, i64)>,
 }
 
+/// Returns a copy of `kv` without its value, which an idle observer must not keep in memory.
+fn without_value(kv: &KeyValue) -> KeyValue {
+    KeyValue { key: bytes::Bytes::copy_from_slice(&kv.key), value: bytes::Bytes::new(), ..*kv }
+}
+
 impl<C: Consensus> Observer<C> {
     fn answer(&self, kv: KeyValue) -> LeaderResponse {
         LeaderResponse { header: self.services.header(&self.keyspace, kv.mod_revision), kv: Some(kv) }
@@ -62,7 +67,7 @@ impl<C: Consensus> Observer<C> {
                     continue;
                 }
             } else if let Some(kv) = self.services.first(&self.keyspace, nearest(&self.name, None)).await? {
-                self.following = Some((kv.clone(), kv.mod_revision.max(seen) + 1));
+                self.following = Some((without_value(&kv), kv.mod_revision.max(seen) + 1));
                 return Ok(self.answer(kv));
             }
             if revisions.changed().await.is_err() {
@@ -87,7 +92,7 @@ impl<C: Consensus> Observer<C> {
                 match event.kv {
                     Some(kv) if kv.key == leader.key && deletion => return Ok(None),
                     Some(kv) if kv.key == leader.key => {
-                        self.following = Some((kv.clone(), kv.mod_revision + 1));
+                        self.following = Some((without_value(&kv), kv.mod_revision + 1));
                         return Ok(Some(kv));
                     }
                     _ => {}
@@ -111,7 +116,7 @@ impl<C: Consensus> Election for EtcdServices<C> {
         check_name(&name)?;
         permit_queue(&keyspace, &name)?;
         let (place, waiting) = self.enqueue(&keyspace, &name, lease, value.clone()).await?;
-        if place.value != value {
+        if !place.has_value {
             let put =
                 PutRequest { key: place.key.clone(), value, lease: place.lease, ..PutRequest::default() };
             let command = if_made_at(&place.key, place.since, Op::RequestPut(put), None);
@@ -162,6 +167,7 @@ impl<C: Consensus> Election for EtcdServices<C> {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         self.read_barrier(&keyspace).await?;
+        let is_wrapped = streams::is_wrapped(&request);
         let name = request.into_inner().name;
         permit_queue(&keyspace, &name)?;
         let observer = Observer { services: self.clone(), keyspace, name, following: None };
@@ -171,7 +177,7 @@ impl<C: Consensus> Election for EtcdServices<C> {
             let next = answer.is_ok().then_some(observer);
             Some((answer, next))
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(streams::respond(is_wrapped, answers.boxed()))
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {

@@ -23,7 +23,7 @@ use tonic::body::Body;
 use tonic::{Response, Status};
 use tower::Service;
 
-use super::{EtcdServices, Lists, success, write_id};
+use super::{EtcdServices, Lists, Streams, success, write_id};
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::keyspace::FoundKeyspace;
@@ -37,12 +37,12 @@ const PREFIX_BYTES: usize = 5;
 /// `etcdserverpb.KV` with a fast path for small calls.
 pub struct FastPathKv<C> {
     services: EtcdServices<C>,
-    rest: Lists<KvServer<EtcdServices<C>>>,
+    rest: Streams<Lists<KvServer<EtcdServices<C>>>>,
 }
 
 impl<C: Consensus> FastPathKv<C> {
     pub(super) fn new(services: &EtcdServices<C>) -> Self {
-        Self { services: services.clone(), rest: services.kv_with_lists() }
+        Self { services: services.clone(), rest: Streams::new(services.kv_with_lists()) }
     }
 }
 

@@ -138,7 +138,7 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         keyspace.permit_admin()?;
         let format = snapshot::Format::wanted(request.metadata())?;
-        let place = self.take_snapshot_permit()?;
+        let place = self.take_snapshot_permit(&keyspace)?;
         let header = self.header(&keyspace, keyspace.revision());
         Ok(Response::new(snapshot::stream(keyspace, header, STORAGE_VERSION, format, place)))
     }

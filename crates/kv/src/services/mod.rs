@@ -17,12 +17,14 @@ mod renewals;
 mod restore;
 mod session;
 mod snapshot;
+mod streams;
 mod wait_queue;
 mod watch;
 
 pub use fast_path::{Answered, FastPathKv, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
+pub use streams::Streams;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -44,7 +46,7 @@ use pontoon_proto::v3electionpb::election_server::ElectionServer;
 use pontoon_proto::v3lockpb::lock_server::LockServer;
 use prost::Message;
 use session::Session;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status};
 
@@ -55,6 +57,8 @@ use crate::error::{EtcdError, Fault, ResponseError, outcome};
 use crate::idempotency_key::IdempotencyKey;
 use crate::keyspace::Directory;
 use crate::limits::responses::Meter;
+use crate::limits::shares::{Holder, Permit, SharedPool};
+use crate::limits::stats::{PASSWORD_HASHES, SNAPSHOTS};
 use crate::mvcc::state::Keyspace;
 
 /// The etcd version whose behaviour we implement. Clients check it: etcd's own may reject older servers from 3.7 on,
@@ -64,7 +68,7 @@ pub const ETCD_VERSION: &str = "3.6.14";
 /// The margin by which a gRPC message may exceed the request size limit and still be decoded.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// The most passwords that a store hashes concurrently. Further logins wait.
+/// The most passwords that a store hashes concurrently. Further logins wait, in one queue for each keyspace.
 const HASHES_MAX: usize = 2;
 
 /// The bytes that a lease counts against the quota, as in etcd.
@@ -75,11 +79,11 @@ struct Inner<C> {
     directory: Arc<dyn Directory>,
     limits: Limits,
     /// Permits for snapshots that are streamed to or from clients.
-    snapshots: Arc<Semaphore>,
+    snapshots: SharedPool,
     /// Permits for the watchers of all streams; see [`Limits::watchers_max`].
     watchers: Arc<Semaphore>,
     /// Permits for password hashing, which takes tens of milliseconds of CPU time.
-    hashing: Semaphore,
+    hashing: SharedPool,
     leases_elsewhere: OnceLock<Arc<dyn LeasesElsewhere>>,
 }
 
@@ -106,9 +110,13 @@ impl<C: Consensus> EtcdServices<C> {
             consensus,
             directory,
             limits,
-            snapshots: Arc::new(Semaphore::new(snapshot::SNAPSHOTS_MAX)),
+            snapshots: SharedPool::of_slots(
+                snapshot::KEYSPACE_SNAPSHOTS_MAX,
+                snapshot::SNAPSHOTS_MAX,
+                &SNAPSHOTS,
+            ),
             watchers,
-            hashing: Semaphore::new(HASHES_MAX),
+            hashing: SharedPool::of_slots(HASHES_MAX, HASHES_MAX, &PASSWORD_HASHES),
             leases_elsewhere: OnceLock::new(),
         }))
     }
@@ -224,11 +232,16 @@ impl<C: Consensus> EtcdServices<C> {
         self.find(request.metadata().as_ref(), request.extensions())
     }
 
-    fn take_snapshot_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
-        Arc::clone(&self.0.snapshots).try_acquire_owned().map_err(|_| {
+    fn take_snapshot_permit(&self, keyspace: &Keyspace) -> Result<Permit, Status> {
+        let mut permit = None;
+        self.0.snapshots.try_grow(Holder::keyspace(keyspace.group()), &mut permit, 1);
+        permit.ok_or_else(|| {
+            SNAPSHOTS.count_rejection();
             Status::resource_exhausted(format!(
-                "pontoon: this store is already saving or restoring {} keyspaces, which is its limit; try again later",
-                snapshot::SNAPSHOTS_MAX
+                "pontoon: this store is already saving or restoring {} keyspaces, or this keyspace {} times, which is its \
+                 limit; try again later",
+                snapshot::SNAPSHOTS_MAX,
+                snapshot::KEYSPACE_SNAPSHOTS_MAX
             ))
         })
     }

@@ -1,5 +1,7 @@
 //! `KV.RangeStream` of etcd 3.7: a range in parts, read with backpressure from the client.
 
+use std::sync::Arc;
+
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
@@ -7,20 +9,21 @@ use tonic::{Request, Response, Status};
 
 use super::list_limit::Left;
 use super::session::Session;
-use super::{EtcdServices, blocking};
+use super::{EtcdServices, gather, streams};
 use crate::auth::Access;
 use crate::check;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
-use crate::limits::responses::ResponseCharge;
+use crate::limits::responses::Meter;
 use crate::mvcc::parts::{Part, Parts};
+use crate::mvcc::state::Keyspace;
 
 /// One message (part) of a `RangeStream` response ends with the key at which it reaches this size. That is
 /// large enough to amortize calls and frames, and small enough for many clients to read at once.
 const PART_BYTES: usize = 1 << 20;
 
 /// The size of each response message of a stream that starts while the memory budget for streams is
-/// exhausted. Messages of this size are not charged to the budget.
+/// exhausted. Such a stream is not charged to that budget. The listener charges a message that a large value makes longer.
 const SMALL_PART_BYTES: usize = 32 << 10;
 
 /// The bytes that a `RangeStream` call with full-size messages takes from the streams' memory budget: one
@@ -52,6 +55,7 @@ impl<C: Consensus> EtcdServices<C> {
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeStream>, Status> {
         let session = self.session(request.metadata(), request.extensions()).await?;
+        let is_wrapped = streams::is_wrapped(&request);
         let r = request.into_inner();
         check_range_stream(&r)?;
         if !r.serializable {
@@ -70,10 +74,10 @@ impl<C: Consensus> EtcdServices<C> {
                 Err(status) => Some((Err(status), None)),
             }
         });
-        let mut response = Response::new(parts.boxed());
-        // Attach a memory charge even if it is empty. It marks the response as large, so that the listener
-        // discards it if the client stops reading.
-        response.extensions_mut().insert(charge.unwrap_or_else(|| ResponseCharge::new(())));
+        let mut response = streams::respond(is_wrapped, parts.boxed());
+        if let Some(charge) = charge {
+            response.extensions_mut().insert(charge);
+        }
         Ok(response)
     }
 
@@ -81,15 +85,20 @@ impl<C: Consensus> EtcdServices<C> {
     async fn read_part(
         &self,
         session: &Session,
-        mut parts: Parts,
+        parts: Parts,
         bytes_max: usize,
         left: &mut Left,
     ) -> Result<(RangeStreamResponse, Option<Parts>), Status> {
-        let (Part { kvs, end }, parts) = blocking(&session.keyspace, move |keyspace| {
+        let read = move |keyspace: &Arc<Keyspace>, meter: &mut Meter| {
+            let mut parts = parts.clone();
             let part = parts.next(keyspace, bytes_max)?;
+            // A large value can make a small part large. Charge it until the listener does.
+            if bytes_max == SMALL_PART_BYTES {
+                meter.add(part.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum())?;
+            }
             Ok((part, parts))
-        })
-        .await?;
+        };
+        let ((Part { kvs, end }, parts), _meter) = gather(&session.keyspace, false, read).await?;
         session.check_unchanged()?;
         left.take(&kvs)?;
         let mut range = RangeResponse { kvs, ..RangeResponse::default() };

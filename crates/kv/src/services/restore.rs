@@ -186,7 +186,7 @@ impl<C: Consensus> Filling<'_, C> {
 impl<C: Consensus> Restore for EtcdServices<C> {
     async fn fill(&self, request: Request<Streaming<FillRequest>>) -> Result<Response<FillResponse>, Status> {
         let keyspace = self.keyspace(&request)?;
-        let _place = self.take_snapshot_permit()?;
+        let _place = self.take_snapshot_permit(&keyspace)?;
         let mut filling = Filling {
             services: self,
             keyspace: &keyspace,

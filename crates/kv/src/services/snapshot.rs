@@ -19,16 +19,20 @@ use pontoon_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use pontoon_proto::metadata::{KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::session::Session;
 use crate::etcd;
+use crate::limits::shares::Permit;
 
 /// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
+
+/// The maximum number of concurrent snapshot streams of one keyspace. It leaves one for the other keyspaces.
+pub(super) const KEYSPACE_SNAPSHOTS_MAX: usize = SNAPSHOTS_MAX - 1;
 
 /// The maximum number of snapshot chunks that are queued for the client's connection.
 const QUEUED_CHUNKS_MAX: usize = 4;
@@ -180,7 +184,7 @@ pub(super) fn stream(
     header: Option<ResponseHeader>,
     version: &'static str,
     format: Format,
-    place: OwnedSemaphorePermit,
+    place: Permit,
 ) -> ReceiverStream<Piece> {
     let (pieces, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let sender = Sender {

@@ -38,8 +38,8 @@ pub(super) struct QueueEntry {
     pub(super) lease: i64,
     /// The create revision of the entry's key, which determines its position in the queue.
     pub(super) since: i64,
-    /// The key's value.
-    pub(super) value: Bytes,
+    /// Whether the key has the value that the caller gave. An existing entry may have another.
+    pub(super) has_value: bool,
     /// Whether the current lock or campaign call created the entry's key, rather than finding it.
     pub(super) is_new: bool,
 }
@@ -154,7 +154,7 @@ impl<C: Consensus> EtcdServices<C> {
             Code::NotFound => Status::unknown(status.message()),
             _ => status,
         })?;
-        let mut place = QueueEntry { key, lease, since: 0, value, is_new: done.succeeded };
+        let mut place = QueueEntry { key, lease, since: 0, has_value: true, is_new: done.succeeded };
         if done.succeeded {
             place.since = done.header.map_or(0, |header| header.revision);
         } else {
@@ -163,7 +163,7 @@ impl<C: Consensus> EtcdServices<C> {
                 _ => None,
             };
             let kv = found.ok_or_else(|| Status::internal("pontoon: a place was neither made nor found"))?;
-            (place.since, place.value) = (kv.create_revision, kv.value);
+            (place.since, place.has_value) = (kv.create_revision, kv.value == value);
         }
         let key = place.is_new.then(|| place.key.clone());
         Ok((place, Waiting { services: self.clone(), keyspace: keyspace.clone(), key }))
@@ -180,7 +180,9 @@ impl<C: Consensus> EtcdServices<C> {
         place: &QueueEntry,
     ) -> Result<bool, Status> {
         let mut revisions = keyspace.subscribe();
-        while let Some(ahead) = self.first(keyspace, nearest(name, Some(place.since))).await? {
+        // Read no values: each waiter would hold a copy of the one ahead of it.
+        let previous = RangeRequest { keys_only: true, ..nearest(name, Some(place.since)) };
+        while let Some(ahead) = self.first(keyspace, previous.clone()).await? {
             loop {
                 revisions.borrow_and_update();
                 let now = self.get(keyspace, &ahead.key)?;
@@ -211,9 +213,9 @@ impl<C: Consensus> EtcdServices<C> {
         Ok(found.kvs.into_iter().next())
     }
 
-    /// Reads one key from the locally applied state.
+    /// Reads one key, without its value, from the locally applied state.
     fn get(&self, keyspace: &Keyspace, key: &Bytes) -> Result<Option<KeyValue>, Status> {
-        let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let range = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
         let found = keyspace.range(&range).map_err(|e| e.0.status())?;
         Ok(found.kvs.into_iter().next())
     }

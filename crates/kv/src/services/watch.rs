@@ -7,7 +7,8 @@
 //!
 //! A client that never reads must cost little. New events are queued for it while its memory budget allows
 //! ([`StreamMemory`](crate::limits::responses::StreamMemory)), and are otherwise reread later. While a stream catches up, only
-//! one response is in flight. So no client waits for one that does not read.
+//! one response is in flight. So no client waits for one that does not read, except for the memory of a revision that is
+//! larger than a page; `limits/slow_watcher.rs` bounds that wait.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -27,21 +28,21 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::leaders::leaderless_max;
 use super::session::{Credentials, needs_leader};
-use super::{EtcdServices, blocking};
+use super::{EtcdServices, blocking, streams};
 use crate::auth::Access;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
-use crate::limits::responses::ResponseCharge;
+use crate::limits::responses::{ChargedStream, ResponseCharge};
 use crate::limits::shares::{WatcherPermit, WatcherShare};
+use crate::limits::slow_watcher::{PageCharge, StreamAbort};
 use crate::mvcc::events;
 use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::KeyRange;
 use crate::mvcc::state::{Keyspace, Taken};
 
 /// The bytes of past events that a stream reads at once (a page) for its lagging watchers, or one revision if
-/// that is larger. It is small because each stream may hold one page, and keeps a buffer as large as its
-/// largest response.
+/// that is larger. It is small because each stream may hold one page that is not charged to any pool.
 const PAGE_BYTES: usize = 64 << 10;
 
 /// The maximum number of responses that a watch stream queues for its connection.
@@ -102,6 +103,7 @@ struct Stream<C> {
     /// The credentials with which the stream was opened. They are checked for each new watcher.
     shown: Credentials,
     share: Option<WatcherShare>,
+    abort: StreamAbort,
     /// The keyspace's revision at the time of an unanswered progress request.
     progress_requested: Option<i64>,
     needs_leader: bool,
@@ -354,27 +356,43 @@ impl<C: Consensus> Stream<C> {
         self.answer_progress().await
     }
 
-    /// Sends one page of history to the lagging watchers, starting at their lowest revision. Those that catch
-    /// up are subscribed to new events again.
-    async fn catch_up(&mut self) -> Result<(), Gone> {
+    /// Reads the page of history that starts at the lagging watchers' lowest revision, and waits for memory if that
+    /// revision is large. Returns `None` if no watcher lags, or the stream is about to end.
+    async fn read_page(&self) -> Result<Option<(Page, PageCharge)>, Status> {
         let lagging = || self.lagging.iter().filter_map(|id| self.watchers.get(id));
-        let Some(from) = lagging().map(|w| w.next).min() else { return Ok(()) };
-        let interests: Vec<_> = lagging().map(|w| w.follower.interest.clone()).collect();
-        let read = move |keyspace: &Arc<Keyspace>| Ok(keyspace.events_for(&interests, from, PAGE_BYTES)?);
-        let page = match blocking(&self.keyspace, read).await {
-            Ok(page) => page,
+        let Some(from) = lagging().map(|w| w.next).min() else { return Ok(None) };
+        let (mut meter, mut ended) = (self.mailbox.memory.meter(), self.keyspace.ended());
+        loop {
+            let interests: Vec<_> = lagging().map(|w| w.follower.interest.clone()).collect();
+            let read = move |keyspace: &Arc<Keyspace>| {
+                let page = keyspace.events_for(&interests, from, PAGE_BYTES, &mut meter)?;
+                Ok(page.map(|page| (page, meter)))
+            };
+            meter = match blocking(&self.keyspace, read).await? {
+                Ok((page, meter)) => return Ok(Some((page, PageCharge::new(meter, &self.abort)))),
+                Err(wanted) => tokio::select! {
+                    meter = self.mailbox.memory.meter_with(wanted) => meter,
+                    () = self.responses.closed() => return Ok(None),
+                    () = async { drop(ended.wait_for(|ended| *ended).await) } => return Ok(None),
+                },
+            };
+        }
+    }
+
+    /// Sends one page of history to the lagging watchers. Those that catch up are subscribed to new events again.
+    async fn catch_up(&mut self) -> Result<(), Gone> {
+        let (page, charge) = match self.read_page().await {
+            Ok(Some((page, charge))) => (page, Arc::new(charge)),
+            Ok(None) => return Ok(()),
             Err(status) => return self.end(status).await,
         };
-        // A revision that is larger than a page is charged to the streams' memory pool if possible, but is
-        // sent either way.
-        let memory = page.events.iter().map(Page::memory).sum::<usize>();
-        let charge = Arc::new(self.mailbox.memory.take(memory.saturating_sub(PAGE_BYTES)));
         self.cancel_compacted(&page).await?;
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
         for &id in &ids {
             // Send one lagging watcher's events at a time. Preparing all responses at once could take a copy
             // of all the events per watcher.
             let turn = Arc::clone(&self.page_permit).acquire_owned().await;
+            charge.record_progress();
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
             let interest = &watcher.follower.interest;
             let range = KeyRange::new(&interest.key, &interest.range_end);
@@ -531,10 +549,12 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             next_id: 0,
             shown,
             share: request.extensions().get().cloned(),
+            abort: request.extensions().get().cloned().unwrap_or_default(),
             progress_requested: None,
             needs_leader,
             leader_seen: Instant::now(),
         };
+        let is_wrapped = streams::is_wrapped(&request);
         tokio::spawn(task.run(request.into_inner()));
         // Return a response's memory to the stream's budget when the connection polls for the next one. It
         // polls only when it has capacity, so the previous response has been sent.
@@ -543,6 +563,8 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             let (response, charge): Charged = taken.recv().await?;
             Some((response, (taken, charge)))
         });
-        Ok(Response::new(responses.boxed()))
+        let mut response = streams::respond(is_wrapped, responses.boxed());
+        response.extensions_mut().insert(ChargedStream);
+        Ok(response)
     }
 }

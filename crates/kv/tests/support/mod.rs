@@ -180,10 +180,10 @@ impl Running {
         let router = Server::builder()
             .layer(AuthorityLayer)
             .add_service(services.kv_with_lists())
-            .add_service(services.watch())
+            .add_service(pontoon_kv::Streams::new(services.watch()))
             .add_service(services.lease())
             .add_service(services.lock())
-            .add_service(services.election())
+            .add_service(pontoon_kv::Streams::new(services.election()))
             .add_service(services.cluster())
             .add_service(services.maintenance())
             .add_service(services.auth());
