@@ -9,7 +9,7 @@
 //! | watchers | watchers of all streams | `listener/router.rs` |
 //! | requests, reserved requests | open requests and streams | `admission/layer.rs` |
 //! | [`REQUEST_BYTES`] | request bodies | `listener/http2.rs`, `admission/receiving.rs`, `json/requests.rs` |
-//! | [`RESPONSE_BYTES`] | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs` |
+//! | [`RESPONSE_BYTES`] | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs`, `json/websocket.rs` |
 
 mod connections;
 pub(crate) mod layer;
@@ -155,6 +155,11 @@ impl Account {
         slot.zip(self.keyspace()).is_none_or(|(slot, keyspace)| slot.claim(keyspace.into()))
     }
 
+    /// Returns whether the account has a tenant. Accounts without one do not limit each other, so they must not hold much.
+    pub(crate) fn is_assigned(&self) -> bool {
+        self.tenant() != Tenant::UNASSIGNED
+    }
+
     fn tenant(&self) -> Tenant {
         Tenant(self.tenant.load(Relaxed))
     }
@@ -183,4 +188,9 @@ pub(crate) fn scope<F: Future>(
 /// released at once.
 pub(crate) fn retain(charge: Charge) {
     let _ = CURRENT.try_with(|scope| scope.retained.set(Some(charge)));
+}
+
+/// Takes the charge that [`retain`] has kept, for a response that outlives the request's [`scope`].
+fn take_retained() -> Option<Charge> {
+    CURRENT.try_with(|scope| scope.retained.take()).ok().flatten()
 }

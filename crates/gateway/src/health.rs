@@ -20,8 +20,12 @@ use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tower::ServiceBuilder;
 
 use crate::access::exposure::Exposure;
+use crate::admission::receiving::ReceivingLayer;
+use crate::admission::{Account, Tenant};
 use crate::files::Files;
 use crate::listener::connections;
 use crate::listener::http2::ListenerState;
@@ -49,6 +53,10 @@ pub use latency::Measured;
 pub use metrics::resident_bytes;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The most concurrent requests on one HTTP/2 connection to the metrics or console listener. These listeners take no request
+/// slots or response memory, so that they work on an overloaded store. This limit bounds their unread responses instead.
+const STREAMS_MAX: u32 = 16;
 
 /// Returns the HTTP endpoints of one store. `lost_lines` counts the log lines that could not be written to stdout or stderr.
 pub fn routes(
@@ -108,7 +116,14 @@ pub fn serve(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let accepted = pontoon_tls::accept_until(listener, tls, places, stop.clone().cancelled_owned());
-    connections::serve(accepted.boxed(), ListenerState::new(routes, None), stop).boxed()
+    let bill_operators = |request: http::Request<Body>| {
+        Account::current().assign(Tenant::OPERATORS);
+        request
+    };
+    let service = ServiceBuilder::new().map_request(bill_operators).layer(ReceivingLayer::new(usize::MAX));
+    let mut state = ListenerState::new(service.service(routes), None);
+    state.rules.streams_max = STREAMS_MAX;
+    connections::serve(accepted.boxed(), state, stop).boxed()
 }
 
 struct HealthState {

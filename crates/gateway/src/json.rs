@@ -40,6 +40,7 @@ use futures_util::future::{BoxFuture, Either, MapOk, TryFutureExt as _};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as HttpBody;
+use pontoon_kv::ChargedStream;
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -364,7 +365,13 @@ where
     };
     match (first, refused.get()) {
         (Ok(Some(first)), _) => {
-            with_text(StatusCode::OK, JSON, JsonBody::Stream(Box::new(lines.begin_with(first))))
+            let charged = lines.extensions.get::<ChargedStream>().copied();
+            let mut response =
+                with_text(StatusCode::OK, JSON, JsonBody::Stream(Box::new(lines.begin_with(first))));
+            if let Some(charged) = charged {
+                response.extensions_mut().insert(charged);
+            }
+            response
         }
         (_, Some(refused)) => failure(refused),
         (Ok(None), None) => with_text(StatusCode::OK, JSON, JsonBody::Complete(None)),

@@ -1,4 +1,4 @@
-//! Process-wide metrics of the admission pools.
+//! Process-wide metrics of the admission pools, and of the limiters in `pontoon_kv` and `pontoon_node`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
@@ -18,6 +18,9 @@ pub(super) static RESPONSE_BYTES: PoolStats = PoolStats::new("response_bytes");
 /// Requests that failed because the client did not complete them in time.
 pub(crate) static RECEIVE_TIMEOUTS: AtomicU64 = AtomicU64::new(0);
 
+/// Responses and streams that were dropped because their clients read too slowly.
+pub(crate) static SEND_TIMEOUTS: AtomicU64 = AtomicU64::new(0);
+
 #[derive(Debug)]
 pub(crate) struct PoolStats {
     /// The value of the label `pool`.
@@ -32,6 +35,21 @@ impl PoolStats {
     }
 }
 
+/// Encodes a family of counters with one label.
+fn encode_counters(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    label: &'static str,
+    counters: impl Iterator<Item = (&'static str, u64)>,
+) -> Result<(), std::fmt::Error> {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for (value, count) in counters {
+        ConstCounter::new(count).encode(family.encode_family(&[(label, value)])?)?;
+    }
+    Ok(())
+}
+
 /// Exports the statistics of all admission control pools as metrics.
 #[derive(Debug)]
 pub(crate) struct AdmissionMetrics;
@@ -39,18 +57,31 @@ pub(crate) struct AdmissionMetrics;
 impl Collector for AdmissionMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let pools = [&REQUESTS, &RESERVED_REQUESTS, &REQUEST_BYTES, &RESPONSE_BYTES, &CONNECTIONS, &WATCHERS];
-        let help = "Request slots, bytes, connections or watchers that clients hold in an admission pool";
+        let of_services = pontoon_kv::pool_usage();
+        let help = "Slots, bytes, connections or watchers that clients hold in an admission pool";
         let mut family = encoder.encode_descriptor("admission_used", help, None, MetricType::Gauge)?;
-        for pool in pools {
-            let used = ConstGauge::new(pool.used.load(Relaxed) as f64);
-            used.encode(family.encode_family(&[("pool", pool.name)])?)?;
+        let used = pools.iter().map(|pool| (pool.name, pool.used.load(Relaxed) as u64));
+        for (pool, used) in used.chain(of_services.iter().map(|pool| (pool.name, pool.used))) {
+            ConstGauge::new(used as f64).encode(family.encode_family(&[("pool", pool)])?)?;
         }
         let help = "Requests rejected, or streams reset, because a connection or keyspace exceeded its share of a pool";
-        let mut family = encoder.encode_descriptor("admission_rejected", help, None, MetricType::Counter)?;
-        for pool in pools {
-            let rejected = ConstCounter::new(pool.rejected.load(Relaxed));
-            rejected.encode(family.encode_family(&[("pool", pool.name)])?)?;
-        }
+        let rejected = pools.iter().map(|pool| (pool.name, pool.rejected.load(Relaxed)));
+        let rejected = rejected.chain(of_services.iter().map(|pool| (pool.name, pool.rejected)));
+        encode_counters(&mut encoder, "admission_rejected", help, "pool", rejected)?;
+        let help = "Requests that waited for an admission pool, or continued in smaller steps";
+        let delayed = of_services.iter().map(|pool| (pool.name, pool.delayed));
+        encode_counters(&mut encoder, "admission_delayed", help, "pool", delayed)?;
+        let help = "Reads and writes of this store's clients that a limiter of the replication path rejected";
+        encode_counters(
+            &mut encoder,
+            "replication_rejected",
+            help,
+            "limiter",
+            pontoon_node::overload_rejections(),
+        )?;
+        let help = "Large responses and streams that were dropped because their clients read too slowly";
+        let timeouts = ConstCounter::new(SEND_TIMEOUTS.load(Relaxed));
+        timeouts.encode(encoder.encode_descriptor("send_timeouts", help, None, MetricType::Counter)?)?;
         let help = "Requests that their clients did not complete within the receive timeout";
         let timeouts = ConstCounter::new(RECEIVE_TIMEOUTS.load(Relaxed));
         timeouts.encode(encoder.encode_descriptor("receive_timeouts", help, None, MetricType::Counter)?)
@@ -72,7 +103,10 @@ mod tests {
         for name in [
             "pontoon_admission_used{pool=\"request_bytes\"} ",
             "pontoon_admission_rejected_total{pool=\"reserved_requests\"} ",
+            "pontoon_admission_delayed_total{pool=\"large_response_bytes\"} ",
+            "pontoon_replication_rejected_total{limiter=\"uncommitted_log\"} ",
             "pontoon_receive_timeouts_total ",
+            "pontoon_send_timeouts_total ",
         ] {
             assert!(page.contains(name), "{page}");
         }

@@ -1,11 +1,12 @@
 //! Memory accounting and the timeout for gRPC request bodies.
 //!
-//! A service buffers a request completely before any other limit sees it. So the bytes are charged to
-//! [`REQUEST_BYTES`] as they arrive, and the client must complete the request within the [`ReceiveTimeout`].
+//! A service buffers a request completely before any other limit sees it. tonic allocates the buffer as soon as it has
+//! the message's length. So that length is charged to [`REQUEST_BYTES`] at once, and the client must complete the request
+//! within the [`ReceiveTimeout`].
 //!
 //! | call | charged | timeout |
 //! |---|---|---|
-//! | one request message | all bytes, until the request is done | from the headers to the end of the body |
+//! | one request message | all bytes, until the response is sent | from the headers to the end of the body |
 //! | a stream of requests | the largest message so far, because tonic keeps its buffer; and bytes not yet passed on | within each message |
 
 mod timeout;
@@ -36,6 +37,10 @@ const REFUSALS: [Code; 3] = [Code::InvalidArgument, Code::ResourceExhausted, Cod
 
 /// A body yields to the runtime after this many messages, so that a flood of tiny ones cannot occupy a worker thread.
 const MESSAGES_PER_YIELD: usize = 256;
+
+/// A longer message is charged only as its bytes arrive. etcd's services reject it by its length, and their error says
+/// more than *too many requests*.
+const DECLARED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the bytes to charge against the request memory pool for a buffer of `bytes`. Small buffers are
 /// free.
@@ -123,7 +128,7 @@ struct Framing {
     prefix: [u8; 5],
     /// The bytes received of the current message, prefix included.
     received: usize,
-    /// The most bytes received of any one message so far: the highest value that `received` has had.
+    /// The size of the largest message so far, including one that is still arriving.
     largest: usize,
     /// The limit for one message, without its prefix.
     bytes_max: usize,
@@ -148,7 +153,8 @@ impl Framing {
                 rest.advance(bytes);
                 self.received += bytes;
             }
-            self.largest = self.largest.max(self.received);
+            let is_declared = self.received >= self.prefix.len() && self.len() <= DECLARED_BYTES_MAX;
+            self.largest = self.largest.max(if is_declared { self.len() } else { self.received });
             if self.received >= self.prefix.len() && self.received == self.len() {
                 self.received = 0;
                 messages += 1;
@@ -222,7 +228,8 @@ impl<B> Received<B> {
         if self.is_stream && messages > 0 {
             self.timeout.reset();
         }
-        let held = if self.is_stream { self.framing.largest + self.chunk_bytes } else { self.total_bytes };
+        let largest = self.framing.largest;
+        let held = if self.is_stream { largest + self.chunk_bytes } else { largest.max(self.total_bytes) };
         if self.charge.resize(chargeable(held)) { Ok(slice) } else { Err(outcome::too_many_requests()) }
     }
 }

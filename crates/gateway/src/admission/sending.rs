@@ -7,31 +7,34 @@
 //! Long lists are already produced in chunks, and wait in their body.
 //!
 //! `pontoon_kv` does not charge responses up to 64 KiB, but one HTTP/2 connection can leave thousands of them unread. They
-//! are charged to [`RESPONSE_BYTES`] here.
+//! are charged to [`RESPONSE_BYTES`] here, as are the messages of streams that `pontoon_kv` does not charge.
 
 use std::error::Error;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Request, Response, Version};
 use http_body::{Body, Frame, SizeHint};
-use pontoon_kv::ResponseCharge;
+use pontoon_kv::{ChargedStream, ResponseCharge, StreamAbort};
 use tower::{Layer, Service};
 
-use crate::admission::{Account, Charge, RESPONSE_BYTES, SMALL_BYTES};
+use crate::admission::metrics::SEND_TIMEOUTS;
+use crate::admission::{Account, Charge, RESPONSE_BYTES, SMALL_BYTES, Tenant, take_retained};
+use crate::protocol::is_grpc;
 
 /// The chunk size: a few HTTP/2 frames. Unread data thus stays here, where it can be dropped, and not in the connection.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The interval at which a client's read progress is checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The minimum that a client must read per interval while data remains: 35 KiB/s, the rate of a poor connection.
-const READ_BYTES_MIN: usize = 1 << 20;
+pub(crate) const READ_BYTES_MIN: usize = 1 << 20;
 
 /// The tower layer that sends large responses in chunks.
 #[derive(Clone, Copy, Debug)]
@@ -61,12 +64,16 @@ where
     }
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
-        SendingFuture(Box::pin(self.0.call(request)))
+        let may_lack_slot = request.version() == Version::HTTP_2 && !is_grpc(request.headers());
+        SendingFuture { response: Box::pin(self.0.call(request)), may_lack_slot }
     }
 }
 
 /// The response future of [`SendingLayer`], which sends large responses in chunks.
-pub(crate) struct SendingFuture<F>(Pin<Box<F>>);
+pub(crate) struct SendingFuture<F> {
+    response: Pin<Box<F>>,
+    may_lack_slot: bool,
+}
 
 impl<F, B, E> Future for SendingFuture<F>
 where
@@ -75,15 +82,61 @@ where
     type Output = Result<Response<Sent<B>>, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.as_mut().poll(cx).map_ok(send)
+        let may_lack_slot = self.may_lack_slot;
+        let sent = self.response.as_mut().poll(cx).map_ok(send);
+        sent.map_ok(|response| response.map(|body| Sent { may_lack_slot, ..body }))
     }
 }
 
 /// Wraps a response's body for chunked sending and memory accounting.
 pub(crate) fn send<B>(mut response: Response<B>) -> Response<Sent<B>> {
     let large = response.extensions_mut().remove::<ResponseCharge>().map(LargeResponse::new);
-    let account = large.is_none().then(Account::current);
-    response.map(|body| Sent { body, large, account, first_frame: None })
+    let is_charged = large.is_some() || response.extensions().get::<ChargedStream>().is_some();
+    let account = (!is_charged).then(Account::current);
+    response.map(|body| Sent {
+        body,
+        large,
+        account,
+        is_first: true,
+        may_lack_slot: false,
+        _request: take_retained(),
+    })
+}
+
+/// Runs the task that serves a response until it ends, or until the service aborts the stream through `abort`.
+pub(crate) async fn unless_aborted<T>(abort: StreamAbort, task: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        done = task => Some(done),
+        () = abort.requested() => {
+            tracing::info!("closing a watch stream because its client reads too slowly");
+            SEND_TIMEOUTS.fetch_add(1, Relaxed);
+            None
+        }
+    }
+}
+
+/// Bytes with their memory charge. The charge travels with the bytes, because hyper drops a body before it has written the
+/// last frame.
+struct ChargedBytes {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Charges `bytes` to [`RESPONSE_BYTES`] until the returned bytes are dropped, at least [`SMALL_BYTES`]. Returns `None` if
+/// that exceeds the account's share.
+pub(crate) fn charge(account: &Arc<Account>, bytes: Bytes) -> Option<Bytes> {
+    // The request may have been rejected before it was routed.
+    account.assign(Tenant::UNKNOWN);
+    let mut charge = RESPONSE_BYTES.charge(Arc::clone(account));
+    let fits = charge.resize(bytes.len().max(SMALL_BYTES));
+    fits.then(|| Bytes::from_owner(ChargedBytes { bytes, _charge: charge }))
 }
 
 /// A large response that is being sent.
@@ -172,6 +225,7 @@ async fn watch(unsent: Weak<Mutex<Unsent>>) {
         let left = unsent.left();
         if left > 0 && unsent.read_bytes - read_bytes < READ_BYTES_MIN {
             tracing::info!(left, "dropping a large response because its client reads too slowly");
+            SEND_TIMEOUTS.fetch_add(1, Relaxed);
             unsent.throw_away();
             return;
         }
@@ -195,29 +249,47 @@ impl Error for NotRead {}
 pub(crate) struct Sent<B> {
     body: B,
     large: Option<LargeResponse>,
-    /// The account to which the first frame is charged. A unary response has only that frame, and
-    /// `pontoon_kv` charges the later frames of streams.
+    /// The account to which frames are charged; `None` if `pontoon_kv` charges them.
     account: Option<Arc<Account>>,
-    /// The memory charge for the first frame, held until the connection asks for the next frame.
-    first_frame: Option<Charge>,
+    is_first: bool,
+    /// Whether even a small response is charged. Errors and JSON responses hold no request slot, and one HTTP/2
+    /// connection can leave thousands of them unread.
+    may_lack_slot: bool,
+    /// The request's memory charge. A response stream may hold its request until it ends.
+    _request: Option<Charge>,
 }
 
 impl<B> Sent<B> {
-    fn charge_first(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, NotRead> {
-        let bytes = frame.data_ref().map_or(0, Bytes::len);
-        if let Some(account) = self.account.take()
-            && bytes > SMALL_BYTES
-            && !self.first_frame.insert(RESPONSE_BYTES.charge(account)).resize(bytes)
-        {
-            return Err(NotRead);
+    fn charge_frame(&mut self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, NotRead> {
+        let bytes = match frame.into_data() {
+            Ok(bytes) => bytes,
+            Err(trailers) => return Ok(trailers),
+        };
+        // Later frames may be larger, so that a forwarded stream is not reset for one HTTP/2 frame.
+        let uncharged_bytes = match std::mem::take(&mut self.is_first) {
+            true if self.may_lack_slot => 0,
+            true => SMALL_BYTES,
+            false => CHUNK_BYTES,
+        };
+        match &self.account {
+            Some(account) if bytes.len() > uncharged_bytes => {
+                charge(account, bytes).map(Frame::data).ok_or(NotRead)
+            }
+            _ => Ok(Frame::data(bytes)),
         }
-        Ok(frame)
     }
 }
 
 impl<B: Default> Default for Sent<B> {
     fn default() -> Self {
-        Self { body: B::default(), large: None, account: None, first_frame: None }
+        Self {
+            body: B::default(),
+            large: None,
+            account: None,
+            is_first: true,
+            may_lack_slot: false,
+            _request: None,
+        }
     }
 }
 
@@ -234,7 +306,6 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
-        this.first_frame = None;
         loop {
             if let Some(chunk) = this.large.as_mut().and_then(LargeResponse::next) {
                 return Poll::Ready(Some(chunk.map(Frame::data).map_err(Into::into)));
@@ -245,7 +316,7 @@ where
                 None => return Poll::Ready(None),
             };
             let Some(large) = &mut this.large else {
-                return Poll::Ready(Some(this.charge_first(frame).map_err(Into::into)));
+                return Poll::Ready(Some(this.charge_frame(frame).map_err(Into::into)));
             };
             match frame.into_data() {
                 Ok(bytes) => {

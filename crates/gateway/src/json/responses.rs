@@ -91,7 +91,7 @@ pub(super) struct Lines<B> {
     first: Option<Bytes>,
     is_done: bool,
     /// Holds the response's memory charge until the stream ends.
-    _extensions: Extensions,
+    pub(super) extensions: Extensions,
 }
 
 impl<B> Lines<B>
@@ -100,7 +100,7 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     pub(super) fn new(call: &'static Call, body: B, extensions: Extensions) -> Self {
-        Self { messages: Messages::new(body), call, first: None, is_done: false, _extensions: extensions }
+        Self { messages: Messages::new(body), call, first: None, is_done: false, extensions }
     }
 
     /// Polls for the next response message, as a line of JSON.

@@ -13,7 +13,9 @@
 use std::error::Error;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -23,6 +25,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use pontoon_kv::{ChargedStream, ResponseCharge};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::sync::mpsc;
@@ -33,7 +36,9 @@ use tower::Service;
 use super::responses::{JsonBody, Lines};
 use super::schema::Call;
 use super::{JsonLayer, errors, refusal};
-use crate::admission::{self, Account};
+use crate::admission::metrics::SEND_TIMEOUTS;
+use crate::admission::sending::{self, CHECK_INTERVAL, READ_BYTES_MIN, unless_aborted};
+use crate::admission::{self, Account, SMALL_BYTES};
 
 /// The GUID from which `Sec-WebSocket-Accept` is computed (RFC 6455, section 1.3).
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -92,6 +97,7 @@ where
     let proof = [key.as_bytes(), ACCEPT_GUID.as_bytes()].concat();
     let proof = BASE64_STANDARD.encode(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &proof));
     let upgrade = hyper::upgrade::on(&mut request);
+    let abort = request.extensions().get().cloned().unwrap_or_default();
     tokio::spawn(admission::scope(Account::current(), async move {
         let Ok(upgraded) = upgrade.await else { return };
         let (texts, requests) = mpsc::channel(WAITING_MAX);
@@ -106,7 +112,8 @@ where
         };
         let answer = async { answer.await.map_err(|status| refused.get().cloned().unwrap_or(status)) };
         // An I/O error means that the client is gone, so it cannot be reported.
-        let _ = Socket::new(upgraded, layer.bytes_max).run(texts, call.streams_requests, answer).await;
+        let socket = Socket::new(upgraded, layer.bytes_max);
+        let _ = unless_aborted(abort, socket.run(texts, call.streams_requests, answer)).await;
     }));
     let mut response = Response::new(JsonBody::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -192,34 +199,62 @@ impl Socket {
         let mut read = std::pin::pin!(read);
         let mut lines = None;
         let mut answer = std::pin::pin!(answer);
+        // The time in which the client must read each part of a message, because the response holds memory that others
+        // wait for. A watch has no such limit: its service aborts the stream if necessary.
+        let timeout = |lines: &Option<Lines<B>>| {
+            let is_watch =
+                lines.as_ref().is_some_and(|lines| lines.extensions.get::<ChargedStream>().is_some());
+            if is_watch { Duration::MAX } else { CHECK_INTERVAL }
+        };
         let close_code = loop {
             let line = async {
                 let lines = match &mut lines {
                     Some(lines) => lines,
                     none => none.insert(answer.as_mut().await?),
                 };
-                std::future::poll_fn(|cx| Lines::poll(lines, cx)).await.transpose()
+                let line = std::future::poll_fn(|cx| Lines::poll(lines, cx)).await;
+                line.map(|line| charge(&lines.extensions, line?)).transpose()
             };
             tokio::select! {
                 end = &mut read => break end?,
-                Some(text) = wanted.recv() => send(&mut writer, PONG, &text).await?,
+                Some(text) = wanted.recv() => send(&mut writer, PONG, &text, timeout(&lines)).await?,
                 line = line => match line {
-                    Ok(Some(line)) => send(&mut writer, TEXT, line.trim_ascii_end()).await?,
+                    Ok(Some(line)) => send(&mut writer, TEXT, line.trim_ascii_end(), timeout(&lines)).await?,
                     Ok(None) => break NORMAL,
                     Err(status) => {
-                        send(&mut writer, TEXT, errors::of_stream(&status).trim_ascii_end()).await?;
+                        send(&mut writer, TEXT, errors::of_stream(&status).trim_ascii_end(), timeout(&lines)).await?;
                         break NORMAL;
                     }
                 },
             }
         };
-        send(&mut writer, CLOSE, &close_code.to_be_bytes()).await?;
+        drop(lines);
+        send(&mut writer, CLOSE, &close_code.to_be_bytes(), CHECK_INTERVAL).await?;
         writer.shutdown().await
     }
 }
 
-async fn send(writer: &mut (impl AsyncWrite + Unpin), kind: u8, payload: &[u8]) -> io::Result<()> {
-    let mut frame = Vec::with_capacity(payload.len() + 10);
+/// Charges a message to the response memory, unless it is small or its service has charged it.
+fn charge(response: &http::Extensions, line: Bytes) -> Result<Bytes, Status> {
+    let is_charged = response.get::<ResponseCharge>().is_some() || response.get::<ChargedStream>().is_some();
+    if is_charged || line.len() <= SMALL_BYTES {
+        return Ok(line);
+    }
+    sending::charge(&Account::current(), line).ok_or_else(|| {
+        Status::unavailable("pontoon: the store has no memory left for unread responses of this client")
+    })
+}
+
+/// Sends one frame. Fails if the client takes longer than `timeout` to read [`READ_BYTES_MIN`] of it.
+async fn send(
+    writer: &mut (impl AsyncWrite + Unpin),
+    kind: u8,
+    payload: &[u8],
+    timeout: Duration,
+) -> io::Result<()> {
+    // Only the beginning is copied, so that a small frame takes one write.
+    let (beginning, rest) = payload.split_at(payload.len().min(CHUNK_BYTES));
+    let mut frame = Vec::with_capacity(beginning.len() + 10);
     frame.push(FINAL | kind);
     match payload.len() {
         short @ 0..126 => frame.push(short as u8),
@@ -232,9 +267,17 @@ async fn send(writer: &mut (impl AsyncWrite + Unpin), kind: u8, payload: &[u8]) 
             frame.extend_from_slice(&(long as u64).to_be_bytes());
         }
     }
-    frame.extend_from_slice(payload);
-    writer.write_all(&frame).await?;
-    writer.flush().await
+    frame.extend_from_slice(beginning);
+    for part in std::iter::once(&frame[..]).chain(rest.chunks(READ_BYTES_MIN)) {
+        let write = async {
+            writer.write_all(part).await?;
+            writer.flush().await
+        };
+        tokio::time::timeout(timeout, write)
+            .await
+            .inspect_err(|_| _ = SEND_TIMEOUTS.fetch_add(1, Relaxed))??;
+    }
+    Ok(())
 }
 
 /// Decodes the client's frames.

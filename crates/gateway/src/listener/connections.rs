@@ -18,6 +18,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use pontoon_http2::PREFACE;
+use pontoon_kv::StreamAbort;
 use pontoon_tls::ClientStream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
@@ -28,6 +29,7 @@ use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 
+use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account};
 use crate::listener::http2::{Client, ListenerState};
 
@@ -186,18 +188,20 @@ async fn serve_http1(
     state: Arc<ListenerState>,
     stop: CancellationToken,
 ) -> hyper::Result<()> {
-    let info = io.io.connect_info();
+    let (info, abort) = (io.io.connect_info(), StreamAbort::default());
+    let abort_handle = abort.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         account.mark_active();
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
+        request.extensions_mut().insert(abort_handle.clone());
         admission::scope(account.for_request(), state.service.clone().oneshot(request))
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HTTP1_BUFFER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
     tokio::select! {
-        ended = &mut connection => return ended,
+        ended = unless_aborted(abort, &mut connection) => return ended.unwrap_or(Ok(())),
         () = stop.cancelled() => connection.as_mut().graceful_shutdown(),
     }
     connection.await

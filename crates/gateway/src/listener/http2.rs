@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
 use pontoon_http2::{Answer, Budget, Call, FixedBudget, Handler, Rules};
+use pontoon_kv::StreamAbort;
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -15,18 +16,24 @@ use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
 use crate::admission::layer::slots_of;
-use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES};
+use crate::admission::sending::unless_aborted;
+use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, Tenant};
 use crate::listener::fast_path::{self, FastPath};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
 
 /// The hard limit on the buffers of one client connection, regardless of its share of the memory pool: 32
-/// unread streams with full windows.
+/// unread streams with full windows. The buffers are billed to the tenant of the latest request, which need not be the one
+/// that filled them, so they must leave some of that share.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 
 /// A connection's buffers are not charged against the memory pool up to this size. It exceeds one read from
 /// the socket, so pipelined small requests are never reset.
 const FREE_BUFFER_BYTES: usize = 64 << 10;
+
+/// Replaces [`FREE_BUFFER_BYTES`] until a connection's first request is routed. It exceeds what a connection reads before
+/// it runs that request.
+const UNROUTED_BUFFER_BYTES: usize = 256 << 10;
 
 /// The services and settings of one listener.
 pub(crate) struct ListenerState {
@@ -86,15 +93,25 @@ pub(crate) struct Head {
 
 /// Charges a connection's buffers against [`REQUEST_BYTES`], the memory pool for requests.
 #[derive(Debug)]
-struct SharedBudget(Charge);
+struct SharedBudget {
+    charge: Charge,
+    account: Arc<Account>,
+}
 
 impl Budget for SharedBudget {
     fn resize(&mut self, bytes: usize) -> bool {
         if bytes > BUFFER_BYTES_MAX {
-            self.0.count_rejection();
+            self.charge.count_rejection();
             return false;
         }
-        self.0.resize(bytes.saturating_sub(FREE_BUFFER_BYTES))
+        if !self.account.is_assigned() {
+            if bytes <= UNROUTED_BUFFER_BYTES {
+                return true;
+            }
+            // Connections that name no keyspace get one share together, or enough of them would fill the pool.
+            self.account.assign(Tenant::UNKNOWN);
+        }
+        self.charge.resize(bytes.saturating_sub(FREE_BUFFER_BYTES))
     }
 }
 
@@ -150,7 +167,8 @@ impl Handler for Client {
         if self.state.is_for_peers {
             return Box::new(FixedBudget::default());
         }
-        Box::new(SharedBudget(REQUEST_BYTES.charge(Arc::clone(&self.account))))
+        let account = Arc::clone(&self.account);
+        Box::new(SharedBudget { charge: REQUEST_BYTES.charge(Arc::clone(&account)), account })
     }
 
     fn call(&self, head: &Arc<Head>, own: pontoon_http2::Request, answer: Answer) -> Call {
@@ -173,12 +191,44 @@ impl Handler for Client {
         if let Some(timeout) = own.timeout {
             request.headers_mut().insert(TIMEOUT, timeout);
         }
+        let abort = (!is_small(head.request.uri().path())).then(StreamAbort::default);
+        if let Some(abort) = &abort {
+            request.extensions_mut().insert(abort.clone());
+        }
         let response =
             admission::scope(self.account.for_request(), self.state.service.clone().oneshot(request));
         let call = Box::pin(async move {
             let Ok(response) = response.await;
             answer.send(response).await;
         });
-        if is_small(head.request.uri().path()) { Call::Here(call) } else { Call::Apart(call) }
+        match abort {
+            None => Call::Here(call),
+            // Dropping the call resets its stream.
+            Some(abort) => Call::Apart(Box::pin(async { _ = unless_aborted(abort, call).await })),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admission::metrics::PoolStats;
+
+    #[test]
+    fn connections_without_a_keyspace_leave_request_memory_for_keyspaces() {
+        static STATS: PoolStats = PoolStats::new("test");
+        let pool = Pool::new(256 << 20, 4 << 20, &STATS);
+        let budget =
+            |account: Arc<Account>| SharedBudget { charge: pool.charge(Arc::clone(&account)), account };
+        let mut unrouted: Vec<_> = (0..1_000).map(|_| budget(Account::for_connection())).collect();
+        let granted = unrouted.iter_mut().map(|budget| budget.resize(1 << 20)).filter(|fits| *fits).count();
+        assert!((200..300).contains(&granted), "{granted}");
+        assert!(
+            budget(Account::for_connection()).resize(UNROUTED_BUFFER_BYTES),
+            "a new client can be routed"
+        );
+        let routed = Account::for_connection();
+        routed.assign(pontoon_raft_core::types::GroupId(1).into());
+        assert!(budget(routed).resize(2 << 20));
     }
 }

@@ -11,7 +11,7 @@ use http::{HeaderValue, Request, Response};
 use pontoon_cluster::placement::probed_group;
 use pontoon_cluster::{KeyspaceDirectory, NodeConsensus};
 use pontoon_kv::keyspace::{AuthorityLayer, BoundKeyspace, BoundKeyspaceLayer};
-use pontoon_kv::{EtcdServices, Limits};
+use pontoon_kv::{EtcdServices, Limits, Streams};
 use pontoon_node::Node;
 use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
@@ -276,7 +276,7 @@ impl ClientServer {
         let bound = bound.map(|name| BoundKeyspace(name.into()));
         let services = self
             .services
-            .add_service(etcd.watch())
+            .add_service(Streams::new(etcd.watch()))
             .add_service(etcd.lease())
             .add_service(TurnsServer::new(Turns::default()))
             .add_service(health_service);

@@ -55,8 +55,8 @@ fn message(length: u32, sent: usize) -> Vec<u8> {
 #[tokio::test]
 async fn unfinished_requests_are_bounded_and_small_ones_still_pass() {
     let layer = layer(1 << 20, usize::MAX);
-    // A complete message is charged against the memory pool too, while its request has not ended.
-    for first in [message(1 << 20, 100_000), message(100_000, 100_000)] {
+    // A message is charged from its prefix on, and also when it is complete but its request has not ended.
+    for first in [message(100_000, 0), message(100_000, 100_000)] {
         let first = [first];
         let mut held = Vec::new();
         for _ in 0..10 {
