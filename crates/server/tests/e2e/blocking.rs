@@ -1,5 +1,7 @@
 //! One client must not block others. In each test a client holds all it can get, and a second client must still be served.
 
+pub(crate) mod cap;
+mod memory;
 pub(crate) mod raw;
 
 use std::io::{Read as _, Write as _};
@@ -12,6 +14,7 @@ use pontoon_proto::etcdserverpb::{
 };
 use tonic::transport::Channel;
 
+use self::cap::MemoryCap;
 use self::raw::{RawClient, STREAM_WINDOW_BYTES, message};
 use crate::cluster::{Cluster, PATIENCE, retry};
 use crate::gateway::http::Connection;
@@ -22,8 +25,11 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const LARGE_VALUE_BYTES: usize = 1_500_000;
 
-/// The size of one of the store's memory pools, in MiB.
-const POOL_MIB: u64 = 256;
+/// The cap for a test that fills one pool of 256 MiB. It has a margin for the allocator.
+const POOL_CAP_MIB: u64 = 384;
+
+/// Replaces [`POOL_CAP_MIB`] for JSON requests, whose buffers grow by doubling.
+const JSON_CAP_MIB: u64 = 512;
 
 fn put_request(bytes: usize) -> PutRequest {
     PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..PutRequest::default() }
@@ -49,7 +55,11 @@ async fn assert_served(channel: Channel, keyspace: &str, bytes: usize) {
 
 /// Starts one store with the keyspaces `default` and `other`.
 async fn single_store() -> Cluster {
-    let cluster = Cluster::start(1, &[]);
+    single_store_with(&[]).await
+}
+
+async fn single_store_with(flags: &[&str]) -> Cluster {
+    let cluster = Cluster::start(1, flags);
     cluster.leader(&[0]).await;
     json(&cluster, &["keyspace", "create", "other"]);
     for keyspace in ["default", "other"] {
@@ -68,22 +78,11 @@ async fn assert_all_served(cluster: &Cluster, bytes: usize) {
     assert_eq!(code, Some(0), "{error}");
 }
 
-fn anonymous_mib(cluster: &Cluster) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(0))).expect("Linux");
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("RssAnon");
-    line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).expect("a number") >> 10
-}
-
-/// Checks that the store's memory has not grown beyond its pools, plus a margin for the allocator and for
-/// buffers that grow by doubling.
-fn assert_memory_is_bounded(cluster: &Cluster, mib_before: u64) {
-    let growth = anonymous_mib(cluster).saturating_sub(mib_before);
-    assert!(growth < POOL_MIB * 3 / 2, "the store grew by {growth} MiB");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_without_bodies_leave_slots_for_others_and_time_out() {
     let cluster = single_store().await;
+    // 50,000 requests of at most 6 KiB each.
+    let cap = MemoryCap::new(&cluster, 0, 300);
     let mut clients: Vec<_> = (0..6).map(|_| RawClient::connect(&cluster.endpoint(0))).collect();
     for client in &mut clients {
         for _ in 0..10 {
@@ -92,6 +91,7 @@ async fn requests_without_bodies_leave_slots_for_others_and_time_out() {
         }
     }
     assert_all_served(&cluster, 1).await;
+    cap.check();
     assert!(!clients[5].responded.is_empty(), "the last connection exceeded its share");
     clients.truncate(1);
     while clients[0].responded.len() < 10_000 {
@@ -102,7 +102,7 @@ async fn requests_without_bodies_leave_slots_for_others_and_time_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn complete_puts_without_end_stream_hold_bounded_memory() {
     let cluster = single_store().await;
-    let (before, put) = (anonymous_mib(&cluster), message(&put_request(LARGE_VALUE_BYTES)));
+    let (cap, put) = (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), message(&put_request(LARGE_VALUE_BYTES)));
     let mut clients: Vec<_> = (0..4).map(|_| RawClient::connect(&cluster.endpoint(0))).collect();
     for client in &mut clients {
         for _ in 0..100 {
@@ -111,7 +111,7 @@ async fn complete_puts_without_end_stream_hold_bounded_memory() {
         }
         client.sync();
     }
-    assert_memory_is_bounded(&cluster, before);
+    cap.check();
     assert_all_served(&cluster, LARGE_VALUE_BYTES).await;
 }
 
@@ -120,7 +120,8 @@ async fn unread_small_responses_hold_bounded_memory() {
     let cluster = single_store().await;
     assert_served(cluster.channel(0).await, "default", 60_000).await;
     let range = message(&RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() });
-    let (before, mut client) = (anonymous_mib(&cluster), RawClient::connect(&cluster.endpoint(0)));
+    let (cap, mut client) =
+        (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), RawClient::connect(&cluster.endpoint(0)));
     for round in 1..=90 {
         for _ in 0..100 {
             let stream = client.open("/etcdserverpb.KV/Range", "default");
@@ -131,7 +132,7 @@ async fn unread_small_responses_hold_bounded_memory() {
             client.read();
         }
     }
-    assert_memory_is_bounded(&cluster, before);
+    cap.check();
     assert_all_served(&cluster, 1).await;
     assert_eq!(cluster.range(0, "k", false).await.kvs.len(), 1);
 }
@@ -205,7 +206,8 @@ async fn a_websocket_message_of_many_requests_does_not_block_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_websocket_messages_hold_bounded_memory() {
     let cluster = single_store().await;
-    let (before, text) = (anonymous_mib(&cluster), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
+    let (cap, text) =
+        (MemoryCap::new(&cluster, 0, JSON_CAP_MIB), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
     let mut sockets = Vec::new();
     for _ in 0..200 {
         let mut socket = websocket(&cluster, "/v3/kv/put", text.len() + 2);
@@ -213,7 +215,7 @@ async fn unfinished_websocket_messages_hold_bounded_memory() {
         let _ = socket.reader.get_mut().write_all(text.as_bytes());
         sockets.push(socket);
     }
-    assert_memory_is_bounded(&cluster, before);
+    cap.check();
     assert_all_served(&cluster, 1).await;
     assert_served(cluster.channel(0).await, "other", LARGE_VALUE_BYTES).await;
 
@@ -267,6 +269,7 @@ async fn assert_lease_is_renewed(channel: Channel, keyspace: &str) {
 async fn stalled_forwarded_watches_do_not_block_other_forwarded_calls() {
     let (cluster, store, [stalled, other]) = forwarding_store().await;
     assert_served(cluster.channel(store).await, &stalled, 1).await;
+    let cap = MemoryCap::new(&cluster, store, 64);
     let mut client = RawClient::connect(&cluster.endpoint(store));
     for _ in 0..6 {
         let stream = client.open(WATCH, &stalled);
@@ -278,6 +281,7 @@ async fn stalled_forwarded_watches_do_not_block_other_forwarded_calls() {
     for _ in 0..30 {
         assert_served(cluster.channel(store).await, &stalled, 100_000).await;
     }
+    cap.check();
     assert_served(cluster.channel(store).await, &other, 1).await;
     assert_lease_is_renewed(cluster.channel(store).await, &other).await;
 }

@@ -12,6 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
+use crate::blocking::cap::MemoryCap;
 use crate::blocking::raw::{RawClient, message};
 use crate::cluster::{Cluster, PATIENCE, free_ports, retry};
 use crate::health::page;
@@ -52,7 +53,10 @@ async fn watchers(cluster: &Cluster, keyspace: &str, wanted: usize) -> (usize, i
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_leaves_watchers_for_others() {
     let cluster = with_other_keyspace(&[]).await;
+    // One connection's share of the watchers has 109 MiB of keys, which the hub's index copies.
+    let cap = MemoryCap::new(&cluster, 0, 384);
     let (created, _held) = watchers(&cluster, "default", usize::MAX).await;
+    cap.check();
     assert_eq!(created, 262_144 / 32 * 31 / 16 * 7 / 64);
     for keyspace in ["default", "other"] {
         assert_eq!(watchers(&cluster, keyspace, 10).await.0, 10);

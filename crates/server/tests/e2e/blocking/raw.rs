@@ -90,20 +90,44 @@ impl RawClient {
 
     /// Sends the headers of a gRPC call, and returns its stream.
     pub(crate) fn open(&mut self, path: &str, keyspace: &str) -> u32 {
-        let literal = |name: &str, value: &str| {
-            [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
-        };
-        // 0x83 and 0x86 are POST and http in HPACK's static table.
-        let fields = [
-            vec![0x83, 0x86],
-            literal(":path", path),
-            literal("content-type", "application/grpc"),
-            literal("pontoon-keyspace", keyspace),
-        ];
+        self.open_with("POST", path, &[("content-type", "application/grpc"), ("pontoon-keyspace", keyspace)])
+    }
+
+    /// Sends the headers of any request, and returns its stream.
+    pub(crate) fn open_with(&mut self, method: &str, path: &str, headers: &[(&str, &str)]) -> u32 {
+        let mut block = Vec::new();
+        for (name, value) in [(":method", method), (":scheme", "http"), (":path", path)].iter().chain(headers)
+        {
+            // An HPACK literal. A length of 127 or more continues in protobuf's varint format.
+            block.push(0);
+            for text in [name, value] {
+                block.push(text.len().min(127) as u8);
+                if let Some(rest) = text.len().checked_sub(127) {
+                    prost::encoding::encode_varint(rest as u64, &mut block);
+                }
+                block.extend_from_slice(text.as_bytes());
+            }
+        }
         let stream = self.next_stream;
         self.next_stream += 2;
-        self.write(HEADERS, END_HEADERS, stream, &fields.concat());
+        self.write(HEADERS, END_HEADERS, stream, &block);
         stream
+    }
+
+    /// Sends a complete gRPC request.
+    pub(crate) fn call(&mut self, path: &str, keyspace: &str, request: &impl prost::Message) {
+        let stream = self.open(path, keyspace);
+        self.send(stream, &message(request));
+        self.end(stream);
+    }
+
+    /// Waits until the server has responded to, or reset, every stream.
+    pub(crate) fn await_responses(&mut self) {
+        for stream in (1..self.next_stream).step_by(2) {
+            while !self.responded.contains(&stream) && !self.reset.contains_key(&stream) {
+                self.read();
+            }
+        }
     }
 
     /// Sends body bytes without ending the stream. Stops early if the server resets the stream.
