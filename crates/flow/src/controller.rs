@@ -62,6 +62,8 @@ pub struct Controller {
     mean_bytes: u64,
     /// For each priority class, whether commands are waiting for flow-control tokens.
     pub(crate) waits: PerClass<bool>,
+    /// The number of followers that had a backlog when regular commands last had to wait, or 0 if none waits.
+    pub(crate) awaited_backlogs: usize,
     /// Time at which entries were last sent, or a follower last reported entries as admitted (durable and
     /// within its apply backlog limit).
     moved_at: u64,
@@ -95,6 +97,7 @@ impl Controller {
             fresh: Vec::new(),
             mean_bytes: 0,
             waits: PerClass::default(),
+            awaited_backlogs: 0,
             moved_at: 0,
             has_sent: false,
             settled: false,
@@ -292,6 +295,10 @@ impl Controller {
         }
         self.fresh.clear();
         self.settled = true;
+        if self.awaited_backlogs > 0 && self.backlogs() < self.awaited_backlogs {
+            self.awaited_backlogs = 0;
+            pools.wake(self.group);
+        }
         pools.end_turns(self.group);
         pools.dispatch_all();
     }
@@ -403,6 +410,12 @@ impl Controller {
     /// the last `settle` are not part of them yet.
     pub(crate) fn queue_end(&self) -> LogIndex {
         self.fresh.first().map_or(self.next, |entry| entry.index)
+    }
+
+    /// Returns the number of followers that have a backlog of unsent entries.
+    pub(crate) fn backlogs(&self) -> usize {
+        let end = self.queue_end();
+        self.links.values().filter(|link| matches!(link, Link::Open(stream) if stream.from < end)).count()
     }
 
     /// Releases all flow-control tokens held for the follower `replica` to the pools, and replaces its

@@ -38,6 +38,9 @@ impl Controller {
             (Mode::Off, _) | (Mode::ElasticOnly, Class::Regular) => Verdict::Go { bytes: u64::MAX },
             (Mode::ElasticOnly | Mode::All, _) => self.weigh(pools, class),
         };
+        if class == Class::Regular {
+            self.awaited_backlogs = if verdict == Verdict::Wait { self.backlogs() } else { 0 };
+        }
         match verdict {
             Verdict::Go { .. } => {
                 if std::mem::take(self.waits.get_mut(class)) {
@@ -96,7 +99,9 @@ impl Controller {
             };
         }
         let mut without: Vec<_> = stores().filter(|store| tokens(*store) == 0).collect();
-        if without.is_empty() {
+        // A regular command whose followers all have tokens waits only for their backlogs, and `settle` wakes
+        // the group when one ends. A store's queue would wake it immediately, in a busy loop.
+        if without.is_empty() && class == Class::Elastic {
             // Every follower's store has tokens, so this background command waits only for the rate limit.
             // The rate limit has no wait queue of its own. Join the queue of any one store, which wakes the
             // group when the limit allows.

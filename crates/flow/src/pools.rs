@@ -481,6 +481,11 @@ impl Pools {
         }
     }
 
+    /// Wakes `group` without giving it a turn at any store's tokens.
+    pub(crate) fn wake(&mut self, group: GroupId) {
+        self.wakes.insert(group);
+    }
+
     /// Records that the woken `group` has finished proposing, so that the next waiting group can be woken.
     pub(crate) fn end_turns(&mut self, group: GroupId) {
         for pools in self.stores.values_mut() {

@@ -1,7 +1,9 @@
 //! Many groups lose their second voter while the third has a backlog. The leader sends that backlog without
 //! tokens, because the quorum needs it, but within one cap for all groups.
 
-use pontoon_flow::{Admitted, Controller, EntryCost, FollowerState, Limits, Mode, PerClass, Pools, check};
+use pontoon_flow::{
+    Admitted, Class, Controller, EntryCost, FollowerState, Limits, Mode, PerClass, Pools, Verdict, check,
+};
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, StoreId, Term};
 
 const GROUPS: u64 = 200;
@@ -71,10 +73,7 @@ fn flushing_by_force_has_one_cap_for_all_groups() {
     assert!(forced_ever > 0, "nothing was forced: the test is about nothing");
     assert!(most <= limits.forced_bytes + ROUND_ENTRIES * ENTRY_BYTES, "forced {most} at once");
     for group in &mut groups {
-        group.controller.appended(
-            &mut pools,
-            &[EntryCost { index: next, class: pontoon_flow::Class::Regular, bytes: 1 }],
-        );
+        group.controller.appended(&mut pools, &[EntryCost { index: next, class: Class::Regular, bytes: 1 }]);
         group.controller.settle(&mut pools);
     }
     for group in groups {
@@ -82,4 +81,26 @@ fn flushing_by_force_has_one_cap_for_all_groups() {
     }
     assert!(pools.is_full());
     assert_eq!(pools.unaccounted(), 0);
+}
+
+/// Each wake makes the host process the group, so a wake after every round is a busy loop.
+#[test]
+fn a_command_that_waits_for_a_backlog_is_woken_only_when_the_backlog_is_sent() {
+    let mut pools = Pools::new(Mode::All, Limits::default());
+    let configuration = Configuration::of_voters((1..=3).map(replica));
+    let mut group = Controller::new(GroupId(7), Term(1), replica(1), LogIndex(11), configuration);
+    group.follower(&mut pools, 0, replica(2), FollowerState::Probe);
+    group.follower(&mut pools, 0, replica(3), FollowerState::Replicate { next: LogIndex(1) });
+    let mut is_woken_after = |sent: u64| {
+        assert_eq!(group.evaluate(&mut pools, Class::Regular), Verdict::Wait);
+        group.plan(&mut pools, false, |_, _| ());
+        group.sent(&mut pools, 0, replica(3), LogIndex(1)..LogIndex(1 + sent));
+        group.settle(&mut pools);
+        pools.take_wakes().contains(&GroupId(7))
+    };
+    // The first round may grant tokens to the backlog.
+    is_woken_after(0);
+    assert!(!is_woken_after(0), "nothing has changed");
+    assert!(is_woken_after(10));
+    assert!(matches!(group.evaluate(&mut pools, Class::Regular), Verdict::Go { .. }));
 }
