@@ -19,11 +19,12 @@ mod slow_thread;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::mpsc::{Receiver, Sender, channel};
+use pontoon_platform::thread::{Builder, JoinHandle};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMeta, Term};
 use pontoon_storage::LogStore;
@@ -167,8 +168,7 @@ impl ApplyPool {
                 light_at: None,
                 stops: false,
             };
-            let thread =
-                std::thread::Builder::new().name(format!("apply-{n}")).spawn(move || worker.run(&work))?;
+            let thread = Builder::new().name(format!("apply-{n}")).spawn(move || worker.run(&work))?;
             pool.threads.push(thread);
         }
         Ok(pool)

@@ -65,10 +65,11 @@ mod lost_stores;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _};
+use pontoon_platform::sync::{Mutex, MutexGuard};
 use pontoon_raft_core::types::StoreId;
 use pontoon_storage::{LogStore, NoteError};
 use pontoon_transport::{Claim, Identity, PeerRejected};
@@ -434,7 +435,7 @@ impl Lineages {
     pub(crate) fn lost(self: &Arc<Self>, store: StoreId) {
         let this = Arc::clone(self);
         // The caller is a task of the transport, which must not wait for the disk.
-        tokio::task::spawn_blocking(move || {
+        pontoon_platform::task::spawn_blocking(move || {
             let Some(_permit) = CheckPermit::take(&this.pending_checks) else { return };
             let _one_at_a_time = this.check_lock.lock().unwrap_or_else(PoisonError::into_inner);
             let known = this.peers().known.get(&store).copied();
@@ -545,7 +546,7 @@ impl Lineages {
             }
         }
         let this = Arc::clone(self);
-        let noted = tokio::task::spawn_blocking(move || {
+        let noted = pontoon_platform::task::spawn_blocking(move || {
             let mut own = this.own();
             own.introduced = true;
             write_own(&this.log, &own)?;
@@ -576,7 +577,7 @@ impl Lineages {
             this.fenced.send_replace(Some(fenced));
         };
         // The caller may be a task of the transport, which must not wait for the disk.
-        tokio::task::spawn_blocking(note);
+        pontoon_platform::task::spawn_blocking(note);
     }
 
     /// Returns whether the cluster has permanently rejected this store.

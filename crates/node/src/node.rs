@@ -11,10 +11,11 @@ mod start;
 mod stats;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use pontoon_flow::Class;
+use pontoon_platform::sync::Mutex;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, StoreId};
 use pontoon_raft_core::{GroupMap, ServerChangeDone};
 use pontoon_storage::LogStore;
@@ -487,7 +488,7 @@ impl Node {
                 let _ = task.await;
             }
             self.inner.activity.leaders().clear();
-            let _ = tokio::task::spawn_blocking(move || pool.stop()).await;
+            let _ = pontoon_platform::task::spawn_blocking(move || pool.stop()).await;
         }
     }
 }

@@ -31,7 +31,6 @@ use pontoon_storage::LogStore;
 use pontoon_transport::{ProposalReply, ReceivePermit, RelayedProposal, Report, StateWanted, Transport};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{broadcast, oneshot};
-use tokio::time::Instant;
 
 use self::event_queue::StoreEventQueue;
 use self::outgoing::Outgoing;
@@ -278,7 +277,7 @@ impl Shard {
             if next != armed {
                 armed = next;
                 if let Some(at) = next {
-                    sleep.as_mut().reset(Instant::from_std(self.clock.instant(at)));
+                    sleep.as_mut().reset(self.clock.instant(at));
                 }
             }
             tokio::select! {

@@ -8,9 +8,10 @@
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::thread;
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::codec;
@@ -44,7 +45,9 @@ struct Stopped;
 pub(crate) fn run(shared: &Shared) {
     // Checkpoints are not urgent and should not take CPU from client requests. If the process may not change
     // its priority, the thread keeps the default.
-    let _ = rustix::process::setpriority_process(None, NICE);
+    if !thread::is_simulated() {
+        let _ = rustix::process::setpriority_process(None, NICE);
+    }
     let mut choice = Scheduler::default();
     while let Some(oldest) = choice.wait(shared) {
         let outcome = Checkpoint::new(shared, oldest).run().and_then(|()| rewrite::if_bloated(shared));

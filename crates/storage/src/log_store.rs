@@ -6,12 +6,13 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use pontoon_measure::Times;
+use pontoon_platform::mpsc;
+use pontoon_platform::sync::{Mutex, MutexGuard};
+use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_raft_core::log_view::{LogReadError, LogView};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, Term};
 
@@ -168,7 +169,7 @@ impl LogStore {
             drop(state);
             committer::commit(&self.inner.committer, &[encoded.pending(number, Box::new(|_| ()))])?;
         } else {
-            let (sender, receiver) = mpsc::sync_channel(1);
+            let (sender, receiver) = mpsc::channel();
             let done = Box::new(move |outcome| {
                 let _ = sender.send(outcome); // the receiver waits below
             });
@@ -561,7 +562,7 @@ impl Inner {
         self.shared.wake_all();
         // If a `done` callback drops the last handle, this runs on the writer thread, which cannot join
         // itself. The journal is consistent even without a clean shutdown.
-        if writer.thread().id() == thread::current().id() {
+        if thread::is_current(&writer) {
             return;
         }
         let mut orderly = writer.join().is_ok();

@@ -4,8 +4,11 @@
 //! last one can be incomplete. Any other inconsistency is returned as an error, and the data is left
 //! unchanged.
 
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
-use std::time::Instant;
+
+use pontoon_platform::hash::{RandomState, process_salt};
+use pontoon_platform::time::Instant;
 
 use crate::cold::contents::Contents;
 use crate::cold::tier::{self, ColdLocation, ColdTier};
@@ -343,13 +346,7 @@ fn create(
     Ok(marker)
 }
 
-/// Generates a unique journal id from the standard library's random hash keys.
+/// Generates a unique journal id from random hash keys.
 fn random() -> u64 {
-    use std::hash::{BuildHasher, Hasher, RandomState};
-    let mut hasher = RandomState::new().build_hasher();
-    hasher.write_u128(
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_nanos()),
-    );
-    hasher.write_u32(std::process::id());
-    hasher.finish()
+    RandomState::new().hash_one(process_salt())
 }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_platform::sync::{Condvar, Mutex, MutexGuard};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId};
 

@@ -16,8 +16,8 @@ mod waiting;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
 
+use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::Notify;

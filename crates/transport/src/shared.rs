@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Instant;
 
+use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::StoreId;
 use tokio::runtime::Handle;
@@ -129,8 +129,11 @@ impl Shared {
         question: impl FnOnce(&dyn Inbound) -> Result<(), PeerRejected> + Send + 'static,
     ) -> Result<(), PeerRejected> {
         let inbound = Arc::clone(&self.inbound);
-        let answer = self.handle.spawn_blocking(move || question(&*inbound)).await;
-        answer.unwrap_or_else(|_| {
+        let answer = {
+            let _runtime = self.handle.enter();
+            pontoon_platform::task::spawn_blocking(move || question(&*inbound))
+        };
+        answer.await.unwrap_or_else(|_| {
             Err(PeerRejected { final_: false, reason: "the store is stopping".to_owned() })
         })
     }

@@ -1,12 +1,13 @@
 //! The transport's public handle. Sending never blocks and does not guarantee delivery; known losses are reported.
 
 use std::fmt;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Instant;
 
 use pontoon_measure::Times;
+use pontoon_platform::hash::RandomState;
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::runtime::Handle;

@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::log_view::LogReadError;
 use pontoon_raft_core::types::{LogIndex, Payload};
 use pontoon_storage::LogStore;

@@ -3,9 +3,10 @@
 //! time.
 
 use std::ops::Range;
-use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
+use pontoon_platform::mpsc::{Sender, channel};
+use pontoon_platform::thread;
 use pontoon_raft_core::types::LogIndex;
 
 use super::{Applier, Applying, Work, call};
@@ -49,13 +50,15 @@ pub(super) struct Offloaded {
 pub(super) fn start(
     name: String,
     applying: Applying,
-) -> std::io::Result<(Sender<Offloaded>, std::thread::JoinHandle<()>)> {
+) -> std::io::Result<(Sender<Offloaded>, thread::JoinHandle<()>)> {
     let (queue, offloaded) = channel();
-    let thread = std::thread::Builder::new().name(name).spawn(move || {
+    let thread = thread::Builder::new().name(name).spawn(move || {
         // Only Linux sets the priority per thread. If the call fails, the thread keeps the normal priority.
         #[cfg(target_os = "linux")]
-        let _ = rustix::process::nice(NICE);
-        for Offloaded { mut applier, range, home } in offloaded {
+        if !thread::is_simulated() {
+            let _ = rustix::process::nice(NICE);
+        }
+        while let Ok(Offloaded { mut applier, range, home }) = offloaded.recv() {
             let remainder = call(|| applying.apply(&mut applier, range));
             // Fails only if the worker panicked.
             let _ = home.send(Work::Returned(applier, remainder));

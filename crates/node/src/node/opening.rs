@@ -287,7 +287,7 @@ impl Node {
 
     /// Writes the first records of new replicas and waits until they are durable. Returns `false` on failure.
     pub(super) fn write_first(&self, groups: Vec<GroupWrite>) -> bool {
-        let (done, written) = std::sync::mpsc::channel();
+        let (done, written) = pontoon_platform::mpsc::channel();
         self.inner.log.submit(
             Batch { groups },
             Box::new(move |result| {

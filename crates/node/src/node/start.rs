@@ -1,9 +1,10 @@
 //! Starts a node: its apply workers, its transport and its shards.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use pontoon_platform::sync::Mutex;
 use pontoon_raft_core::{GroupMap, VOTE_SUPPRESSION_MS};
 use pontoon_storage::LogStore;
 use pontoon_transport::{FEATURE_VOTE_SUPPRESSION, Transport, TransportConfig};
@@ -190,6 +191,6 @@ impl Node {
 
     /// Waits until any leader lease that an earlier process of this store granted has expired.
     pub(crate) async fn wait_for_lease_expiry(&self) {
-        tokio::time::sleep_until(self.inner.clock.instant(VOTE_SUPPRESSION_MS).into()).await;
+        tokio::time::sleep_until(self.inner.clock.instant(VOTE_SUPPRESSION_MS)).await;
     }
 }

@@ -170,7 +170,7 @@ impl Inbound for Delivery {
                 reason: "the header is not an InstallSnapshot message".to_owned(),
             });
         };
-        let (answer, staged) = std::sync::mpsc::channel();
+        let (answer, staged) = pontoon_platform::mpsc::channel();
         let worker = worker_of(group, self.apply.workers());
         self.apply.send(worker, Work::Stage(group, meta.index, answer));
         match staged.recv() {

@@ -60,7 +60,7 @@ impl DoubtTracker {
         }
         let doubts = Arc::clone(self);
         // Recording that all groups have recovered syncs a file, which must not block a shard.
-        tokio::task::spawn_blocking(move || match doubts.log.settle_doubt() {
+        pontoon_platform::task::spawn_blocking(move || match doubts.log.settle_doubt() {
             Ok(()) => {
                 doubts.doubt.store(false, Ordering::Release);
                 tracing::info!(

@@ -1,13 +1,13 @@
 //! Local proposals that wait for their outcome, keyed by entry id.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::hash::{BuildHasher as _, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use pontoon_flow::Class;
+use pontoon_platform::hash::{RandomState, process_salt};
 use pontoon_raft_core::Attempt;
 use pontoon_raft_core::types::{EntryId, Term};
 use tokio::sync::oneshot;
@@ -50,13 +50,16 @@ impl Waiter {
     }
 }
 
+/// A group's waiting commands by id. Their iteration order is the order of retries, so a simulation seeds the hasher.
+pub(crate) type WaiterMap = HashMap<EntryId, Waiter, RandomState>;
+
 /// The waiting commands of one group. Callers, the shard and the apply worker share it, and hold the lock only
 /// briefly.
 #[derive(Debug, Default)]
-pub(crate) struct Waiters(Mutex<HashMap<EntryId, Waiter>>);
+pub(crate) struct Waiters(Mutex<WaiterMap>);
 
 impl Waiters {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, HashMap<EntryId, Waiter>> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, WaiterMap> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -103,7 +106,7 @@ impl Waiters {
 /// Returns a number that differs in every call and every process, whatever `salt` is. `RandomState` is seeded by the
 /// operating system.
 pub(crate) fn unique_u64(salt: impl Hash) -> u64 {
-    RandomState::new().hash_one((salt, SystemTime::now()))
+    RandomState::new().hash_one((salt, process_salt()))
 }
 
 /// Generates entry ids that are unique across stores and restarts.

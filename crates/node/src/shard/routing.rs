@@ -5,8 +5,6 @@
 //! `pontoon_raft_core`, `attempt.rs` decides when a command may be retried, and `relay.rs` detects commands lost in
 //! transit.
 
-use std::collections::HashMap;
-
 use pontoon_flow::{Class, LARGE_BYTES, Origin};
 use pontoon_raft_core::relay::Verdict;
 use pontoon_raft_core::types::{EntryId, LogIndex, StoreId};
@@ -19,7 +17,7 @@ use crate::error::{ProposeError, ReadError};
 use crate::flow::wait_queue::QueuePass;
 use crate::flow::{Flow, Gate};
 use crate::group_host::{GroupHost, ReadBatch, RelayedCommand};
-use crate::requests::proposals::Waiter;
+use crate::requests::proposals::WaiterMap;
 
 /// The retry interval of a command or read that found no leader.
 pub(crate) const RETRY_MS: u64 = 50;
@@ -176,7 +174,7 @@ pub(crate) fn route_commands(
     }
 }
 
-fn refuse_relay(waiters: &mut HashMap<EntryId, Waiter>, id: EntryId) {
+fn refuse_relay(waiters: &mut WaiterMap, id: EntryId) {
     if let Some(waiter) = waiters.remove(&id) {
         let _ = waiter.reply.send(Err(ProposeError::Overloaded { what: "the queue to the leader's store" }));
     }

@@ -7,8 +7,10 @@
 
 use std::io;
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::thread;
+use pontoon_platform::time::Instant;
 
 use super::{CHUNK_BYTES, Failure, RateLimiter, io};
 use crate::cold::contents::Contents;

@@ -7,7 +7,9 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::time::Instant;
 
 use crate::journal::segment::Segment;
 use crate::state::Shared;

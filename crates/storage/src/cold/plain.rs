@@ -86,7 +86,10 @@ impl Cold for PlainCold {
         let mut state = self.lock();
         if state.left_over > 0 {
             self.file.write_at(state.end, &vec![0; state.left_over])?;
+            // Readers must not wait for the sync. Only one thread writes, so the state cannot change meanwhile.
+            drop(state);
             self.file.sync()?;
+            state = self.lock();
             state.left_over = 0;
         }
         self.file.write_at(state.end, &bytes)?;

@@ -3,7 +3,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use pontoon_platform::sync::Mutex;
 
 use crate::cold::contents::Contents;
 use crate::cold::plain::{self, PlainCold};

@@ -7,11 +7,13 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_platform::sync::Mutex;
+use pontoon_platform::thread;
+use pontoon_platform::time::Instant;
 
 use crate::config::Options;
 use crate::error::StoreFailed;

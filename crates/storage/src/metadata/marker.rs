@@ -2,7 +2,9 @@
 //! that data is durable, so if recovery finds less, data was lost.
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::PoisonError;
+
+use pontoon_platform::sync::Mutex;
 
 use crate::codec::{self, Decoder};
 use crate::disk::{self, Disk};

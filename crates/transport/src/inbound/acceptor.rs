@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::StoreId;
 use tokio_util::sync::CancellationToken;
 

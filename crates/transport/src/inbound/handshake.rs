@@ -3,8 +3,9 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::StoreId;
 use tokio_util::sync::CancellationToken;

@@ -9,10 +9,10 @@
 use std::io;
 use std::time::Duration;
 
+use pontoon_platform::net::TcpStream;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::StoreId;
-use tokio::net::TcpStream;
 use tokio_util::either::Either;
 use tonic::body::Body;
 use tonic::client::Grpc;

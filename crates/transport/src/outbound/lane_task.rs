@@ -54,6 +54,7 @@ pub(crate) async fn run(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: Canc
         }
         tracing::error!(store = %lane.store, lane = %lane.lane, "a peer connection's task panicked; restarting it");
         tokio::select! {
+            biased;
             () = stop.cancelled() => {}
             () = tokio::time::sleep(PANIC_RESTART_DELAY) => {}
         }

@@ -2,7 +2,9 @@
 //! network.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::time::Instant;
 
 /// Consecutive unacknowledged frames are tracked in one record up to this total size, so many small frames
 /// cost no more memory than a few large ones.

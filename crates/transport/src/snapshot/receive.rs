@@ -140,6 +140,7 @@ fn park(shared: &Arc<Shared>, staging: Staging) {
     let (shared, idle_limit) = (Arc::clone(shared), shared.config.limits.snapshot_stall);
     tokio::spawn(async move {
         tokio::select! {
+            biased;
             () = shared.stop.cancelled() => {}
             () = tokio::time::sleep(idle_limit) => {}
         }

@@ -1,11 +1,12 @@
 //! Sends a snapshot on a separate connection, with a bounded number of chunks in flight. It reconnects and resumes if
 //! the connection breaks (`resume.rs`).
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::io;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use pontoon_platform::hash::RandomState;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::snapshot_frame::Part;
@@ -295,7 +296,7 @@ impl Source {
         if let Self::Idle(_) = self
             && let Self::Idle(mut reader) = std::mem::replace(self, Self::Over)
         {
-            *self = Self::Reading(tokio::task::spawn_blocking(move || {
+            *self = Self::Reading(pontoon_platform::task::spawn_blocking(move || {
                 let piece = reader.read()?.map(|data| Chunk { crc32c: crc32c::crc32c(&data), data });
                 Ok((piece, reader))
             }));

@@ -44,7 +44,7 @@ pub(crate) enum WriterMessage {
 fn write(mut sink: Box<dyn SnapshotSink>, mut waiting: mpsc::Receiver<WriterMessage>) -> Result<(), Refused> {
     let io = |e: std::io::Error| failed(e.to_string());
     loop {
-        match waiting.blocking_recv() {
+        match pontoon_platform::task::blocking_recv(&mut waiting) {
             Some(WriterMessage::Chunk(chunk)) => sink.write(chunk).map_err(io)?,
             Some(WriterMessage::Finish) => return sink.finish().map_err(io),
             // The transfer was aborted. Dropping the sink discards the snapshot.
@@ -77,7 +77,7 @@ impl Writer {
     ) -> Self {
         let (pieces, waiting) = mpsc::channel(CHUNKS_WAITING_MAX);
         let (done, written) = oneshot::channel();
-        tokio::task::spawn_blocking(move || {
+        pontoon_platform::task::spawn_blocking(move || {
             let result = sink().and_then(|sink| write(sink, waiting));
             drop(turn);
             let _ = done.send(result);

@@ -110,7 +110,7 @@ impl Reads {
         let intervals: Vec<_> = intervals.collect();
         let source = Arc::clone(&self.source);
         self.fetched = Vec::new();
-        self.under_way = Some(tokio::task::spawn_blocking(move || {
+        self.under_way = Some(pontoon_platform::task::spawn_blocking(move || {
             let (mut fetched, mut left) = (Vec::new(), bytes_max);
             for interval in intervals {
                 let entries = interval.read(&*source, left);

@@ -1,0 +1,62 @@
+//! The state of the simulation that runs on the current real thread.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// One end of a simulated connection.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug> Socket for T {}
+
+/// A simulated connection attempt.
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Socket>>> + Send>>;
+
+/// The decisions that the operating system makes in production.
+pub trait Environment {
+    /// Returns the next number of a seeded random sequence.
+    fn random(&self) -> u64;
+
+    /// Returns how long a thread that has become runnable waits for a CPU.
+    fn scheduling_delay(&self) -> Duration;
+
+    /// Opens a connection to `address`.
+    fn connect(&self, address: &str) -> Connecting;
+}
+
+thread_local! {
+    static ENVIRONMENT: RefCell<Option<Rc<dyn Environment>>> = const { RefCell::new(None) };
+    /// Whether `ENVIRONMENT` is set. Unlike it, this can be read while the real thread exits.
+    static IS_ACTIVE: Cell<bool> = const { Cell::new(false) };
+    /// The number of simulated threads that have not finished.
+    pub(super) static THREADS: Cell<usize> = const { Cell::new(0) };
+}
+
+pub(super) fn is_active() -> bool {
+    IS_ACTIVE.get()
+}
+
+pub(super) fn environment() -> Option<Rc<dyn Environment>> {
+    if is_active() { ENVIRONMENT.with_borrow(Clone::clone) } else { None }
+}
+
+/// Ends the simulation on the current real thread when dropped.
+pub(super) struct Entered(());
+
+pub(super) fn enter(environment: Rc<dyn Environment>) -> Entered {
+    assert!(!IS_ACTIVE.replace(true), "simulations cannot be nested");
+    ENVIRONMENT.set(Some(environment));
+    THREADS.set(0);
+    Entered(())
+}
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        IS_ACTIVE.set(false);
+        drop(ENVIRONMENT.take());
+    }
+}

@@ -1,0 +1,103 @@
+//! Threads.
+
+use std::io;
+use std::time::Duration;
+
+use super::{context, coroutine};
+
+/// Like [`std::thread::Builder`].
+#[derive(Debug)]
+pub struct Builder(std::thread::Builder);
+
+impl Builder {
+    /// Creates a builder for an unnamed thread.
+    #[must_use]
+    pub fn new() -> Self {
+        Self(std::thread::Builder::new())
+    }
+
+    /// Names the thread. Simulated threads have no names.
+    #[must_use]
+    pub fn name(self, name: String) -> Self {
+        Self(self.0.name(name))
+    }
+
+    /// Starts a thread that runs `work`.
+    ///
+    /// # Errors
+    /// The operating system cannot create a thread.
+    pub fn spawn<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<JoinHandle<T>> {
+        Ok(JoinHandle(if context::is_active() {
+            Thread::Simulated(tokio::spawn(coroutine::run(work)))
+        } else {
+            Thread::Real(self.0.spawn(work)?)
+        }))
+    }
+}
+
+impl Default for Builder {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// Like [`std::thread::JoinHandle`].
+#[derive(Debug)]
+pub struct JoinHandle<T>(Thread<T>);
+
+#[derive(Debug)]
+enum Thread<T> {
+    Real(std::thread::JoinHandle<T>),
+    Simulated(tokio::task::JoinHandle<std::thread::Result<T>>),
+}
+
+impl<T> JoinHandle<T> {
+    /// Blocks until the thread has finished, and returns its result.
+    ///
+    /// # Errors
+    /// The thread panicked.
+    pub fn join(self) -> std::thread::Result<T> {
+        match self.0 {
+            Thread::Real(thread) => thread.join(),
+            Thread::Simulated(task) => {
+                coroutine::block_on(task).unwrap_or_else(|cancelled| Err(Box::new(cancelled)))
+            }
+        }
+    }
+
+    /// Returns whether the thread has finished.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        match &self.0 {
+            Thread::Real(thread) => thread.is_finished(),
+            Thread::Simulated(task) => task.is_finished(),
+        }
+    }
+}
+
+/// Returns whether the caller runs on `thread`.
+#[must_use]
+pub fn is_current<T>(thread: &JoinHandle<T>) -> bool {
+    match &thread.0 {
+        Thread::Real(thread) => thread.thread().id() == std::thread::current().id(),
+        Thread::Simulated(task) => tokio::task::try_id() == Some(task.id()),
+    }
+}
+
+/// Returns whether the caller runs in a simulation, where it must not change its thread's priority.
+#[must_use]
+pub fn is_simulated() -> bool {
+    context::is_active()
+}
+
+/// Like [`std::thread::sleep`].
+pub fn sleep(duration: Duration) {
+    if context::is_active() {
+        coroutine::block_on(tokio::time::sleep(duration));
+    } else {
+        std::thread::sleep(duration);
+    }
+}

@@ -1,0 +1,79 @@
+//! The monotonic clock.
+
+use std::cell::Cell;
+use std::ops::{Add, AddAssign, Sub};
+use std::time::Duration;
+
+use super::context;
+
+/// The number of times that the simulated clock may be read at one instant. The clock advances only while everything
+/// waits, so a busy loop would stop it forever.
+const READS_PER_INSTANT_MAX: u32 = 100_000;
+
+thread_local! {
+    /// The last simulated time, and how often it was read.
+    static READS: Cell<Option<(std::time::Instant, u32)>> = const { Cell::new(None) };
+}
+
+fn simulated_now() -> std::time::Instant {
+    let now = tokio::time::Instant::now().into_std();
+    let reads = READS.take().filter(|(at, _)| *at == now).map_or(0, |(_, reads)| reads);
+    assert!(reads < READS_PER_INSTANT_MAX, "a busy loop keeps the simulated clock from advancing");
+    READS.set(Some((now, reads + 1)));
+    now
+}
+
+/// Like [`std::time::Instant`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Instant(std::time::Instant);
+
+impl Instant {
+    /// Returns the current time.
+    ///
+    /// # Panics
+    /// The caller polls the simulated clock in a busy loop.
+    #[must_use]
+    pub fn now() -> Self {
+        Self(if context::is_active() { simulated_now() } else { std::time::Instant::now() })
+    }
+
+    /// Returns the time since this instant.
+    #[must_use]
+    pub fn elapsed(&self) -> Duration {
+        Self::now() - *self
+    }
+
+    /// Returns the time from `earlier` to this instant, or zero if `earlier` is later.
+    #[must_use]
+    pub fn saturating_duration_since(&self, earlier: Self) -> Duration {
+        *self - earlier
+    }
+}
+
+impl Add<Duration> for Instant {
+    type Output = Self;
+
+    fn add(self, duration: Duration) -> Self {
+        Self(self.0 + duration)
+    }
+}
+
+impl AddAssign<Duration> for Instant {
+    fn add_assign(&mut self, duration: Duration) {
+        self.0 += duration;
+    }
+}
+
+impl Sub for Instant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.0 - earlier.0
+    }
+}
+
+impl From<Instant> for tokio::time::Instant {
+    fn from(instant: Instant) -> Self {
+        Self::from_std(instant.0)
+    }
+}
