@@ -158,6 +158,10 @@ soak seconds="600" first=`date +%j0000000`:
     cargo build --release --locked -p pontoon-sim --bin pontoon-seeds
     target/release/pontoon-seeds --first $(expr {{first}} + 0) --seconds {{seconds}}
 
+# Simulates nodes, transport and log stores for some seconds, with other seeds each day; reports the simulation's speed.
+soak-nodes seconds="600" first=`date +%j0000000` *flags:
+    cargo run --release --locked -p pontoon-node-sim -- --first {{first}} --seconds {{seconds}} {{flags}}
+
 # Flow control: 2,000 seeds of 100,000 events, every invariant after each event. Minutes.
 soak-flow seeds="2000" events="100000" first="1":
     PONTOON_FLOW_FIRST={{first}} PONTOON_FLOW_SEEDS={{seeds}} PONTOON_FLOW_EVENTS={{events}} \

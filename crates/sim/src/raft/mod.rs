@@ -35,4 +35,5 @@ pub mod store;
 pub mod trace;
 
 pub use profile::Profile;
+pub use rng::Rng;
 pub use run::{Failure, Report, Totals, run};

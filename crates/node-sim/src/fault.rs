@@ -1,0 +1,81 @@
+//! The kinds of faults.
+
+/// A kind of fault or operator action. Each run uses a random subset of the enabled kinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fault {
+    /// A process is killed and restarted. Its unsynced writes survive.
+    Kill,
+    /// A store loses power, usually during a sync, and restarts.
+    PowerCut,
+    /// All stores lose power at once.
+    ClusterPowerCut,
+    /// A store transfers its leaderships, shuts down cleanly and restarts.
+    Restart,
+    /// A store is partitioned from one or all others, in both directions.
+    Partition,
+    /// A store cannot send to, or cannot receive from, one or all others.
+    OneWayPartition,
+    /// A store's links have high latency and little bandwidth.
+    SlowLink,
+    /// Some of a store's connections are reset, several times.
+    ConnectionReset,
+    /// A store's syncs block for up to 10 s.
+    DiskStall,
+    /// A store's disk is nearly full.
+    DiskFull,
+    /// The syncs of a store's log fail until the process restarts.
+    DiskError,
+    /// Leaders transfer leadership, or followers campaign.
+    LeaderTransfer,
+    /// A replica discards its state and fetches a snapshot. Needs `StateMachine::give_up`.
+    StateLoss,
+    /// Replicas are removed and added.
+    MembershipChange,
+}
+
+impl Fault {
+    /// All kinds of faults.
+    pub const ALL: &[Self] = &[
+        Self::Kill,
+        Self::PowerCut,
+        Self::ClusterPowerCut,
+        Self::Restart,
+        Self::Partition,
+        Self::OneWayPartition,
+        Self::SlowLink,
+        Self::ConnectionReset,
+        Self::DiskStall,
+        Self::DiskFull,
+        Self::DiskError,
+        Self::LeaderTransfer,
+        Self::StateLoss,
+        Self::MembershipChange,
+    ];
+
+    /// Returns the name under which [`Report::events`](crate::Report::events) counts this fault.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "kill",
+            Self::PowerCut => "power cut",
+            Self::ClusterPowerCut => "cluster power cut",
+            Self::Restart => "restart",
+            Self::Partition => "partition",
+            Self::OneWayPartition => "one-way partition",
+            Self::SlowLink => "slow link",
+            Self::ConnectionReset => "connection reset",
+            Self::DiskStall => "disk stall",
+            Self::DiskFull => "disk full",
+            Self::DiskError => "disk error",
+            Self::LeaderTransfer => "leader transfer",
+            Self::StateLoss => "state loss",
+            Self::MembershipChange => "membership change",
+        }
+    }
+
+    /// Returns whether something fails. The other kinds are routine operations, which no client should notice.
+    pub(crate) fn is_failure(self) -> bool {
+        !matches!(self, Self::LeaderTransfer | Self::MembershipChange)
+    }
+}

@@ -1,0 +1,63 @@
+//! Deterministic simulation of Pontoon's runtime.
+//!
+//! A run executes the production code of `pontoon-node`, `pontoon-transport` (with tonic and HTTP/2) and
+//! `pontoon-storage` on one thread, with a simulated clock, network and disk. One seed determines the configuration,
+//! the workload, the [faults](Fault) and the thread schedule, so the same seed and code give the same trace.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use pontoon_node_sim::{HashChain, Simulation};
+//!
+//! let report = Simulation::new(1).groups(2).duration(Duration::from_secs(5)).run(HashChain)?;
+//! assert!(report.events["write acknowledged"] > 0);
+//! # Ok::<(), pontoon_node_sim::Failure>(())
+//! ```
+//!
+//! Implement [`Application`] to run your own state machine; `examples/own_machine.rs` shows how. [`MemoryMachine`]
+//! adapts a `MemoryState`.
+//!
+//! # Properties
+//! - All replicas apply the same entries in order, return the same replies, and have the same state at the same index,
+//!   also after a restart or a snapshot.
+//! - An acknowledged write is never lost, a rejected write is never executed, and no write is executed twice.
+//! - Each reply belongs to its proposal. Writes and reads are linearizable.
+//! - Nothing panics. No store fails, is fenced or loses a state, unless a fault causes that.
+//! - Leader transfers and membership changes alone make no write time out.
+//! - After the faults end, every replica catches up and serves writes and reads, also with one store down.
+//!
+//! # Limits
+//! A simulated thread is suspended only in blocking calls, so the simulation finds no data races. All stores share one
+//! clock, and only syncs take time on a disk. sled, TLS, the registry and the etcd service do not run.
+//!
+//! This crate enables the `simulation` feature of `pontoon-platform` and tokio's `test-util`, so use it only as a
+//! dev-dependency.
+
+mod application;
+mod checker;
+mod clients;
+mod cluster;
+mod disk;
+mod fault;
+mod hash_chain;
+mod liveness;
+mod membership;
+mod memory;
+mod nemesis;
+mod network;
+mod observed;
+mod outcome;
+mod panics;
+mod process;
+mod profile;
+mod simulation;
+mod world;
+
+pub use application::Application;
+pub use fault::Fault;
+pub use hash_chain::{Chain, HashChain};
+pub use memory::MemoryMachine;
+pub use outcome::{Failure, Report};
+pub use pontoon_node::storage::disk::Disk;
+pub use pontoon_sim::raft::Rng;
+pub use simulation::Simulation;

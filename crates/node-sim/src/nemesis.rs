@@ -1,0 +1,163 @@
+//! Injects random faults. They overlap, and any number of stores can be down at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_node::StoreId;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{Cluster, Exit};
+use crate::fault::Fault;
+
+/// Injects faults until `stop` is cancelled, and returns when all of them have ended. Membership changes have their
+/// own task (`membership.rs`), because they can outlast the faults.
+pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
+    let world = cluster.world();
+    let mut active = JoinSet::new();
+    while timeout(world.millis(0, cluster.site.profile.fault_interval_ms_max), stop.cancelled())
+        .await
+        .is_err()
+    {
+        let kinds =
+            cluster.site.profile.faults.iter().copied().filter(|fault| *fault != Fault::MembershipChange);
+        if let Some((fault, store)) = world.pick(kinds).zip(world.pick(cluster.stores())) {
+            active.spawn(inject(Arc::clone(&cluster), fault, store));
+        }
+    }
+    while active.join_next().await.is_some() {}
+}
+
+/// Injects one fault at `store`, and ends it after a random time.
+async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
+    let (world, network, drive) = (cluster.world(), &cluster.site.network, &cluster.site.drives[&store]);
+    // Some faults end before an election timeout, and some outlast a request's timeout.
+    let duration = world.millis(0, world.pick([300, 3_000, 10_000]).unwrap_or_default());
+    world.event(fault.name(), format_args!("store {store} for {duration:?}"));
+    match fault {
+        Fault::Kill => crash(&cluster, store, Exit::Process, duration).await,
+        Fault::PowerCut => {
+            wait_for_sync(&cluster, store).await;
+            crash(&cluster, store, Exit::PowerCut, duration).await;
+        }
+        Fault::ClusterPowerCut => {
+            wait_for_sync(&cluster, store).await;
+            let mut stores = cluster.stores();
+            stores.iter().for_each(|store| cluster.end(*store, Exit::PowerCut));
+            stores.rotate_left(store.0 as usize - 1);
+            for store in &stores {
+                sleep(duration / stores.len() as u32).await;
+                cluster.start(*store);
+            }
+        }
+        Fault::Restart => {
+            let Some(process) = cluster.process(store) else { return };
+            if let Some(node) = process.node() {
+                node.transfer_all_leaderships();
+            }
+            sleep(world.millis(0, 300)).await;
+            process.stop();
+            process.stopped().await;
+            if process.life.is_alive() {
+                crash(&cluster, store, Exit::Process, duration).await;
+            }
+        }
+        Fault::Partition | Fault::OneWayPartition | Fault::SlowLink => {
+            degrade_links(&cluster, fault, store);
+            sleep(duration).await;
+            network.heal();
+        }
+        Fault::ConnectionReset => {
+            for _ in 0..5 {
+                network.reset_connections(store);
+                sleep(duration / 5).await;
+            }
+        }
+        Fault::DiskStall => {
+            drive.stall(duration);
+            sleep(duration).await;
+        }
+        Fault::DiskFull => {
+            let reserve = cluster.site.profile.log.space_reserve_bytes;
+            drive.set_free_bytes(Some(world.random(|rng| rng.between(reserve / 8, reserve))));
+            sleep(duration).await;
+            drive.set_free_bytes(None);
+        }
+        Fault::DiskError => {
+            let Some(process) = cluster.process(store) else { return };
+            process.expect_failure();
+            drive.fail_log_syncs(true);
+            let _ = timeout(duration, process.stopped()).await;
+            if process.life.is_alive() {
+                crash(&cluster, store, Exit::Process, duration).await;
+            }
+        }
+        Fault::LeaderTransfer => {
+            for group in cluster.groups() {
+                // The node may refuse either request.
+                if world.chance(500)
+                    && let Some((leader, _)) = cluster.leader(group).await
+                {
+                    let _ = leader.try_transfer_leadership(group, Some(store)).await;
+                } else if world.chance(300)
+                    && let Some(node) = cluster.node(store)
+                {
+                    let _ = node.try_take_leadership(group).await;
+                }
+            }
+        }
+        Fault::StateLoss => {
+            for (group, profile) in &cluster.site.profile.groups {
+                if let Some(node) = cluster.node(store).filter(|_| profile.discards_state_on == Some(store)) {
+                    // Fails if the replica is not open yet.
+                    let _ = node.try_replace_state(*group, "injected").await;
+                }
+            }
+        }
+        Fault::MembershipChange => unreachable!("`run` does not choose it"),
+    }
+}
+
+async fn crash(cluster: &Cluster, store: StoreId, exit: Exit, downtime: Duration) {
+    cluster.end(store, exit);
+    sleep(downtime).await;
+    cluster.start(store);
+}
+
+/// Waits briefly for a sync in flight on the store, so that a power cut tears a write.
+async fn wait_for_sync(cluster: &Cluster, store: StoreId) {
+    for _ in 0..cluster.world().random(|rng| rng.below(500)) {
+        if cluster.site.drives[&store].is_syncing() {
+            return;
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Degrades the links between `store` and one or all other stores.
+fn degrade_links(cluster: &Cluster, fault: Fault, store: StoreId) {
+    let world = cluster.world();
+    let mut peers = cluster.stores();
+    peers.retain(|peer| *peer != store);
+    if world.chance(400) {
+        peers = world.pick(peers).into_iter().collect();
+    }
+    let is_outbound = world.chance(500);
+    for peer in peers {
+        let mut links = vec![(store, peer), (peer, store)];
+        if fault == Fault::OneWayPartition {
+            links.remove(usize::from(is_outbound));
+        }
+        for (from, to) in links {
+            world.event("link degraded", format_args!("from store {from} to {to}"));
+            cluster.site.network.degrade(from, to, |link| match fault {
+                Fault::SlowLink => {
+                    link.latency_ms_max = world.random(|rng| rng.between(20, 800));
+                    link.bytes_per_ms = world.random(|rng| rng.between(20, 2_000));
+                }
+                _ => link.blocked = true,
+            });
+        }
+    }
+}

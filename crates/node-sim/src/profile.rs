@@ -1,0 +1,117 @@
+//! The settings that a run derives from its seed. Small limits make rare paths frequent, such as checkpoints,
+//! compaction, snapshots and full queues.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pontoon_node::flow_control::BacklogLimits;
+use pontoon_node::storage::Options;
+use pontoon_node::transport::Limits;
+use pontoon_node::{GroupId, NodeConfig, StoreId};
+use pontoon_sim::raft::Rng;
+
+use crate::fault::Fault;
+
+/// The number of voters that a group starts with.
+pub(crate) const VOTERS: u64 = 3;
+
+#[derive(Debug)]
+pub(crate) struct Profile {
+    /// The configuration of every node, apart from its store id.
+    pub(crate) node: NodeConfig,
+    pub(crate) log: Options,
+    pub(crate) transport: Limits,
+    pub(crate) uses_leases: bool,
+    pub(crate) sync_ms_max: u64,
+    pub(crate) latency_ms_max: u64,
+    /// The probability that a runnable thread is delayed.
+    pub(crate) preemption_permille: u64,
+    /// The kinds of faults in this run. It is a subset, because some bugs show only if other faults do not interfere.
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) fault_interval_ms_max: u64,
+    pub(crate) groups: BTreeMap<GroupId, GroupProfile>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GroupProfile {
+    /// The longest pause between two bursts of requests.
+    pub(crate) pause_ms_max: u64,
+    /// The longest duration of a call that applies entries.
+    pub(crate) apply_ms_max: u64,
+    /// Whether the node sees a state machine with `prepare` and `publish`, even if the application's has neither.
+    pub(crate) applies_in_two_phases: bool,
+    /// The only store on which a fault may discard the group's state. Such a group keeps its members, so the state
+    /// always survives on another replica.
+    pub(crate) discards_state_on: Option<StoreId>,
+}
+
+/// Returns the stores of a group's initial voters.
+pub(crate) fn initial_stores(group: GroupId, stores: u64) -> impl Iterator<Item = StoreId> {
+    (0..VOTERS).map(move |n| StoreId((group.0 + n) % stores + 1))
+}
+
+fn one_of<T: Copy, const N: usize>(rng: &mut Rng, values: [T; N]) -> T {
+    values[rng.below(N as u64) as usize]
+}
+
+impl Profile {
+    pub(crate) fn new(rng: &mut Rng, stores: u64, groups: u64, enabled: &[Fault]) -> Self {
+        let allows_failures = rng.chance(900);
+        let is_used = |fault: &Fault| if allows_failures { rng.chance(500) } else { !fault.is_failure() };
+        let faults = enabled.iter().copied().filter(is_used).collect();
+
+        let mut node = NodeConfig::new(StoreId(0));
+        node.shards = one_of(rng, [1, 2]);
+        node.apply_threads = one_of(rng, [1, 2, 4]);
+        node.compact_after_entries = one_of(rng, [10, 50, 50_000]);
+        node.keep_bytes = one_of(rng, [0, 4 << 10, node.keep_bytes]);
+        node.keep_bytes_for_slow_follower = one_of(rng, [0, 0, 16 << 10, node.keep_bytes_for_slow_follower]);
+        node.quiesce_after = one_of(rng, [None, Some(Duration::from_millis(300)), node.quiesce_after]);
+        node.proposals_max = one_of(rng, [32, node.proposals_max, node.proposals_max]);
+        if rng.chance(500) {
+            node.flow_limits.regular_bytes = 0;
+            node.flow_limits.forced_bytes = 0;
+            node.flow_limits = node.flow_limits.clamped();
+            node.flow_backlog = BacklogLimits { regular_bytes: 64 << 10, elastic_bytes: 16 << 10 };
+        }
+
+        let mut log = Options::default();
+        log.segment_bytes = one_of(rng, [16 << 10, 64 << 10, 256 << 10]);
+        log.live_segments_max = one_of(rng, [2, 3, 6]);
+        log.kept_segments_max = one_of(rng, [0, 16]);
+        log.cache_bytes = one_of(rng, [0, 16 << 10, log.cache_bytes]);
+        log.cold_slack_bytes = one_of(rng, [16 << 10, log.cold_slack_bytes]);
+
+        let mut transport = Limits::default();
+        transport.queue_messages_max =
+            one_of(rng, [16, transport.queue_messages_max, transport.queue_messages_max]);
+        transport.batch_bytes = one_of(rng, [16 << 10, transport.batch_bytes]);
+
+        let groups = (1..=groups).map(GroupId).map(|group| {
+            let voters: Vec<_> = initial_stores(group, stores).collect();
+            let profile = GroupProfile {
+                pause_ms_max: one_of(rng, [200, 1_000, 1_000, 10_000]),
+                apply_ms_max: one_of(rng, [0, 0, 0, 2, 30]),
+                applies_in_two_phases: rng.chance(500),
+                discards_state_on: rng.pick(&voters).filter(|_| rng.chance(300)),
+            };
+            (group, profile)
+        });
+        Self {
+            groups: groups.collect(),
+            node,
+            log,
+            transport,
+            uses_leases: rng.chance(300),
+            sync_ms_max: one_of(rng, [1, 3, 15]),
+            latency_ms_max: one_of(rng, [1, 4, 30]),
+            preemption_permille: one_of(rng, [0, 20, 200]),
+            faults,
+            fault_interval_ms_max: one_of(rng, [1_000, 3_000, 8_000]),
+        }
+    }
+
+    pub(crate) fn has_failures(&self) -> bool {
+        self.faults.iter().any(|fault| fault.is_failure())
+    }
+}

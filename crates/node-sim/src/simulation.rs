@@ -1,0 +1,213 @@
+//! [`Simulation`]: the settings of a run, and its phases.
+
+use std::fmt;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pontoon_node::{ReplicaId, StoreId};
+use pontoon_platform::simulation::{self, Connecting, Environment, Socket};
+use pontoon_sim::raft::Rng;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
+use tracing_subscriber::layer::SubscriberExt as _;
+
+use crate::application::Application;
+use crate::checker::Checker;
+use crate::cluster::{Cluster, Exit};
+use crate::disk::Drive;
+use crate::fault::Fault;
+use crate::liveness::{self, RECOVERY_TIMEOUT};
+use crate::network::Network;
+use crate::observed::{Observed, Observer};
+use crate::outcome::{Failure, Report};
+use crate::process::Site;
+use crate::profile::{Profile, VOTERS, initial_stores};
+use crate::world::{Violation, World};
+use crate::{clients, membership, nemesis, panics};
+
+/// The settings of one run.
+#[derive(Clone, Debug)]
+#[must_use = "call `run` to run the simulation"]
+pub struct Simulation {
+    seed: u64,
+    stores: u64,
+    groups: u64,
+    duration: Duration,
+    faults: Vec<Fault>,
+    trace: bool,
+}
+
+impl Simulation {
+    /// Creates a run of three stores and ten groups, with 30 simulated seconds of faults.
+    pub fn new(seed: u64) -> Self {
+        let (duration, faults) = (Duration::from_secs(30), Fault::ALL.to_vec());
+        Self { seed, stores: VOTERS, groups: 10, duration, faults, trace: false }
+    }
+
+    /// Sets the number of stores; at least three are used. Each group has three replicas.
+    pub fn stores(self, stores: u64) -> Self {
+        Self { stores: stores.max(VOTERS), ..self }
+    }
+
+    /// Sets the number of groups.
+    pub fn groups(self, groups: u64) -> Self {
+        Self { groups, ..self }
+    }
+
+    /// Sets the simulated time during which clients run and faults are injected. The liveness checks follow it.
+    pub fn duration(self, duration: Duration) -> Self {
+        Self { duration, ..self }
+    }
+
+    /// Disables a kind of fault.
+    pub fn without(mut self, fault: Fault) -> Self {
+        self.faults.retain(|other| *other != fault);
+        self
+    }
+
+    /// Prints the run's events and the stores' log messages to standard output. The run itself does not change.
+    pub fn trace(self, trace: bool) -> Self {
+        Self { trace, ..self }
+    }
+
+    /// Runs the simulation on the current thread.
+    ///
+    /// # Errors
+    /// A safety property was violated, the cluster did not recover from the faults, or some code panicked.
+    ///
+    /// # Panics
+    /// The caller runs on a tokio runtime.
+    pub fn run(&self, application: impl Application) -> Result<Report, Failure> {
+        let cluster = self.build(Arc::new(application));
+        let world = &cluster.site.world;
+        let _panics = panics::watch(Arc::clone(world));
+        let _subscriber = self.trace.then(|| {
+            let format =
+                tracing_subscriber::fmt().with_timer(SimulatedTime(Arc::clone(world))).with_ansi(false);
+            let targets = Targets::new().with_target("sim", Level::INFO).with_target("pontoon", Level::DEBUG);
+            let subscriber = format.with_max_level(Level::DEBUG).with_test_writer().finish().with(targets);
+            tracing::subscriber::set_default(subscriber)
+        });
+        simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
+            world.event("seed", format_args!("{}", self.seed));
+            tracing::info!(target: "sim", "{:?}", cluster.site.profile);
+            // A separate task, so that a panic in the application's workload does not unwind the runtime.
+            let phases = tokio::spawn(run_phases(Arc::clone(&cluster), self.duration));
+            let abort = phases.abort_handle();
+            tokio::select! {
+                biased;
+                () = world.violated() => abort.abort(),
+                ended = phases => if let Ok(Err(detail)) = ended {
+                    world.violate("liveness", detail);
+                },
+            }
+            let report = Report { digest: world.digest(), simulated: world.now(), events: world.counts() };
+            stop_all(&cluster).await;
+            match world.violation() {
+                Some(Violation { property, detail, at }) => {
+                    Err(Failure { seed: self.seed, property, detail, at })
+                }
+                None => Ok(report),
+            }
+        })
+    }
+
+    fn build<A: Application>(&self, application: Arc<A>) -> Arc<Cluster> {
+        let mut rng = Rng::new(self.seed);
+        let profile = Profile::new(&mut rng, self.stores, self.groups, &self.faults);
+        let world = Arc::new(World::new(rng));
+        let drive = |store| (StoreId(store), Drive::new(Arc::clone(&world), profile.sync_ms_max));
+        let replicas = profile.groups.keys().flat_map(|&group| {
+            initial_stores(group, self.stores)
+                .map(move |store| ((group, store), ReplicaId { store, number: 1 }))
+        });
+        let workload = Arc::clone(&application);
+        let site = Site {
+            network: Network::new(Arc::clone(&world), profile.latency_ms_max),
+            checker: Checker::new(Arc::clone(&world)),
+            drives: (1..=self.stores).map(drive).collect(),
+            placement: Mutex::new(replicas.collect()),
+            changing: Mutex::default(),
+            open_machine: Box::new(move |disk, observer: Observer| {
+                let machine = application.open(observer.replica.group, disk)?;
+                Ok(Box::new(Observed::new(Arc::clone(&application), machine, observer)))
+            }),
+            world,
+            profile,
+        };
+        Cluster::new(site, Box::new(move |group, rng| workload.command(group, rng)))
+    }
+}
+
+/// Runs clients under faults, ends the faults, and checks liveness.
+async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> Result<(), String> {
+    let world = cluster.world();
+    cluster.stores().into_iter().for_each(|store| cluster.start(store));
+    let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+    for group in cluster.groups() {
+        tasks.spawn(clients::run(Arc::clone(&cluster), group, stop.clone()));
+    }
+    if cluster.site.profile.faults.contains(&Fault::MembershipChange) {
+        tasks.spawn(membership::run(Arc::clone(&cluster), stop.clone()));
+    }
+    tasks.spawn(nemesis::run(Arc::clone(&cluster), stop.clone()));
+    sleep(duration).await;
+    stop.cancel();
+    let ended = timeout(RECOVERY_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
+    world.event("healed", format_args!("checking liveness"));
+    if ended.is_err() {
+        liveness::serve_everywhere(&cluster, Duration::ZERO).await?;
+        return Err("a request, a shutdown or a membership change does not end".to_owned());
+    }
+    timeout(10 * RECOVERY_TIMEOUT, liveness::check(&cluster)).await.map_err(|_| "a request does not end")?
+}
+
+/// Ends all processes and waits for their threads, so that the run frees its memory.
+async fn stop_all(cluster: &Cluster) {
+    cluster.stores().into_iter().for_each(|store| cluster.end(store, Exit::Process));
+    let ended = timeout(RECOVERY_TIMEOUT, async {
+        sleep(Duration::from_secs(1)).await;
+        while simulation::threads() > 0 {
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
+    if ended.await.is_err() {
+        cluster.world().violate("shutdown ends all threads", format!("{} are left", simulation::threads()));
+    }
+}
+
+/// Connects the production code to the simulated world.
+struct Host(Arc<Site>);
+
+impl Environment for Host {
+    fn random(&self) -> u64 {
+        self.0.world.random(Rng::next_u64)
+    }
+
+    fn scheduling_delay(&self) -> Duration {
+        let world = &self.0.world;
+        if !world.chance(self.0.profile.preemption_permille) {
+            return Duration::ZERO;
+        }
+        world.millis(1, if world.chance(20) { 100 } else { 3 })
+    }
+
+    fn connect(&self, address: &str) -> Connecting {
+        let connecting = Arc::clone(&self.0.network).connect(address.to_owned());
+        Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Socket>) })
+    }
+}
+
+struct SimulatedTime(Arc<World>);
+
+impl FormatTime for SimulatedTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
+        write!(writer, "{:8.3}", self.0.now().as_secs_f64())
+    }
+}
