@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use pontoon_cluster::{dormant, reached, restart, vitals};
+use pontoon_cluster::{dormant, fatal_errors, reached, restart};
 use pontoon_gateway::health::resident_bytes;
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
@@ -178,7 +178,7 @@ impl AdminService {
             resident_bytes: resident_bytes(),
             restarts: past.restarts,
             restart_reason: past.reason.clone(),
-            failure: vitals::failure(node, &self.engine).unwrap_or_default(),
+            failure: fatal_errors::failure(node, &self.engine).unwrap_or_default(),
             without_leader: without_leader.into_iter().map(|group| group.0).collect(),
             unwell,
             unwell_total,

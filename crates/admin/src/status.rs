@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pontoon_cluster::{leads, reached, restart, vitals};
+use pontoon_cluster::{fatal_errors, leads, reached, restart};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::ServerPhase;
@@ -91,7 +91,7 @@ impl AdminService {
     /// Returns this store's health warnings.
     fn troubles(&self, registry: &Registry) -> Vec<String> {
         let mut troubles = Vec::new();
-        if let Some(reason) = vitals::failure(&self.node, &self.engine) {
+        if let Some(reason) = fatal_errors::failure(&self.node, &self.engine) {
             troubles.push(format!("this store cannot go on and is about to start anew: {reason}"));
         }
         for group in &*self.node.stopped_replicas().borrow() {

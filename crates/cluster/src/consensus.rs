@@ -18,8 +18,8 @@ use pontoon_tls::ServerTls;
 use pontoon_transport::{FEATURE_AUTHORS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS};
 use tokio::sync::watch;
 
-use crate::hosts;
-use crate::members::observed;
+use crate::membership::driver::observed;
+use crate::net::hosts;
 use crate::random::random_id;
 use crate::registry::change_registry;
 

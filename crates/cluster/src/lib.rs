@@ -6,84 +6,64 @@
 //!
 //! Long-running tasks are returned as boxed futures, so they are compiled once in this crate and not in each caller.
 //!
-//! | file | job |
+//! | module | job |
 //! |---|---|
-//! | `data_dir.rs` | initialises and opens a data directory, and marks that of a removed store |
-//! | `join.rs`, `join/` | the client and server sides of a join |
-//! | `registry.rs` | proposes registry changes to the meta group |
-//! | `reconcile.rs`, `opening.rs`, `directory.rs` | reconciles this store with the registry; tracks the groups it serves |
-//! | `dormant.rs` | lazy loading of idle keyspaces |
-//! | `members.rs`, `move_pace.rs`, `survey.rs`, `spread.rs` | membership changes, their throttling, and leader balancing |
-//! | `placement.rs`, `placement/` | zones, drains, lost stores and their replacement |
-//! | `hosts.rs` | host name aliases, and the addresses in member lists |
-//! | `compare.rs`, `compare/` | detects diverged replicas by comparing state hashes |
-//! | `diagnosis.rs`, `diagnosis/` | derives problems from health reports |
-//! | `vitals.rs`, `revive.rs` | fatal-error detection; back-off for reopening failed replicas |
-//! | `recovery.rs`, `recovery/` | recovery from quorum loss, on the directories of stopped stores |
+//! | `startup/` | data directories, static bootstrap, and retries during start-up |
+//! | `supervision/` | fatal-error detection, self-restart and graceful shutdown |
+//! | `net/` | addresses, host names, peer liveness and calls between stores |
+//! | `membership/` | joins, membership changes and leader balancing |
+//! | `replicas/` | opens, reopens, compares and destroys this store's replicas |
+//! | `placement/` | zones, drains, lost stores and their replacement |
+//! | `diagnosis/` | derives problems from health reports |
+//! | `recovery/` | recovery from quorum loss, on the directories of stopped stores |
 //! | `consensus.rs` | adapts the node to the consensus interface of the etcd services |
-//! | `reach.rs`, `peers.rs` | finds healthy stores; calls them |
-//! | `identity.rs`, `random.rs` | ids derived from `--initial-cluster`; random ids |
+//! | `registry.rs` | proposes registry changes to the meta group |
 //! | `operator_token.rs` | operators' login tokens |
-//! | `whereabouts.rs`, `dialable.rs` | the peer address book; this store's advertised addresses |
-//! | `patience.rs` | retries start-up steps whose resources are not ready yet |
-//! | `states.rs` | opens state-machine data, and fetches lost data from other stores |
-//! | `shutdown.rs`, `restart.rs` | graceful shutdown; self-restart after a fatal error |
-//! | `privacy.rs` | restricts file permissions to the owner |
-//! | `address.rs`, `ids.rs` | parses addresses, names and ids |
+//! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
 //! | `error.rs` | maps errors to exit codes |
 
-mod address;
-mod compare;
 mod consensus;
-pub mod data_dir;
 pub mod diagnosis;
-mod dialable;
-mod directory;
-pub mod dormant;
 mod error;
-pub mod hosts;
-pub mod identity;
 mod ids;
-mod join;
-mod members;
-mod move_pace;
-mod opening;
+mod membership;
+mod net;
 mod operator_token;
-mod patience;
-mod peers;
 pub mod placement;
-pub mod privacy;
 mod random;
-mod reach;
-mod reconcile;
 pub mod recovery;
 mod registry;
-pub mod restart;
-mod revive;
-pub mod shutdown;
-mod spread;
-pub mod states;
-mod survey;
-pub mod vitals;
-mod whereabouts;
+mod replicas;
+mod startup;
+mod supervision;
 
-pub use address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
-pub use compare::{Comparer, ReplicasService};
 pub use consensus::{NodeConsensus, Schemes};
-pub use dialable::dialable;
-pub use directory::KeyspaceDirectory;
 pub use error::{UsageError, exit_code, one_line};
 pub use ids::is_id;
-pub use join::ask_with_token;
-pub use join::{
+pub use membership::driver::{Members, is_settled, now_ms, observed};
+pub use membership::join::ask_with_token;
+pub use membership::join::{
     Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, ask_until_let_in, establish,
 };
-pub use members::{Members, is_settled, now_ms, observed};
+pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
+pub use net::address_book::{Whereabouts, seek};
+pub use net::advertise::dialable;
+pub use net::hosts;
+pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;
-pub use patience::{Patience, may_be_bound_later};
 pub use random::{random_entry_id, random_id, random_u64};
-pub use reach::{answers, leads, reached};
-pub use reconcile::{Followed, Reconciler};
 pub use registry::change_registry;
-pub use revive::Revivals;
-pub use whereabouts::{Whereabouts, seek};
+pub use replicas::compare::{Comparer, ReplicasService};
+pub use replicas::directory::KeyspaceDirectory;
+pub use replicas::dormant;
+pub use replicas::reconcile::{Followed, Reconciler};
+pub use replicas::reopen_backoff::Revivals;
+pub use startup::retry::{Patience, may_be_bound_later};
+pub use startup::{data_dir, identity, privacy, states};
+pub use supervision::{fatal_errors, restart, shutdown};
+
+/// Former name of [`fatal_errors`].
+#[deprecated(note = "renamed to `fatal_errors`")]
+pub mod vitals {
+    pub use crate::supervision::fatal_errors::*;
+}

@@ -13,9 +13,9 @@ use pontoon_archive::Archivist;
 use pontoon_cli::{outlet, telemetry};
 use pontoon_cluster::data_dir::{mark_gone, wrong_state};
 use pontoon_cluster::dormant::{self, Positions};
+use pontoon_cluster::fatal_errors::{self, Tasks};
 use pontoon_cluster::placement::{Downtime, SiteReporter};
 use pontoon_cluster::restart;
-use pontoon_cluster::vitals::{self, Tasks};
 use pontoon_cluster::{
     Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus, Reconciler,
     ReplicasService, Revivals, Schemes, Whereabouts, random_u64, seek, shutdown, states,
@@ -405,7 +405,7 @@ impl Store {
             biased;
             fenced = self.node.fenced() => Ok(End::Fenced(fenced)),
             () = self.stop.cancelled() => Ok(End::Signal),
-            reason = vitals::until_failed(&self.node, &self.engine, &self.tasks) => Ok(End::Failed(reason)),
+            reason = fatal_errors::until_failed(&self.node, &self.engine, &self.tasks) => Ok(End::Failed(reason)),
             Err(failed) = run => Err(failed),
         }
     }
@@ -540,7 +540,7 @@ impl Store {
             // transfer leaderships.
             End::Fenced(_) => stop.cancel(),
             End::Failed(reason) => {
-                vitals::leave(&node, reason).await;
+                fatal_errors::leave(&node, reason).await;
                 stop.cancel();
             }
         }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use pontoon_cli::outlet;
-use pontoon_cluster::{UsageError, restart, vitals};
+use pontoon_cluster::{UsageError, fatal_errors, restart};
 use pontoon_node::Injection;
 use rustix::process::Signal;
 
@@ -43,7 +43,7 @@ pub(crate) fn run(args: ServeArgs, failure_test: Option<Injection>) -> anyhow::R
         .thread_name("pontoon")
         .build()?;
     runtime.spawn(release_free_memory());
-    vitals::count_panics();
+    fatal_errors::count_panics();
     let began = Instant::now();
     let served = runtime.block_on(async {
         // Run `release_free_memory` on this thread too. This thread reads the log at start-up, and the

@@ -11,8 +11,8 @@ use pontoon_node::{Need, Node};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 
-use crate::dormant::Positions;
-use crate::members::observed;
+use crate::membership::driver::observed;
+use crate::replicas::dormant::Positions;
 
 /// The most read barriers in flight while the readiness check waits for this store's replicas to catch up.
 const BARRIERS_MAX: usize = 64;

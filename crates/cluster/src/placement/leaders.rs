@@ -9,7 +9,7 @@ use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::{GroupId, StoreId};
 
-use crate::reach::reached;
+use crate::net::liveness::reached;
 
 /// The most leadership transfers that one call of `step` attempts.
 const ATTEMPTS_MAX: usize = 64;

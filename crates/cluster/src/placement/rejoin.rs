@@ -11,7 +11,7 @@ use std::path::Path;
 use pontoon_node::lineage::awaits_introduction;
 use pontoon_storage::LogStore;
 
-use crate::join::JoinNote;
+use crate::membership::join::JoinNote;
 use crate::random::random_id;
 
 /// The name of the file that marks a data directory to be cleared at the next start, so that its store joins
@@ -58,7 +58,7 @@ pub fn resume(dir: &Path, name: &str, peer_address: &str, remotes: &[String]) ->
         }
         File::open(part)?.sync_all()?;
     }
-    crate::data_dir::unmark_gone(dir)?;
+    crate::startup::data_dir::unmark_gone(dir)?;
     JoinNote::new(random_id()?, name.to_owned(), peer_address.to_owned(), None, remotes.to_vec())
         .save(dir)?;
     fs::remove_file(marker)?;

@@ -12,8 +12,8 @@ use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
 use pontoon_storage::{Batch, LogStore, Options};
 
 use super::plan::{Plan, usage_error};
-use crate::data_dir::wrong_state;
 use crate::random::random_entry_id;
+use crate::startup::data_dir::wrong_state;
 
 /// The file in a surviving store's data directory that lists the applied recovery plans, one JSON summary per
 /// line.

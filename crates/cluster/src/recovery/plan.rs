@@ -11,8 +11,8 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use serde::Serialize;
 
 use super::stopped::Stopped;
-use crate::data_dir::is_gone;
 use crate::error::{UsageError, one_line};
+use crate::startup::data_dir::is_gone;
 
 /// The effect of a recovery on one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -8,8 +8,8 @@ use pontoon_node::state_machine::StateMachine as _;
 use pontoon_raft_core::types::{GroupId, Payload};
 use pontoon_storage::records::StoreRecords;
 
-use crate::data_dir::wrong_state;
 use crate::error::UsageError;
+use crate::startup::data_dir::wrong_state;
 
 /// The data read from the data directory of a stopped store.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use pontoon_cluster::{restart, vitals};
+use pontoon_cluster::{fatal_errors, restart};
 use pontoon_flow::{Class, StoreView};
 use pontoon_kv::{Engine, MaintenanceStats};
 use pontoon_node::{FlowView, Node};
@@ -367,7 +367,7 @@ impl Collector for NodeMetrics {
         counter("log_checkpoints", "Journal segments moved to the cold store", log.checkpoints)?;
         let help = "Automatic restarts of the store after a fatal error";
         counter("restarts", help, restart::past().restarts)?;
-        counter("panics", "Panics in this process", vitals::panics())?;
+        counter("panics", "Panics in this process", fatal_errors::panics())?;
         counter("log_disk_reads", "Reads of entries that were in no cache", log.disk_reads)?;
         let all_links = self.0.transport().links();
         let mut links = [0_u64; 5];

@@ -7,8 +7,8 @@ use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::routing::get;
+use pontoon_cluster::fatal_errors;
 use pontoon_cluster::placement::{CatchUp, probed_group};
-use pontoon_cluster::vitals;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::{DEFAULT_GROUP, Registry};
@@ -103,7 +103,7 @@ impl Probes {
 
     async fn check(&self, check: Check) -> Result<(), String> {
         let failure = match check {
-            Check::Alive => vitals::failure(&self.node, &self.engine).map(|reason| reason.to_string()),
+            Check::Alive => fatal_errors::failure(&self.node, &self.engine).map(|reason| reason.to_string()),
             Check::SerializableRead | Check::LinearizableRead if !self.stages.serves() => {
                 Some("the store is starting: it contacts the other stores and opens its replicas".to_owned())
             }

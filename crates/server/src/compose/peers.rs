@@ -4,7 +4,7 @@ use std::io;
 
 use futures_util::Stream;
 use pontoon_cluster::dormant::Positions;
-use pontoon_cluster::vitals::Tasks;
+use pontoon_cluster::fatal_errors::Tasks;
 use pontoon_cluster::{MembershipService, ReplicasService};
 use pontoon_gateway::serve_peers;
 use pontoon_node::Node;

@@ -15,7 +15,7 @@ use pontoon_raft_core::types::StoreId;
 use pontoon_transport::Direction;
 use tokio::sync::watch;
 
-use crate::address::{HostPort, NamedAddress};
+use crate::net::address::{HostPort, NamedAddress};
 
 /// The time for which an unreachable store is dialled at one of its two candidate addresses before the other
 /// is tried. It covers several connection attempts with back-off.

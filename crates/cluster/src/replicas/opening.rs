@@ -12,9 +12,9 @@ use pontoon_node::state_machine::{MachineError, StateMachine};
 use pontoon_node::{DriverStep, LogDigest, Node, Opening};
 use pontoon_raft_core::types::{GroupId, ReplicaId};
 
-use crate::directory::Hosted;
-use crate::dormant;
-use crate::reconcile::Reconciler;
+use crate::replicas::directory::Hosted;
+use crate::replicas::dormant;
+use crate::replicas::reconcile::Reconciler;
 
 /// Replicas opened or destroyed per batch: enough to amortise a sync, and few enough that the first does not wait long.
 const BATCH_SIZE: usize = 256;

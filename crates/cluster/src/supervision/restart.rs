@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{exit_code, one_line};
-use crate::shutdown;
+use crate::supervision::shutdown;
 
 /// The environment variable that passes the restart history to the next process. It does not collide with any flag.
 const VARIABLE: &str = "PONTOON_STARTED_ANEW";

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::{HashMiss, hashed, own_hash};
-use crate::peers::check_cluster;
+use crate::net::rpc::check_cluster;
 
 /// The most concurrent requests to hash a replica's state. Each holds a read snapshot and uses part of a CPU
 /// core.

@@ -22,13 +22,13 @@ use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId}
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::move_pace::MovePace;
+use crate::membership::change_detector::{Survey, has_more_members};
+use crate::membership::leader_balance::Spread;
+use crate::membership::move_throttle::MovePace;
+use crate::net::liveness::reached;
 use crate::placement::Downtime;
 use crate::placement::leaders::Steering;
-use crate::reach::reached;
 use crate::registry::change_registry;
-use crate::spread::Spread;
-use crate::survey::{Survey, has_more_members};
 
 /// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,10 +12,10 @@ use pontoon_raft_core::types::StoreId;
 use pontoon_storage::disk::make_directory;
 use pontoon_storage::{Header, LogStore, OpenError, Options};
 
-use crate::address::HostPort;
 use crate::error::{UsageError, one_line};
-use crate::privacy;
+use crate::net::address::HostPort;
 use crate::random::random_u64;
+use crate::startup::privacy;
 
 /// The initial members of a new cluster, with their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -34,7 +34,7 @@ use tonic::transport::Channel;
 
 use self::agenda::Agenda;
 use self::verdict::{Verdict, judge};
-use crate::peers;
+use crate::net::rpc;
 
 mod agenda;
 mod service;
@@ -454,7 +454,7 @@ impl ComparerState {
         {
             return Some(client.clone());
         }
-        let client = ReplicasClient::new(peers::channel(&address, self.links.clone())?);
+        let client = ReplicasClient::new(rpc::channel(&address, self.links.clone())?);
         self.lines().insert(store, (address, client.clone()));
         Some(client)
     }

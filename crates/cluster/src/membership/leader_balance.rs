@@ -8,7 +8,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_raft_core::types::{GroupId, StoreId};
 
-use crate::reach::{leads, reached};
+use crate::net::liveness::{leads, reached};
 
 /// The leader balancer always tolerates a difference of up to this many leaderships between two stores.
 const DIFFERENCE_MIN: usize = 8;

@@ -9,7 +9,7 @@ use pontoon_node::LogDigest;
 use pontoon_node::meta::{GroupRecord, Registry, StoreRecord, canonical_host};
 use tokio::sync::Semaphore;
 
-use crate::address::HostPort;
+use crate::net::address::HostPort;
 
 /// The usual names of a Kubernetes Service in front of all stores.
 const SERVICE_NAMES: [&str; 2] = ["etcd", "pontoon"];

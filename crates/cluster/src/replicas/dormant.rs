@@ -22,9 +22,9 @@ use pontoon_tls::ClientTls;
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
 
-use crate::directory::KeyspaceDirectory;
-use crate::members::{is_settled, observed};
-use crate::peers;
+use crate::membership::driver::{is_settled, observed};
+use crate::net::rpc;
+use crate::replicas::directory::KeyspaceDirectory;
 
 /// Maximum groups per request, which keeps it below the peer listener's size limit for any values.
 const GROUPS_PER_REQUEST_MAX: usize = 512;
@@ -161,7 +161,7 @@ impl Positions {
     /// in which that store is ahead.
     async fn send_positions(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
         let address = self.node.transport().peer_address(store);
-        let channel = address.and_then(|address| peers::channel(&address, self.links.clone()));
+        let channel = address.and_then(|address| rpc::channel(&address, self.links.clone()));
         let mut client =
             DormantClient::new(channel.ok_or_else(|| Status::unavailable("the store has no peer address"))?);
         let (mut from, mut behind) = (GroupId(0), Vec::new());
@@ -183,7 +183,7 @@ impl Dormant for Positions {
         request: Request<PositionsRequest>,
     ) -> Result<Response<PositionsReply>, Status> {
         let PositionsRequest { cluster, groups, indexes } = request.into_inner();
-        peers::check_cluster(self.cluster, cluster)?;
+        rpc::check_cluster(self.cluster, cluster)?;
         let mut behind = Vec::new();
         for (group, index) in groups.into_iter().map(GroupId).zip(indexes) {
             // Read the dormant index first: a replica that is opened meanwhile then shows in `progress`.

@@ -20,8 +20,8 @@ use pontoon_tls::ClientTls;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
-use crate::address::HostPort;
 use crate::error::{UsageError, one_line};
+use crate::net::address::HostPort;
 use crate::operator_token::OperatorToken;
 
 mod note;

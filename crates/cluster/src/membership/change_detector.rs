@@ -8,7 +8,7 @@ use pontoon_node::meta::{GroupRecord, META_GROUP, Registry};
 use pontoon_node::{ChangedGroups, Node};
 use pontoon_raft_core::types::GroupId;
 
-use crate::reach::{leads, reached};
+use crate::net::liveness::{leads, reached};
 
 /// Detects changes of leaders, members and stores by comparing them with the previous check.
 #[derive(Debug)]

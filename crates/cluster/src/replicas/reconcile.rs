@@ -21,12 +21,12 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::KeyspaceDirectory;
-use crate::join::JoinNote;
+use crate::membership::join::JoinNote;
+use crate::net::address_book::Whereabouts;
 use crate::registry::change_registry;
-use crate::revive::Revivals;
-use crate::vitals;
-use crate::whereabouts::Whereabouts;
+use crate::replicas::directory::KeyspaceDirectory;
+use crate::replicas::reopen_backoff::Revivals;
+use crate::supervision::fatal_errors;
 
 /// The delay before a failed step of reconciling this store with the registry is retried.
 const RETRY: Duration = Duration::from_secs(1);
@@ -146,7 +146,7 @@ impl Reconciler {
     /// if some are still in back-off, along with the closed groups. Store-wide failures are not handled here.
     async fn close_stopped(&mut self) -> (bool, Vec<GroupId>) {
         let stopped = self.stopped.borrow_and_update().clone();
-        if stopped.is_empty() || vitals::failure(&self.node, &self.engine).is_some() {
+        if stopped.is_empty() || fatal_errors::failure(&self.node, &self.engine).is_some() {
             return (true, Vec::new());
         }
         let (mut complete, mut closed) = (true, Vec::new());

@@ -23,8 +23,8 @@ use pontoon_transport::FEATURE_PLACEMENT;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
-use crate::address::{HostPort, check_store_name};
-use crate::members::{now_ms, observed};
+use crate::membership::driver::{now_ms, observed};
+use crate::net::address::{HostPort, check_store_name};
 use crate::operator_token::OperatorToken;
 use crate::placement::Downtime;
 use crate::registry::change_registry;

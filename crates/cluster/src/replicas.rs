@@ -1,0 +1,17 @@
+//! The life cycle of this store's replicas.
+//!
+//! | file | job |
+//! |---|---|
+//! | `replicas/reconcile.rs` | reconciles this store with the registry |
+//! | `replicas/opening.rs` | opens and destroys replicas in batches |
+//! | `replicas/directory.rs` | tracks which keyspaces and logs this store serves |
+//! | `replicas/dormant.rs` | loads idle keyspaces lazily |
+//! | `replicas/reopen_backoff.rs` | delays the reopening of replicas that keep failing |
+//! | `replicas/compare.rs` | detects diverged replicas by comparing state hashes |
+
+pub(crate) mod compare;
+pub(crate) mod directory;
+pub mod dormant;
+pub(crate) mod opening;
+pub(crate) mod reconcile;
+pub(crate) mod reopen_backoff;

@@ -1,0 +1,11 @@
+//! Ends or restarts the store's process.
+//!
+//! | file | job |
+//! |---|---|
+//! | `supervision/fatal_errors.rs` | detects failures of the log, the engine, the registry and background tasks |
+//! | `supervision/restart.rs` | re-executes the process after a fatal error |
+//! | `supervision/shutdown.rs` | handles SIGTERM and SIGINT |
+
+pub mod fatal_errors;
+pub mod restart;
+pub mod shutdown;
