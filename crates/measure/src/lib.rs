@@ -1,4 +1,4 @@
-//! Lock-free latency histograms.
+//! Lock-free latency histograms, a rate limiter for log lines ([`log_limit`]), and progress tracking ([`works`]).
 //!
 //! [`Histogram::record`] increments two nearly uncontended counters. It takes a few nanoseconds, and neither locks nor
 //! allocates. [`Times`] is a snapshot of a histogram, and the difference of two snapshots covers the interval between
@@ -11,6 +11,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+pub mod log_limit;
 pub mod works;
 
 /// Histogram buckets per power of two of the duration.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use pontoon_measure::log_limit::LogLimit;
 use rustls::pki_types::UnixTime;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -320,29 +321,21 @@ fn time_to_expiry(stream: &TlsStream<TcpStream>, info: &ConnectionInfo) -> Optio
 #[derive(Debug)]
 struct RejectionLog {
     what: &'static str,
-    /// The start of the current log rate-limit period, and the number of connections rejected in it.
-    counted: std::sync::Mutex<(Option<tokio::time::Instant>, u32)>,
+    limit: LogLimit,
 }
 
 impl RejectionLog {
     fn new(what: &'static str) -> Self {
-        Self { what, counted: std::sync::Mutex::default() }
+        Self { what, limit: LogLimit::fixed(LOGGED_MAX, LOG_PERIOD) }
     }
 
     fn log(&self, remote: Option<SocketAddr>, reason: &str) {
-        let mut state = self.counted.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let (now, what) = (tokio::time::Instant::now(), self.what);
-        if state.0.is_none_or(|begun| now - begun > LOG_PERIOD) {
-            if state.1 > LOGGED_MAX {
-                tracing::warn!(more = state.1 - LOGGED_MAX, "{what}; further occurrences were not logged");
-            }
-            *state = (Some(now), 0);
+        let Some(suppressed) = self.limit.allow() else { return };
+        let (remote, what) = (remote.map(tracing::field::display), self.what);
+        if suppressed > 0 {
+            tracing::warn!(more = suppressed, "{what}; further occurrences were not logged");
         }
-        state.1 += 1;
-        if state.1 <= LOGGED_MAX {
-            let remote = remote.map(tracing::field::display);
-            tracing::warn!(remote, reason, "{what}");
-        }
+        tracing::warn!(remote, reason, "{what}");
     }
 }
 

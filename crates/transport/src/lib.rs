@@ -102,7 +102,6 @@ mod grpc_framing;
 mod heartbeats;
 mod identity;
 mod inbound;
-mod log_limit;
 mod outbound;
 mod send_queue;
 mod shared;

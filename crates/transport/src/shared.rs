@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
+use pontoon_measure::log_limit::LogLimit;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::StoreId;
 use tokio::runtime::Handle;
@@ -18,7 +19,6 @@ use crate::identity::{self, Claim};
 use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::ReceiveBudget;
-use crate::log_limit::LogLimit;
 use crate::outbound::dial::PROTOCOL_VERSION;
 use crate::outbound::lane::OutboundLane;
 use crate::send_queue::QueueLimits;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
 use pontoon_measure::Times;
+use pontoon_measure::log_limit::LogLimit;
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::runtime::Handle;
@@ -24,7 +25,6 @@ use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::ReceiveBudget;
 use crate::inbound::service::PeerService;
-use crate::log_limit::LogLimit;
 use crate::outbound::lane::OutboundLane;
 use crate::outbound::lane_task;
 use crate::send_queue::{Item, QueueLimits};

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use pontoon_measure::log_limit::LogLimit;
 use pontoon_raft_core::types::StoreId;
 use tokio_util::sync::CancellationToken;
 
 use crate::inbound::receive_budget::PeerShare;
-use crate::log_limit::LogLimit;
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
 /// Traffic counters of one inbound peer connection.

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pontoon_measure::Histogram;
+use pontoon_measure::log_limit::LogLimit;
 use pontoon_raft_core::types::StoreId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::log_limit::LogLimit;
 use crate::send_queue::{QueueLimits, QueueStatus, SendQueue};
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
