@@ -27,8 +27,3 @@ impl std::fmt::Display for Hex {
         write!(f, "{:016x}", self.0)
     }
 }
-
-/// Formats bytes, such as a checksum, as lower-case hex digits.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}

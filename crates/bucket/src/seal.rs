@@ -95,7 +95,7 @@ impl Key {
     /// A fingerprint that identifies the key without revealing it.
     #[must_use]
     pub fn id(&self) -> String {
-        hex(&self.id_bytes())
+        hex::encode(self.id_bytes())
     }
 
     fn id_bytes(&self) -> [u8; ID_BYTES] {
@@ -112,10 +112,6 @@ impl Key {
         // Cannot fail: HKDF can derive up to 255 times this length.
         LessSafeKey::new(UnboundKey::from(derived.expect("32 bytes can be derived")))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// The reason why an object cannot be decrypted.
@@ -215,7 +211,7 @@ impl Opener {
             return if key.is_some() { Err(SealError::NotSealed) } else { Ok(None) };
         };
         let (id, salt) = rest.split_at(ID_BYTES);
-        let with = || hex(id);
+        let with = || hex::encode(id);
         let key = key.ok_or_else(|| SealError::NeedsKey(with()))?;
         if key.id_bytes() != id {
             return Err(SealError::OtherKey { with: with(), given: key.id() });

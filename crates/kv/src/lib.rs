@@ -98,7 +98,7 @@ pub use maintenance::task::{MaintenanceStats, run_maintenance};
 pub use mvcc::apply::KeyspaceMachine;
 pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
-pub use mvcc::frames::saved_revision;
+pub use mvcc::frames::{MAGIC as SNAPSHOT_MAGIC, saved_revision};
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
 pub use mvcc::state::{Keyspace, KvHash, Limited, ReadFailure, Taken};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};

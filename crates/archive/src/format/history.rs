@@ -8,7 +8,6 @@ use pontoon_node::meta::Registry;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use super::hex;
 use crate::now_ms;
 
 /// The name of the first object in a history (backup directory). It holds a [`History`] as unencrypted JSON.
@@ -50,7 +49,7 @@ impl History {
 
     fn checksum(&self) -> String {
         let bare = serde_json::to_vec(&Self { sha256: None, ..self.clone() }).unwrap_or_default();
-        hex(digest(&SHA256, &bare).as_ref())
+        hex::encode(digest(&SHA256, &bare).as_ref())
     }
 
     fn is_intact(&self) -> bool {

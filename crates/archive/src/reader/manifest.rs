@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::unusable;
 use crate::format::catalogue::GroupKind;
-use crate::format::hex;
 use crate::snapshot::Scratch;
 use crate::{Catalogue, SavedGroup};
 
@@ -83,7 +82,7 @@ impl Manifest {
             return Err(damaged(bucket, &format!("MANIFEST has the unknown format {}", manifest.format)));
         }
         let unsigned = serde_json::to_vec(&Self { sha256: String::new(), ..manifest.clone() })?;
-        if manifest.sha256 != hex(ring::digest::digest(&SHA256, &unsigned).as_ref()) {
+        if manifest.sha256 != hex::encode(ring::digest::digest(&SHA256, &unsigned).as_ref()) {
             return Err(damaged(bucket, "MANIFEST is damaged: its checksum is wrong"));
         }
         let is_misnamed = |entry: &&FileEntry| entry.file != format!("{}-{}", entry.kind.noun(), entry.name);
@@ -133,7 +132,7 @@ impl FileEntry {
             length += bytes.len() as u64;
             out.write_all(&bytes).map_err(Scratch::write_error)?;
         }
-        if length != self.bytes || hex(sum.finish().as_ref()) != self.sha256 {
+        if length != self.bytes || hex::encode(sum.finish().as_ref()) != self.sha256 {
             return Err(damaged(
                 bucket,
                 &format!("{} is damaged: its length or checksum is wrong", self.file),

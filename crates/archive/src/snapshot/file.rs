@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 /// The first bytes of a snapshot.
-pub(crate) const MAGIC: [u8; 4] = *b"PNKV";
+pub(crate) const MAGIC: [u8; 4] = *pontoon_kv::SNAPSHOT_MAGIC;
 
 /// A snapshot's length, excluding the checksum, is a multiple of this size.
 pub(crate) const BLOCK_BYTES: u64 = 512;

@@ -296,6 +296,6 @@ fn plan(dirs: &[PathBuf], lost: &[String], group: Option<&str>) -> anyhow::Resul
 /// since.
 fn confirmation_code(summary: &PlanSummary) -> anyhow::Result<String> {
     let digest = ring::digest::digest(&ring::digest::SHA256, &serde_json::to_vec(summary)?);
-    let digits: String = digest.as_ref().iter().take(4).map(|b| format!("{b:02x}")).collect();
+    let digits = hex::encode(&digest.as_ref()[..4]);
     Ok(format!("give-up-{}-{digits}", summary.lost.len()))
 }

@@ -20,21 +20,6 @@ const KIND: &str = "p1";
 /// A longer login token is rejected without being parsed.
 const TOKEN_BYTES_MAX: usize = 4096;
 
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    if !text.len().is_multiple_of(2) || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
-}
-
 /// The bytes that a login token's signature covers. The name's length prefix keeps two different tokens from
 /// signing the same bytes.
 fn signed(name: &str, end: u64, password_hash: &str) -> Vec<u8> {
@@ -54,7 +39,7 @@ impl AuthStore {
     /// Issues a token for a user whose password matched this hash. It expires at `end`, in Unix seconds.
     pub(crate) fn issue_token(&self, name: &str, password_hash: &str, end: u64) -> String {
         let signature = hmac::sign(&key(self.secret()), &signed(name, end, password_hash));
-        format!("{KIND}.{}.{end}.{}", hex(name.as_bytes()), hex(signature.as_ref()))
+        format!("{KIND}.{}.{end}.{}", hex::encode(name.as_bytes()), hex::encode(signature.as_ref()))
     }
 
     /// Returns a token's user; `None` if the token is malformed, forged or no longer valid.
@@ -67,10 +52,10 @@ impl AuthStore {
         if kind != KIND || parts.next().is_some() {
             return None;
         }
-        let name = String::from_utf8(unhex(name)?).ok()?;
+        let name = String::from_utf8(hex::decode(name).ok()?).ok()?;
         let end: u64 = end.parse().ok()?;
         let hash = self.password_hash(&name)?;
-        hmac::verify(&key(self.secret()), &signed(&name, end, hash), &unhex(signature)?).ok()?;
+        hmac::verify(&key(self.secret()), &signed(&name, end, hash), &hex::decode(signature).ok()?).ok()?;
         (now < end).then_some(name)
     }
 }

@@ -24,7 +24,8 @@ use crate::mvcc::records::{KEY_BYTES_MAX, Revision, Version};
 use crate::mvcc::slot::SlotMeta;
 use crate::varint::{put_varint, take_varint};
 
-const MAGIC: &[u8; 4] = b"PNKV";
+/// The first bytes of a keyspace snapshot.
+pub const MAGIC: &[u8; 4] = b"PNKV";
 const FORMAT: u8 = 2;
 const HEADER_LEN: usize = 5 + 6 * 8;
 
