@@ -148,7 +148,7 @@ explore seconds="120" *models:
     cargo build --release --locked -p pontoon-sim --bin pontoon-explore
     target/release/pontoon-explore --seconds-max {{seconds}} {{models}}
 
-# Makes each known mistake in a copy of the core, and demands that the explorer finds it.
+# Mutation tests of the Raft core: the model checker must detect each deliberate bug.
 mutants *mutations:
     cargo build --release --locked -p pontoon-sim --bin pontoon-mutants
     target/release/pontoon-mutants {{mutations}}
@@ -163,9 +163,9 @@ soak-flow seeds="2000" events="100000" first="1":
     PONTOON_FLOW_FIRST={{first}} PONTOON_FLOW_SEEDS={{seeds}} PONTOON_FLOW_EVENTS={{events}} \
         cargo test --release --locked -p pontoon-flow --test simulation -- --nocapture
 
-# Makes each known mistake in a copy of the flow control, and demands that its tests find it.
-mutants-flow:
-    cargo test --locked -p pontoon-flow --test mutants -- --ignored --nocapture
+# Mutation tests of flow control: its tests must detect each deliberate bug.
+mutants-flow *mutations:
+    cargo run --locked -p pontoon-sim --bin pontoon-mutants -- --flow {{mutations}}
 
 # Moves the leadership of a running cluster every 300 ms, under a leader-only client that writes.
 leader-moves endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" seconds="60":

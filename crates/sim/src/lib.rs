@@ -2,7 +2,7 @@
 //!
 //! - [`explore`](mod@explore) is the model checker. It visits all states of small groups that run the real core.
 //! - [`raft`] simulates many groups on a few stores, with random faults derived from one seed.
-//! - [`mutations`] defines the mutants of the core that the model checker must detect.
+//! - [`mutations`] defines the deliberate bugs that the model checker and the tests must detect.
 //! - [`linearizability`] checks whether a history of client operations is linearizable.
 pub mod explore;
 pub mod linearizability;

@@ -1,9 +1,12 @@
-//! Mutation testing for the model checker: deliberate bugs in the core. A mutant that survives shows a gap in the
-//! models or the invariants.
+//! Mutation testing: deliberate bugs in the Raft core and in flow control. A mutant that survives shows a gap in the
+//! models, the invariants or the tests.
 //!
 //! Each file in `crates/sim/mutations` defines one mutation: a description, the invariants of which it violates at
 //! least one, the model that detects it, and text replacements in the core's sources. `pontoon-mutants` applies them
 //! one at a time to a copy of the sources, and a test checks that each still applies.
+//!
+//! The mutations in `crates/sim/mutations/flow` have no `breaks:` and `model:` lines, because the tests of
+//! `pontoon-flow` must detect them.
 //!
 //! ```text
 //! A short description of the bug.
@@ -35,16 +38,16 @@ pub struct Edit {
     pub after: String,
 }
 
-/// One deliberate bug in the Raft core, which the model checker must detect.
+/// One deliberate bug, which the model checker or a test must detect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mutation {
     /// The mutation's file name, without the extension.
     pub name: String,
     /// A description of the deliberate bug.
     pub story: String,
-    /// The invariants of which the mutant violates at least one.
+    /// The invariants of which the mutant violates at least one. Empty for a mutation of flow control.
     pub breaks: Vec<String>,
-    /// The name of the model whose search detects the bug.
+    /// The name of the model whose search detects the bug. Empty for a mutation of flow control.
     pub model: String,
     /// The source edits that introduce the bug.
     pub edits: Vec<Edit>,
@@ -78,7 +81,7 @@ impl fmt::Display for MutationError {
             Self::Misfit { name, file, before, found } => write!(
                 f,
                 "mutation {name} must be adapted to the sources: its text occurs {found} times in {file}, not \
-                 once; edit crates/sim/mutations/{name}.txt so that it introduces the same bug again:\n{before}"
+                 once; edit {name}.txt in crates/sim/mutations so that it introduces the same bug again:\n{before}"
             ),
         }
     }
@@ -86,12 +89,29 @@ impl fmt::Display for MutationError {
 
 impl std::error::Error for MutationError {}
 
-/// Loads all mutations of the repository at `root`, sorted by name.
+/// Loads all mutations of the Raft core from the repository at `root`, sorted by name.
 ///
 /// # Errors
 /// A mutation file is unreadable or malformed.
 pub fn all(root: &Path) -> Result<Vec<Mutation>, MutationError> {
-    let directory = root.join("crates/sim/mutations");
+    let mutations = load(root.join("crates/sim/mutations"))?;
+    match mutations.iter().find(|mutation| mutation.breaks.is_empty() || mutation.model.is_empty()) {
+        Some(mutation) => {
+            Err(MutationError::Malformed(mutation.name.clone(), "`breaks:` and `model:` are needed"))
+        }
+        None => Ok(mutations),
+    }
+}
+
+/// Loads all mutations of flow control from the repository at `root`, sorted by name.
+///
+/// # Errors
+/// A mutation file is unreadable or malformed.
+pub fn of_flow_control(root: &Path) -> Result<Vec<Mutation>, MutationError> {
+    load(root.join("crates/sim/mutations/flow"))
+}
+
+fn load(directory: PathBuf) -> Result<Vec<Mutation>, MutationError> {
     let io = |error| MutationError::Io(directory.clone(), error);
     let mut mutations = Vec::new();
     for file in fs::read_dir(&directory).map_err(io)? {
@@ -142,8 +162,8 @@ fn parse(name: &str, text: &str) -> Result<Mutation, MutationError> {
         let after = take(&mut lines);
         mutation.edits.push(Edit { file, before, after });
     }
-    if mutation.story.is_empty() || mutation.breaks.is_empty() || mutation.model.is_empty() {
-        return Err(malformed("a description, `breaks:` and `model:` are needed"));
+    if mutation.story.is_empty() {
+        return Err(malformed("a description is needed"));
     }
     if mutation.edits.is_empty()
         || mutation.edits.iter().any(|e| e.before.trim().is_empty() || e.before == e.after)

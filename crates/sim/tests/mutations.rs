@@ -1,5 +1,5 @@
 //! Checks that every mutation still applies to the current sources. `pontoon-mutants`, which takes minutes, checks that
-//! the model checker detects them.
+//! the model checker or the tests of flow control detect them.
 
 use std::path::Path;
 
@@ -9,9 +9,10 @@ use pontoon_sim::{explore, mutations};
 fn every_mutation_fits_the_sources() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let all = mutations::all(&root).unwrap();
-    assert!(all.len() >= 20, "mutations were lost: there are {}", all.len());
+    let flow = mutations::of_flow_control(&root).unwrap();
+    assert!(all.len() >= 20 && flow.len() >= 10, "mutations were lost: {} and {}", all.len(), flow.len());
     let misfits: Vec<_> =
-        all.iter().filter_map(|m| m.fits(&root).err()).map(|error| error.to_string()).collect();
+        all.iter().chain(&flow).filter_map(|m| m.fits(&root).err()).map(|error| error.to_string()).collect();
     assert!(misfits.is_empty(), "{}", misfits.join("\n\n"));
     for mutation in all {
         assert!(explore::model(&mutation.model).is_some(), "{}: no model {}", mutation.name, mutation.model);

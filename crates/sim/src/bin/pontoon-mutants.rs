@@ -1,4 +1,4 @@
-//! Mutation testing: applies each mutation to a copy of the sources and requires the model checker to detect it.
+//! Mutation testing: applies each mutation to a copy of the sources and requires that it is detected.
 //!
 //! `crates/sim/src/mutations.rs` describes the mutation files.
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
@@ -11,11 +11,15 @@ use std::{env, fs, io};
 use clap::Parser;
 use pontoon_sim::mutations::{self, Mutation};
 
-/// Applies each mutation to a copy of the Raft core and requires the model checker (pontoon-explore) to detect it.
+/// Applies each mutation to a copy of the sources. The model checker (pontoon-explore) must detect those of the Raft
+/// core, and the tests of pontoon-flow those of flow control.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The mutations to test; all if none is given.
     mutations: Vec<String>,
+    /// Test the mutations of flow control instead of those of the Raft core.
+    #[arg(long)]
+    flow: bool,
     /// The repository root.
     #[arg(long, default_value = ".")]
     root: PathBuf,
@@ -35,7 +39,7 @@ fn main() -> ExitCode {
     match run(&arguments) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(survivors) => {
-            println!("{survivors} mutations were not found: the models have a gap");
+            println!("{survivors} mutations were not found: the models or the tests have a gap");
             ExitCode::FAILURE
         }
         Err(error) => {
@@ -47,11 +51,29 @@ fn main() -> ExitCode {
 
 type Error = Box<dyn std::error::Error>;
 
+/// The arguments of cargo that build the model checker and the simulation.
+const BUILD_CHECKERS: &[&str] = &[
+    "build",
+    "--release",
+    "--offline",
+    "-p",
+    "pontoon-sim",
+    "--bin",
+    "pontoon-explore",
+    "--bin",
+    "pontoon-seeds",
+];
+/// The arguments of cargo that run the tests of flow control.
+const TEST_FLOW: &[&str] =
+    &["test", "--offline", "-p", "pontoon-flow", "--lib", "--test", "simulation", "--test", "force"];
+
 fn run(arguments: &Arguments) -> Result<usize, Error> {
-    let mut all = mutations::all(&arguments.root)?;
+    let load = if arguments.flow { mutations::of_flow_control } else { mutations::all };
+    let mut all = load(&arguments.root)?;
     for name in &arguments.mutations {
         if !all.iter().any(|mutation| mutation.name == *name) {
-            return Err(format!("there is no mutation {name} in crates/sim/mutations").into());
+            let directory = if arguments.flow { "mutations/flow" } else { "mutations" };
+            return Err(format!("there is no mutation {name} in crates/sim/{directory}").into());
         }
     }
     all.retain(|m| arguments.mutations.is_empty() || arguments.mutations.contains(&m.name));
@@ -62,30 +84,66 @@ fn run(arguments: &Arguments) -> Result<usize, Error> {
         mutation.fits(&arguments.root)?;
         copy_sources(&arguments.root, &tree)?;
         mutation.apply(&tree)?;
-        let binaries = build(&tree, &arguments.work.join("build"))?;
-        // Search breadth-first for the shortest counterexample. If that finds none, try depth-first.
-        let mut explored = explore(&binaries, mutation, "breadth", arguments.states_max)?;
-        if explored.status.success() {
-            explored = explore(&binaries, mutation, "depth", arguments.states_max)?;
-        }
-        let found = verdict(mutation, &explored);
-        let simulated = Command::new(binaries.join("pontoon-seeds"))
-            .args(["--first", "1", "--seeds", &arguments.seeds.to_string()])
-            .env("RUST_BACKTRACE", "0")
-            .output()?;
-        let simulation = first_failure(&simulated);
+        let outcome = if arguments.flow {
+            test_flow(arguments, &tree)?
+        } else {
+            check_core(arguments, mutation, &tree)?
+        };
         let seconds = began.elapsed().as_secs();
-        match found {
-            Some(how) => println!("found     {:<30} {how}; {simulation} ({seconds} s)", mutation.name),
-            None => {
+        match outcome {
+            Outcome::Found(how) => println!("found     {:<32} {how} ({seconds} s)", mutation.name),
+            Outcome::Survived(details) => {
                 survivors += 1;
-                println!("SURVIVED  {:<30} model {}; {simulation}", mutation.name, mutation.model);
-                println!("{}", String::from_utf8_lossy(&explored.stdout));
+                println!("SURVIVED  {:<32} {details}", mutation.name);
             }
         }
     }
-    println!("{} mutations, {} found by the explorer", all.len(), all.len() - survivors);
+    println!("{} mutations, {} found", all.len(), all.len() - survivors);
     Ok(survivors)
+}
+
+/// Whether a mutant was detected, with the text for its line of the report.
+enum Outcome {
+    Found(String),
+    Survived(String),
+}
+
+/// Runs the model checker and the simulation on the mutated copy in `tree`.
+fn check_core(arguments: &Arguments, mutation: &Mutation, tree: &Path) -> Result<Outcome, Error> {
+    let target = arguments.work.join("build");
+    build(cargo(tree, &target)?.args(BUILD_CHECKERS))?;
+    let binaries = env::current_dir()?.join(target).join("release");
+    // Search breadth-first for the shortest counterexample. If that finds none, try depth-first.
+    let mut explored = explore(&binaries, mutation, "breadth", arguments.states_max)?;
+    if explored.status.success() {
+        explored = explore(&binaries, mutation, "depth", arguments.states_max)?;
+    }
+    let simulated = Command::new(binaries.join("pontoon-seeds"))
+        .args(["--first", "1", "--seeds", &arguments.seeds.to_string()])
+        .env("RUST_BACKTRACE", "0")
+        .output()?;
+    let simulation = first_failure(&simulated);
+    Ok(match verdict(mutation, &explored) {
+        Some(how) => Outcome::Found(format!("{how}; {simulation}")),
+        None => {
+            let output = String::from_utf8_lossy(&explored.stdout);
+            Outcome::Survived(format!("model {}; {simulation}\n{output}", mutation.model))
+        }
+    })
+}
+
+/// Runs the tests of flow control on the mutated copy in `tree`.
+fn test_flow(arguments: &Arguments, tree: &Path) -> Result<Outcome, Error> {
+    let target = arguments.work.join("build");
+    // Build first, so that a compile error does not count as a detection.
+    build(cargo(tree, &target)?.args(TEST_FLOW).arg("--no-run"))?;
+    let tested = cargo(tree, &target)?.args(TEST_FLOW).output()?;
+    if tested.status.success() {
+        return Ok(Outcome::Survived("all tests pass".to_owned()));
+    }
+    let output = String::from_utf8_lossy(&tested.stdout);
+    let how = output.lines().find(|line| line.contains("seed ")).unwrap_or("a unit test or a scenario");
+    Ok(Outcome::Found(how.chars().take(110).collect()))
 }
 
 fn explore(binaries: &Path, mutation: &Mutation, order: &str, states_max: u64) -> io::Result<Output> {
@@ -116,7 +174,7 @@ fn first_failure(simulated: &Output) -> String {
     )
 }
 
-/// Copies the sources of the model checker and the simulation, and the workspace files that cargo needs.
+/// Copies the sources of all crates, and the workspace files that cargo needs.
 fn copy_sources(root: &Path, tree: &Path) -> io::Result<()> {
     for directory in ["crates", "proto"] {
         copy(&root.join(directory), &tree.join(directory))?;
@@ -146,21 +204,24 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn build(tree: &Path, target: &Path) -> Result<PathBuf, Error> {
-    let target = env::current_dir()?.join(target);
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+/// Returns a cargo command that runs in `tree` and builds into `target`.
+fn cargo(tree: &Path, target: &Path) -> io::Result<Command> {
+    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command
         .current_dir(tree)
-        .args(["build", "--release", "--offline", "-p", "pontoon-sim"])
-        .args(["--bin", "pontoon-explore", "--bin", "pontoon-seeds"])
-        .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_TARGET_DIR", env::current_dir()?.join(target))
+        .env("RUST_BACKTRACE", "0")
         // Favour build time over execution speed: each mutant's binaries are run only briefly.
         .env("CARGO_PROFILE_RELEASE_LTO", "off")
         .env("CARGO_PROFILE_RELEASE_DEBUG", "0")
-        .env("CARGO_PROFILE_RELEASE_INCREMENTAL", "true")
-        .output()?;
+        .env("CARGO_PROFILE_RELEASE_INCREMENTAL", "true");
+    Ok(command)
+}
+
+fn build(cargo: &mut Command) -> Result<(), Error> {
+    let built = cargo.output()?;
     if !built.status.success() {
         return Err(format!("the copy does not build:\n{}", String::from_utf8_lossy(&built.stderr)).into());
     }
-    Ok(target.join("release"))
+    Ok(())
 }
