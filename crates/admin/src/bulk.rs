@@ -16,7 +16,7 @@ use pontoon_transport::{FEATURE_OPERATORS, FEATURE_PLACEMENT};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::groups::{REPLICAS_DEFAULT, noun};
-use super::{AdminService, PATIENCE};
+use super::{AdminService, LEADER_TIMEOUT};
 
 /// The most keyspaces in one request.
 const NAMES_MAX: usize = 10_000;
@@ -180,7 +180,7 @@ impl AdminService {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let _ = tokio::time::timeout(PATIENCE, known).await;
+        let _ = tokio::time::timeout(LEADER_TIMEOUT, known).await;
     }
 
     pub(super) async fn retire_each(

@@ -8,7 +8,7 @@ use pontoon_raft_core::types::GroupId;
 use pontoon_transport::FEATURE_OPERATORS;
 use tonic::{Extensions, Status};
 
-use super::{AdminService, PATIENCE};
+use super::{AdminService, LEADER_TIMEOUT};
 
 /// The timeout for catching up with the registry: long enough for an election, and shorter than a client's timeout.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
@@ -149,7 +149,7 @@ impl AdminService {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, serves).await.map_err(|_| {
+        tokio::time::timeout(LEADER_TIMEOUT, serves).await.map_err(|_| {
             Status::deadline_exceeded(
                 "it is created, but does not serve yet: a quorum of its stores must be up",
             )

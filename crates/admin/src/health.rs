@@ -18,7 +18,7 @@ use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
-use pontoon_tls::Places;
+use pontoon_tls::ConnectionLimit;
 use tonic::{Code, Extensions, Status};
 
 use super::{AdminService, owners, status};
@@ -140,7 +140,7 @@ impl AdminService {
         without_leader.extend(groups.iter().filter(|group| node.lacks_leader(**group)));
         without_leader.sort_unstable();
         let (unwell, unwell_total) = self.unwell(&registry);
-        let past = restart::past();
+        let history = restart::history();
         let name_of = |group: GroupId| registry.group(group).map_or_else(String::new, |g| g.name.clone());
         let lags = node.lags().await.into_iter().map(|(store, lag)| api::Lag {
             store: store.0,
@@ -176,8 +176,8 @@ impl AdminService {
             leaders: node.groups_led() as u64,
             replicas: (groups.len() + node.dormant_count()) as u64,
             resident_bytes: resident_bytes(),
-            restarts: past.restarts,
-            restart_reason: past.reason.clone(),
+            restarts: history.restarts,
+            restart_reason: history.reason.clone(),
             failure: fatal_errors::failure(node, &self.engine).unwrap_or_default(),
             without_leader: without_leader.into_iter().map(|group| group.0).collect(),
             unwell,
@@ -215,7 +215,7 @@ impl AdminService {
     }
 
     fn usages(&self) -> Vec<api::Usage> {
-        let places = |(listener, places): (&str, &Places)| api::Usage {
+        let places = |(listener, places): (&str, &ConnectionLimit)| api::Usage {
             what: format!("{listener} connections"),
             used: places.open() as u64,
             max: places.max() as u64,

@@ -48,7 +48,7 @@ mod status;
 pub use health::HealthFacts;
 
 /// The timeout for a leadership change, or for a new keyspace to become ready.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest message limit of a peer's send queue. Normal operation queues fewer, and dropping them costs more than keeping
 /// them.
 const BACKLOG_MESSAGES_MIN: u64 = 50;
@@ -126,7 +126,7 @@ impl AdminService {
     }
 
     /// Resolves a store by name, peer address or unique id prefix.
-    fn store_meant(&self, text: &str) -> Result<StoreRecord, Status> {
+    fn resolve_store(&self, text: &str) -> Result<StoreRecord, Status> {
         if text.is_empty() {
             return Err(Status::invalid_argument(
                 "no store is named; give a name, a peer address or the first digits of an id",
@@ -236,14 +236,15 @@ impl AdminService {
     ) -> Option<api::TakeLeadershipResponse> {
         let mut leader = self.leader_elsewhere(group, request).await.ok()??;
         let own = self.node.store();
-        let wish = api::TransferLeadershipRequest {
+        let transfer = api::TransferLeadershipRequest {
             group: request.get_ref().group.clone(),
             store: format!("{:016x}", own.0),
         };
-        let mut wish = Request::from_parts(request.metadata().clone(), request.extensions().clone(), wish);
-        self.relay.pass_on(&mut wish).await;
+        let mut transfer =
+            Request::from_parts(request.metadata().clone(), request.extensions().clone(), transfer);
+        self.relay.pass_on(&mut transfer).await;
         let moved = async {
-            leader.transfer_leadership(wish).await?;
+            leader.transfer_leadership(transfer).await?;
             self.wait_for_leader(group, |leader, _| leader == own).await
         };
         let (leader, term) =
@@ -255,7 +256,7 @@ impl AdminService {
     async fn election_timer(&self, group: GroupId) -> Duration {
         let status = self.node.group_status(group).await;
         let timer = Duration::from_millis(status.map_or(1000, |status| status.core.election_timer_ms));
-        timer.min(PATIENCE / 4)
+        timer.min(LEADER_TIMEOUT / 4)
     }
 
     /// Waits until the group has a leader and term for which `fits` holds.
@@ -274,7 +275,7 @@ impl AdminService {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, moved).await.map_err(|_| not_moved())
+        tokio::time::timeout(LEADER_TIMEOUT, moved).await.map_err(|_| not_moved())
     }
 }
 
@@ -482,7 +483,7 @@ impl Admin for AdminService {
         let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
         let to = match request.get_ref().store.as_str() {
             "" => None,
-            text => Some(StoreId(self.store_meant(text)?.store)),
+            text => Some(StoreId(self.resolve_store(text)?.store)),
         };
         if let Some(mut leader) = self.leader_elsewhere(group, &request).await? {
             self.relay.pass_on(&mut request).await;
@@ -521,7 +522,7 @@ impl Admin for AdminService {
             let elected = self.wait_for_leader(group, |leader, term| leader == own || term > before);
             match tokio::time::timeout(2 * self.election_timer(group).await, elected).await {
                 Ok(Ok((leader, term))) if leader == own.0 => break (leader, term),
-                _ if begun.elapsed() < PATIENCE => {}
+                _ if begun.elapsed() < LEADER_TIMEOUT => {}
                 _ => return Err(not_moved()),
             }
         };
@@ -556,7 +557,7 @@ impl Admin for AdminService {
             }
             Ok(Response::new(answer(millis)))
         };
-        tokio::time::timeout(PATIENCE, changed).await.map_err(|_| {
+        tokio::time::timeout(LEADER_TIMEOUT, changed).await.map_err(|_| {
             Status::deadline_exceeded(
                 "the change is in the leader's log and not committed yet; retry, or see `status`",
             )

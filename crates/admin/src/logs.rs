@@ -75,7 +75,7 @@ fn not_read(error: &ReadError) -> Status {
 }
 
 /// Where a log is served.
-enum Place {
+enum LogLocation {
     Here(Arc<LogState>),
     Elsewhere(AdminClient<Channel>),
 }
@@ -95,7 +95,7 @@ impl AdminService {
 
     /// Resolves the named log to its local replica or to a store that hosts it. In the second case, marks the request as
     /// forwarded.
-    async fn log_place<T>(&self, name: &str, request: &mut Request<T>) -> Result<Place, Status> {
+    async fn locate_log<T>(&self, name: &str, request: &mut Request<T>) -> Result<LogLocation, Status> {
         let known = {
             let registry = self.registry();
             let caller = request.extensions();
@@ -108,7 +108,7 @@ impl AdminService {
             None => self.group_of(request.extensions(), GroupKind::Log, name).await?,
         };
         if let Some(log) = self.directory.log(record.id()) {
-            return Ok(Place::Here(log));
+            return Ok(LogLocation::Here(log));
         }
         if request.metadata().contains_key(FORWARDED) {
             return Err(Status::unavailable(format!("the log {name:?} is moving; try again")));
@@ -130,7 +130,7 @@ impl AdminService {
             ))
         })?;
         self.relay.pass_on(request).await;
-        Ok(Place::Elsewhere(AdminClient::new(self.dialer.channel(&address)?)))
+        Ok(LogLocation::Elsewhere(AdminClient::new(self.dialer.channel(&address)?)))
     }
 
     pub(super) async fn log_described(
@@ -139,9 +139,9 @@ impl AdminService {
     ) -> Result<Response<api::DescribeLogResponse>, Status> {
         let name = request.get_ref().name.clone();
         let record = self.group_of(request.extensions(), GroupKind::Log, &name).await?;
-        let log = match self.log_place(&name, &mut request).await? {
-            Place::Here(log) => log,
-            Place::Elsewhere(mut client) => return client.describe_log(request).await,
+        let log = match self.locate_log(&name, &mut request).await? {
+            LogLocation::Here(log) => log,
+            LogLocation::Elsewhere(mut client) => return client.describe_log(request).await,
         };
         let figures = blocking(move || log.figures()).await?;
         let last_id = if figures.last_id == EntryId::NONE { Bytes::new() } else { id_bytes(figures.last_id) };
@@ -178,9 +178,9 @@ impl AdminService {
         }
         let prerequisite =
             asked.prerequisite.as_ref().map(|p| parse_id(p, "the prerequisite")).transpose()?;
-        let log = match self.log_place(&asked.name, &mut request).await? {
-            Place::Here(log) => log,
-            Place::Elsewhere(mut client) => {
+        let log = match self.locate_log(&asked.name, &mut request).await? {
+            LogLocation::Here(log) => log,
+            LogLocation::Elsewhere(mut client) => {
                 request.get_mut().id = id_bytes(id);
                 return client.append_log(request).await;
             }
@@ -200,9 +200,9 @@ impl AdminService {
         mut request: Request<api::ReadLogRequest>,
     ) -> Result<Response<api::ReadLogResponse>, Status> {
         let asked = request.get_ref().clone();
-        let log = match self.log_place(&asked.name, &mut request).await? {
-            Place::Here(log) => log,
-            Place::Elsewhere(mut client) => return client.read_log(request).await,
+        let log = match self.locate_log(&asked.name, &mut request).await? {
+            LogLocation::Here(log) => log,
+            LogLocation::Elsewhere(mut client) => return client.read_log(request).await,
         };
         self.node.read_barrier(log.group()).await.map_err(|e| not_read(&e))?;
         let most = match usize::try_from(asked.entries_max).unwrap_or(usize::MAX) {
@@ -221,9 +221,9 @@ impl AdminService {
         mut request: Request<api::TailLogRequest>,
     ) -> Result<Response<Tail>, Status> {
         let asked = request.get_ref().clone();
-        let log = match self.log_place(&asked.name, &mut request).await? {
-            Place::Here(log) => log,
-            Place::Elsewhere(mut client) => {
+        let log = match self.locate_log(&asked.name, &mut request).await? {
+            LogLocation::Here(log) => log,
+            LogLocation::Elsewhere(mut client) => {
                 let stream = client.tail_log(request).await?;
                 return Ok(stream.map(|stream| stream.boxed() as Tail));
             }

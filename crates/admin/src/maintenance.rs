@@ -41,7 +41,7 @@ impl AdminService {
 }
 
 /// Returns the stores that cannot be counted on for a quorum, with the reason.
-fn unfit_stores(health: &api::HealthResponse) -> BTreeMap<u64, &'static str> {
+fn unreliable_stores(health: &api::HealthResponse) -> BTreeMap<u64, &'static str> {
     let mut unfit = BTreeMap::new();
     for report in &health.reports {
         unfit.extend(report.lags.iter().map(|lag| (lag.store, "is catching up")));
@@ -95,7 +95,7 @@ impl Placement for AdminService {
     ) -> Result<Response<api::DrainStoreResponse>, Status> {
         let api::DrainStoreRequest { store, undo } = request.into_inner();
         self.catch_up().await;
-        let store = self.store_meant(&store)?;
+        let store = self.resolve_store(&store)?;
         self.require_features(FEATURE_PLACEMENT)?;
         let reply = self.change(Change::DrainStore(DrainStore { store: store.store, undo })).await?;
         if !reply.is_done() {
@@ -109,10 +109,10 @@ impl Placement for AdminService {
         request: Request<api::CheckStopRequest>,
     ) -> Result<Response<api::CheckStopResponse>, Status> {
         self.catch_up().await;
-        let meant = self.store_meant(&request.get_ref().store)?;
+        let meant = self.resolve_store(&request.get_ref().store)?;
         let health = self.all_health(request.extensions(), &api::HealthRequest::default()).await?;
         let (registry, store) = (self.registry(), meant.store);
-        let unfit = unfit_stores(&health);
+        let unfit = unreliable_stores(&health);
         let fit: BTreeSet<u64> =
             registry.stores.keys().copied().filter(|id| !unfit.contains_key(id)).collect();
         let others = registry.stores.values().filter(|other| other.store != store && !other.name.is_empty());

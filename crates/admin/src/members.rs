@@ -19,7 +19,7 @@ impl AdminService {
         let gone = |(id, gone): &(&u64, &pontoon_node::meta::RemovedStore)| {
             gone.name == text || format!("{id:016x}") == text.to_ascii_lowercase()
         };
-        let meant = match self.store_meant(text) {
+        let meant = match self.resolve_store(text) {
             Ok(store) => store,
             Err(unknown) => {
                 // The store may already have been removed, if this request is a retry after a lost response.

@@ -26,8 +26,8 @@ impl AdminService {
         let mut refused = String::new();
         for _ in 0..TRIES {
             let record = self.group_of(caller, GroupKind::Kv, &name).await?;
-            let to = self.store_meant(&to)?;
-            let from = if from.is_empty() { None } else { Some(self.store_meant(&from)?.store) };
+            let to = self.resolve_store(&to)?;
+            let from = if from.is_empty() { None } else { Some(self.resolve_store(&from)?.store) };
             let there = record.on(to.store).filter(|replica| replica.state() != ReplicaState::Removing);
             if let Some(there) = there {
                 let is_gone = |from: &u64| record.on(*from).is_none();

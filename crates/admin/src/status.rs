@@ -105,11 +105,11 @@ impl AdminService {
         troubles.extend(self.node.log().no_space().map(|no_space| no_space.to_string()));
         troubles.extend(self.files.warnings());
         troubles.extend(self.exposure.warnings());
-        let past = restart::past();
-        if past.restarts > 0 {
+        let history = restart::history();
+        if history.restarts > 0 {
             troubles.push(format!(
                 "this store has started itself anew {} times, the last time because: {}",
-                past.restarts, past.reason
+                history.restarts, history.reason
             ));
         }
         troubles

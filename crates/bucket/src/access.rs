@@ -16,7 +16,7 @@ use crate::Env;
 use crate::directory::Directory;
 use crate::error::BucketError;
 use crate::http::Connector;
-use crate::place::{Addressing, Place, Service, endpoint_url};
+use crate::place::{Addressing, BucketUrl, Service, endpoint_url};
 use crate::profile::Profile;
 
 /// The retry timeout of a request. Temporary credentials must be valid for at least this long.
@@ -64,7 +64,7 @@ impl Clients {
 }
 
 /// Creates the clients for a location.
-pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError> {
+pub(crate) fn open(place: &BucketUrl, env: &Env<'_>) -> Result<Clients, BucketError> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     let client = |timeout| match place.service {
         Service::S3 => s3(place, &env, retries(timeout)),
@@ -79,7 +79,7 @@ pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError>
     })
 }
 
-fn s3(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let profile = Profile::load(env);
     let setting = |names: &[&str], setting: &str| {
         names.iter().find_map(|name| env(name)).or_else(|| profile.get(setting).map(str::to_owned))
@@ -118,7 +118,7 @@ fn s3(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn Obje
 /// endpoint, and, only if requested, the instance metadata service.
 fn s3_credentials(
     mut builder: AmazonS3Builder,
-    place: &Place,
+    place: &BucketUrl,
     profile: &Profile,
     env: &Env<'_>,
 ) -> Result<AmazonS3Builder, BucketError> {
@@ -207,7 +207,11 @@ impl CredentialProvider for FromFiles {
     }
 }
 
-fn google(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn google(
+    place: &BucketUrl,
+    env: &Env<'_>,
+    retries: RetryConfig,
+) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(&place.bucket)
         .with_http_connector(Connector::new(env))
@@ -236,7 +240,11 @@ fn google(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn 
     builder.build().map(|gs| Arc::new(gs) as _).map_err(|error| BucketError::new(place, error.to_string()))
 }
 
-fn azure(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn azure(
+    place: &BucketUrl,
+    env: &Env<'_>,
+    retries: RetryConfig,
+) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
         .with_http_connector(Connector::new(env))

@@ -12,7 +12,7 @@ use object_store::{Error as StoreError, ObjectStoreExt as _, PutPayload, WriteMu
 use crate::access::Clients;
 use crate::directory::Directory;
 use crate::error::BucketError;
-use crate::place::{Place, Service};
+use crate::place::{BucketUrl, Service};
 use crate::seal::{HEADER_BYTES, Key, Opener, Sealer, sealed_bytes};
 use crate::{Env, access};
 
@@ -29,7 +29,7 @@ const PARTS_IN_FLIGHT_MAX: usize = 4;
 /// A client for one bucket and prefix. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Bucket {
-    place: Place,
+    place: BucketUrl,
     clients: Arc<Clients>,
     key: Option<Key>,
 }
@@ -48,13 +48,13 @@ impl Bucket {
     ///
     /// # Errors
     /// There are no credentials, or a setting is invalid.
-    pub fn open(place: &Place, key: Option<Key>, env: &Env<'_>) -> Result<Self, BucketError> {
+    pub fn open(place: &BucketUrl, key: Option<Key>, env: &Env<'_>) -> Result<Self, BucketError> {
         Ok(Self { place: place.clone(), clients: Arc::new(access::open(place, env)?), key })
     }
 
     /// Creates an in-memory bucket, for tests.
     #[must_use]
-    pub fn in_memory(place: &Place, key: Option<Key>) -> Self {
+    pub fn in_memory(place: &BucketUrl, key: Option<Key>) -> Self {
         Self { place: place.clone(), clients: Arc::new(Clients::local(InMemory::new())), key }
     }
 
@@ -62,7 +62,7 @@ impl Bucket {
     #[must_use]
     pub fn directory(path: &std::path::Path, key: Option<Key>) -> Self {
         Self {
-            place: Place::directory(path),
+            place: BucketUrl::directory(path),
             clients: Arc::new(Clients::local(Directory(path.to_owned()))),
             key,
         }
@@ -76,7 +76,7 @@ impl Bucket {
 
     /// The bucket's location.
     #[must_use]
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &BucketUrl {
         &self.place
     }
 

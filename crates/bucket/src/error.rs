@@ -4,7 +4,7 @@ use std::error::Error;
 
 use object_store::Error as StoreError;
 
-use crate::place::Place;
+use crate::place::BucketUrl;
 use crate::seal::SealError;
 
 /// A failed object storage operation.
@@ -18,19 +18,19 @@ pub struct BucketError {
 }
 
 impl BucketError {
-    pub(crate) fn new(place: &Place, what: impl Into<String>) -> Self {
+    pub(crate) fn new(place: &BucketUrl, what: impl Into<String>) -> Self {
         Self { place: place.to_string(), what: what.into(), missing: false, unusable: false }
     }
 
-    pub(crate) fn unusable(place: &Place, what: String) -> Self {
+    pub(crate) fn unusable(place: &BucketUrl, what: String) -> Self {
         Self { unusable: true, ..Self::new(place, what) }
     }
 
-    pub(crate) fn sealed(place: &Place, name: &str, error: &SealError) -> Self {
+    pub(crate) fn sealed(place: &BucketUrl, name: &str, error: &SealError) -> Self {
         Self::unusable(place, format!("{name} cannot be read: {error}"))
     }
 
-    pub(crate) fn of(place: &Place, name: &str, error: &StoreError) -> Self {
+    pub(crate) fn of(place: &BucketUrl, name: &str, error: &StoreError) -> Self {
         let text = with_causes(error);
         let code = element(&text, "Code");
         let is_bucket = code == Some("NoSuchBucket") || text.contains("ContainerNotFound");

@@ -34,13 +34,13 @@ use tower::Service;
 use crate::Env;
 
 /// The timeout for connecting, including the TLS handshake.
-const DIAL_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a server that sends no data.
-const SILENT_MAX: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The lowest assumed upload rate in bytes per second. The response timeout is extended by the upload time at this rate.
-const SLOWEST_BYTES: u64 = 100_000;
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 100_000;
 /// The idle timeout of pooled connections, short enough to close them before the server does.
-const IDLE_MAX: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The usual paths of the system's CA bundle.
 const BUNDLES: [&str; 5] = [
@@ -71,7 +71,7 @@ impl Connector {
             .find_map(|name| env(name).filter(|f| !f.is_empty()));
         let usual = || BUNDLES.iter().map(PathBuf::from).find(|path| path.exists());
         let tls = match named.map(PathBuf::from).or_else(usual) {
-            Some(path) => trusting(&path).map_err(|error| format!("{}: {error}", path.display())),
+            Some(path) => connector_trusting(&path).map_err(|error| format!("{}: {error}", path.display())),
             None => {
                 Err("no authorities are known here; install ca-certificates, or set SSL_CERT_FILE".to_owned())
             }
@@ -82,7 +82,7 @@ impl Connector {
 
 /// Builds a TLS connector that trusts the CAs in a file. Skips certificates that rustls cannot parse, which system bundles often
 /// contain.
-fn trusting(path: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
+fn connector_trusting(path: &Path) -> Result<TlsConnector, Box<dyn std::error::Error>> {
     let mut roots = RootCertStore::empty();
     let found = CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>()?;
     if roots.add_parsable_certificates(found).0 == 0 {
@@ -100,7 +100,7 @@ impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_MAX)
+            .pool_idle_timeout(IDLE_TIMEOUT)
             .build(Dialer { tls: self.tls.clone() });
         Ok(HttpClient::new(Requests { client }))
     }
@@ -117,15 +117,15 @@ impl HttpService for Requests {
         let agent = HeaderValue::from_static(concat!("pontoon/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
         let sends = request.body().content_length() as u64;
-        let patience = SILENT_MAX + Duration::from_secs(sends / SLOWEST_BYTES);
-        match tokio::time::timeout(patience, self.client.request(request)).await {
+        let timeout = READ_TIMEOUT + Duration::from_secs(sends / UPLOAD_BYTES_PER_SECOND_MIN);
+        match tokio::time::timeout(timeout, self.client.request(request)).await {
             Ok(Ok(answer)) => {
                 let (parts, body) = answer.into_parts();
-                let body = HttpResponseBody::new(Patient { body, patience: None });
+                let body = HttpResponseBody::new(TimeoutBody { body, timeout: None });
                 Ok(HttpResponse::from_parts(parts, body))
             }
             Ok(Err(error)) => Err(HttpError::new(kind(&error), error)),
-            Err(_elapsed) => Err(silent(patience)),
+            Err(_elapsed) => Err(timed_out(timeout)),
         }
     }
 }
@@ -135,20 +135,20 @@ fn kind(error: &ClientError) -> HttpErrorKind {
     if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request }
 }
 
-fn silent(patience: Duration) -> HttpError {
+fn timed_out(timeout: Duration) -> HttpError {
     let error =
-        io::Error::new(io::ErrorKind::TimedOut, format!("the server has said nothing for {patience:?}"));
+        io::Error::new(io::ErrorKind::TimedOut, format!("the server has said nothing for {timeout:?}"));
     HttpError::new(HttpErrorKind::Timeout, error)
 }
 
 /// A response body with a read timeout.
-struct Patient {
+struct TimeoutBody {
     body: Incoming,
     /// The timer of the read timeout, which runs while no data arrives.
-    patience: Option<Pin<Box<Sleep>>>,
+    timeout: Option<Pin<Box<Sleep>>>,
 }
 
-impl Body for Patient {
+impl Body for TimeoutBody {
     type Data = Bytes;
     type Error = HttpError;
 
@@ -158,11 +158,11 @@ impl Body for Patient {
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
         let this = &mut *self;
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
-            this.patience = None;
+            this.timeout = None;
             return Poll::Ready(frame.map(|f| f.map_err(|e| HttpError::new(HttpErrorKind::Interrupted, e))));
         }
-        let patience = this.patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(SILENT_MAX)));
-        patience.as_mut().poll(cx).map(|()| Some(Err(silent(SILENT_MAX))))
+        let timeout = this.timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(READ_TIMEOUT)));
+        timeout.as_mut().poll(cx).map(|()| Some(Err(timed_out(READ_TIMEOUT))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -181,9 +181,9 @@ struct Dialer {
 }
 
 impl Service<Uri> for Dialer {
-    type Response = Line;
+    type Response = HyperStream;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Line>>;
+    type Future = BoxFuture<'static, io::Result<HyperStream>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -192,35 +192,35 @@ impl Service<Uri> for Dialer {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let tls = self.tls.clone();
         Box::pin(async move {
-            let dialled = tokio::time::timeout(DIAL_MAX, dial(&uri, tls)).await;
+            let dialled = tokio::time::timeout(CONNECT_TIMEOUT, dial(&uri, tls)).await;
             dialled.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
         })
     }
 }
 
-async fn dial(uri: &Uri, tls: Result<TlsConnector, Arc<str>>) -> io::Result<Line> {
+async fn dial(uri: &Uri, tls: Result<TlsConnector, Arc<str>>) -> io::Result<HyperStream> {
     let host = uri.host().ok_or_else(|| io::Error::other("an address without a host"))?;
     let encrypted = uri.scheme_str() == Some("https");
     let port = uri.port_u16().unwrap_or(if encrypted { 443 } else { 80 });
     let tcp = pontoon_tls::dial(&format!("{host}:{port}"), None).await?;
     if !encrypted {
-        return Ok(Line(TokioIo::new(Either::Left(tcp))));
+        return Ok(HyperStream(TokioIo::new(Either::Left(tcp))));
     }
     let tls = tls.map_err(|why| io::Error::other(why.to_string()))?;
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    Ok(Line(TokioIo::new(Either::Right(tls.connect(name, tcp).await?))))
+    Ok(HyperStream(TokioIo::new(Either::Right(tls.connect(name, tcp).await?))))
 }
 
 /// A connection, adapted to hyper's traits.
-struct Line(TokioIo<Either<pontoon_tls::Stream, TlsStream<pontoon_tls::Stream>>>);
+struct HyperStream(TokioIo<Either<pontoon_tls::Stream, TlsStream<pontoon_tls::Stream>>>);
 
-impl Connection for Line {
+impl Connection for HyperStream {
     fn connected(&self) -> Connected {
         Connected::new()
     }
 }
 
-impl Read for Line {
+impl Read for HyperStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -230,7 +230,7 @@ impl Read for Line {
     }
 }
 
-impl Write for Line {
+impl Write for HyperStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }

@@ -1,6 +1,6 @@
 //! Object storage for backups: S3 and compatible servers, Google Cloud Storage, and Azure.
 //!
-//! A [`Place`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can encrypt its objects
+//! A [`BucketUrl`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can encrypt its objects
 //! with the operator's key.
 //!
 //! ```no_run
@@ -40,8 +40,12 @@ pub mod testing;
 
 pub use bucket::{Bucket, Listed, Reading, Upload};
 pub use error::BucketError;
-pub use place::Place;
+pub use place::BucketUrl;
 pub use seal::{Key, KeyError};
 
 /// Looks up an environment variable.
 pub type Env<'a> = dyn Fn(&str) -> Option<String> + 'a;
+
+/// Former name of [`BucketUrl`].
+#[deprecated(note = "renamed to `BucketUrl`")]
+pub type Place = BucketUrl;

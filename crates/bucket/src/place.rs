@@ -11,7 +11,7 @@ pub(crate) enum Service {
     S3,
     Google,
     Azure,
-    /// A local directory, whose path is in `Place::bucket`. No URL selects it.
+    /// A local directory, whose path is in `BucketUrl::bucket`. No URL selects it.
     Directory,
 }
 
@@ -40,7 +40,7 @@ pub(crate) enum Addressing {
 
 /// A bucket, and a prefix in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct BucketUrl {
     pub(crate) service: Service,
     pub(crate) bucket: String,
     pub(crate) prefix: Path,
@@ -49,7 +49,7 @@ pub struct Place {
     pub(crate) addressing: Addressing,
 }
 
-impl Place {
+impl BucketUrl {
     pub(crate) fn directory(path: &std::path::Path) -> Self {
         Self {
             service: Service::Directory,
@@ -88,7 +88,7 @@ impl Place {
 }
 
 /// Formats the location as a URL, without the settings in its query string.
-impl fmt::Display for Place {
+impl fmt::Display for BucketUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.service {
             Service::Directory => f.write_str(&self.bucket)?,
@@ -111,7 +111,7 @@ pub(crate) fn endpoint_url(text: &str) -> Result<String, String> {
     }
 }
 
-impl FromStr for Place {
+impl FromStr for BucketUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -173,11 +173,11 @@ mod tests {
 
     #[test]
     fn places_are_read_as_people_write_them() {
-        let shown = |text: &str| text.parse::<Place>().map(|place| place.to_string());
+        let shown = |text: &str| text.parse::<BucketUrl>().map(|place| place.to_string());
         assert_eq!(shown("s3://b"), Ok("s3://b".into()));
         assert_eq!(shown(" S3://b/a/c/ "), Ok("s3://b/a/c".into()));
         assert_eq!(shown("gs://b/x"), Ok("gs://b/x".into()));
-        let place: Place =
+        let place: BucketUrl =
             "s3://b/x?endpoint=http://127.0.0.1:9000/&region=eu&addressing=path".parse().expect("a place");
         assert_eq!(place.endpoint.as_deref(), Some("http://127.0.0.1:9000"));
         assert_eq!((place.region.as_deref(), place.addressing), (Some("eu"), Addressing::Path));
@@ -193,9 +193,13 @@ mod tests {
             ("s3://b?endpoint=127.0.0.1:9000", "http://HOST:PORT"),
             ("s3://b?regoin=eu", "no setting"),
         ] {
-            let error = wrong.parse::<Place>().expect_err(wrong);
+            let error = wrong.parse::<BucketUrl>().expect_err(wrong);
             assert!(error.contains(says), "{wrong}: {error}");
         }
-        assert!(Place::is_meant("s3:/b") && Place::is_meant("https://x") && !Place::is_meant("/var/s3"));
+        assert!(
+            BucketUrl::is_meant("s3:/b")
+                && BucketUrl::is_meant("https://x")
+                && !BucketUrl::is_meant("/var/s3")
+        );
     }
 }

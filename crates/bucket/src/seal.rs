@@ -131,9 +131,9 @@ pub(crate) enum SealError {
 
 /// Generates nonces from the chunk counter.
 #[derive(Default)]
-struct Numbers(u64);
+struct ChunkNonces(u64);
 
-impl Numbers {
+impl ChunkNonces {
     fn next(&mut self, is_last: bool) -> Nonce {
         let mut nonce = [0; NONCE_LEN];
         nonce[..8].copy_from_slice(&self.0.to_be_bytes());
@@ -147,7 +147,7 @@ impl Numbers {
 pub(crate) struct Sealer {
     key: LessSafeKey,
     name: String,
-    numbers: Numbers,
+    numbers: ChunkNonces,
     plain: BytesMut,
     sealed: BytesMut,
 }
@@ -163,7 +163,7 @@ impl Sealer {
         Self {
             key: key.of_object(&salt),
             name: name.to_owned(),
-            numbers: Numbers::default(),
+            numbers: ChunkNonces::default(),
             plain: BytesMut::new(),
             sealed,
         }
@@ -200,7 +200,7 @@ impl Sealer {
 pub(crate) struct Opener {
     key: LessSafeKey,
     name: String,
-    numbers: Numbers,
+    numbers: ChunkNonces,
     sealed: BytesMut,
 }
 
@@ -219,7 +219,7 @@ impl Opener {
         Ok(Some(Self {
             key: key.of_object(&salt[..SALT_BYTES]),
             name: name.to_owned(),
-            numbers: Numbers::default(),
+            numbers: ChunkNonces::default(),
             sealed: BytesMut::new(),
         }))
     }

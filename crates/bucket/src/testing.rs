@@ -16,7 +16,7 @@ const ACCESS_KEY: &str = "tester";
 const SECRET_KEY: &str = "not much of a secret";
 const BUCKET: &str = "backups";
 /// The startup timeout, which allows for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server on loopback, with the bucket `backups`. Dropping it stops the server.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Server {
         let server = Self { child: Some(child), port, directory: directory.to_owned() };
         let begun = Instant::now();
         while Dialled::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-            assert!(begun.elapsed() < PATIENCE, "nanio does not start");
+            assert!(begun.elapsed() < STARTUP_TIMEOUT, "nanio does not start");
             std::thread::sleep(Duration::from_millis(20));
         }
         Some(server)

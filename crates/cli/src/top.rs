@@ -29,7 +29,7 @@ use super::status::overview::micros;
 use super::status::{kind_name, state_name};
 use crate::units;
 use keyboard::Keyboard;
-use view::{Pressed, View};
+use view::{KeyAction, View};
 
 mod draw;
 mod keyboard;
@@ -358,7 +358,7 @@ async fn live(interval: Duration, mut before: Sample, name: &str, global: &Globa
                 fetched = &mut fetching => break fetched,
                 // Quitting must not wait for an unresponsive store.
                 key = keyboard.next() => {
-                    if view.press(key, 1) == Pressed::Quit {
+                    if view.press(key, 1) == KeyAction::Quit {
                         return Ok(());
                     }
                 }
@@ -393,7 +393,7 @@ async fn live(interval: Duration, mut before: Sample, name: &str, global: &Globa
             tokio::select! {
                 () = tokio::time::sleep_until(next) => break,
                 key = keyboard.next() => {
-                    if view.press(key, rows / 2) == Pressed::Quit {
+                    if view.press(key, rows / 2) == KeyAction::Quit {
                         return Ok(());
                     }
                 }

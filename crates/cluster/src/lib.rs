@@ -1,6 +1,6 @@
 //! Cluster membership: adding, moving and removing stores and replicas.
 //!
-//! A store either bootstraps a cluster ([`data_dir`]) or joins one ([`ask_until_let_in`]). It then reconciles itself with the
+//! A store either bootstraps a cluster ([`data_dir`]) or joins one ([`request_join`]). It then reconciles itself with the
 //! registry ([`Reconciler`]): it dials peers, and opens and destroys replicas. Each group's leader changes the group's membership
 //! to match the registry ([`Members`]), and leaders are balanced across the stores.
 //!
@@ -23,6 +23,7 @@
 //! | `error.rs` | maps errors to exit codes |
 
 mod consensus;
+mod deprecated;
 pub mod diagnosis;
 mod error;
 mod ids;
@@ -38,16 +39,17 @@ mod startup;
 mod supervision;
 
 pub use consensus::{NodeConsensus, Schemes};
+pub use deprecated::*;
 pub use error::{UsageError, exit_code, one_line};
 pub use ids::is_id;
 pub use membership::driver::{Members, is_settled, now_ms, observed};
-pub use membership::join::ask_with_token;
+pub use membership::join::request_join_with_token;
 pub use membership::join::{
-    Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, ask_until_let_in, establish,
+    Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, establish, request_join,
 };
 pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
-pub use net::address_book::{Whereabouts, seek};
-pub use net::advertise::dialable;
+pub use net::address_book::{AddressBook, alternate_addresses};
+pub use net::advertise::advertised_address;
 pub use net::hosts;
 pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;
@@ -57,8 +59,8 @@ pub use replicas::compare::{Comparer, ReplicasService};
 pub use replicas::directory::KeyspaceDirectory;
 pub use replicas::dormant;
 pub use replicas::reconcile::{Followed, Reconciler};
-pub use replicas::reopen_backoff::Revivals;
-pub use startup::retry::{Patience, may_be_bound_later};
+pub use replicas::reopen_backoff::ReopenBackoff;
+pub use startup::retry::{StartupRetry, is_transient_bind_error};
 pub use startup::{data_dir, identity, privacy, states};
 pub use supervision::{fatal_errors, restart, shutdown};
 

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! The console has no permissions of its own. Each request becomes calls to the admin API or to a keyspace with the caller's credentials,
-//! which are authorized and audited as on the client port. A listener that is more exposed than that port allows less: see [`Reach`].
+//! which are authorized and audited as on the client port. A listener that is more exposed than that port allows less: see [`ListenerExposure`].
 //!
-//! [`Own`] is the gRPC service through which each store reports on itself, including the last hour of metrics, which [`Ring`] keeps in
+//! [`ReportService`] is the gRPC service through which each store reports on itself, including the last hour of metrics, which [`Ring`] keeps in
 //! 20 KiB of memory. The store that served the page queries the others.
 
 mod assets;
@@ -25,8 +25,16 @@ mod ring;
 mod rpc;
 mod table;
 
-pub use origin::Reach;
+pub use origin::ListenerExposure;
 pub use pages::{Console, Options, Parts};
-pub use reports::Own;
+pub use reports::ReportService;
 pub use ring::{INTERVAL, Point, Ring};
 pub use rpc::Service;
+
+/// Former name of [`ListenerExposure`].
+#[deprecated(note = "renamed to `ListenerExposure`")]
+pub type Reach = ListenerExposure;
+
+/// Former name of [`ReportService`].
+#[deprecated(note = "renamed to `ReportService`")]
+pub type Own = ReportService;

@@ -6,7 +6,7 @@
 //! - **CSRF.** Every request must carry a custom header, which a cross-origin page cannot send without a CORS preflight that the store
 //!   never grants. `Origin` and `Sec-Fetch-Site` must also name this site.
 //! - **DNS rebinding.** Without an admin, the host name must be an IP address, `localhost`, or one of the store's configured names.
-//! - **Clients that may only scrape metrics.** See [`Reach`].
+//! - **Clients that may only scrape metrics.** See [`ListenerExposure`].
 
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -23,7 +23,7 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "
 
 /// The exposure of a listener, compared with the client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum ListenerExposure {
     /// The listener has the same clients and certificates as the client port. Everything that the admin API
     /// and the keyspaces allow is available.
     AsClients,
@@ -47,7 +47,7 @@ pub(crate) struct Origin {
 ///
 /// # Errors
 /// The request is cross-site.
-pub(crate) fn classify(parts: &Parts, reach: Reach, names: &[String]) -> Result<Origin, ApiError> {
+pub(crate) fn classify(parts: &Parts, reach: ListenerExposure, names: &[String]) -> Result<Origin, ApiError> {
     let headers = &parts.headers;
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let host = parts.uri.authority().cloned().or_else(|| text(header::HOST.as_str())?.parse().ok());
@@ -62,7 +62,8 @@ pub(crate) fn classify(parts: &Parts, reach: Reach, names: &[String]) -> Result<
             "cross-site request rejected; this API needs the header `{CSRF_HEADER}: 1` and the console's own origin"
         )));
     }
-    let reaches_client_port = reach == Reach::AsClients || is_local(parts.extensions.get(), headers);
+    let reaches_client_port =
+        reach == ListenerExposure::AsClients || is_local(parts.extensions.get(), headers);
     Ok(Origin { has_trusted_host: is_trusted_host(&host, names), reaches_client_port })
 }
 
@@ -88,7 +89,11 @@ mod tests {
 
     use super::*;
 
-    fn classified(reach: Reach, remote: &str, headers: &[(&str, &str)]) -> Result<Origin, ApiError> {
+    fn classified(
+        reach: ListenerExposure,
+        remote: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<Origin, ApiError> {
         let mut request = Request::builder().uri("/console/api/session");
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -105,10 +110,14 @@ mod tests {
     #[test]
     fn cross_site_requests_are_rejected() {
         let ours = [("host", "127.0.0.1:2381"), (CSRF_HEADER, "1")];
-        let with =
-            |more: (&'static str, &'static str)| classified(Reach::Wider, LOCAL, &[ours[0], ours[1], more]);
-        assert!(classified(Reach::Wider, LOCAL, &ours).is_ok());
-        assert!(classified(Reach::Wider, LOCAL, &ours[..1]).is_err(), "any page can cause a plain GET");
+        let with = |more: (&'static str, &'static str)| {
+            classified(ListenerExposure::Wider, LOCAL, &[ours[0], ours[1], more])
+        };
+        assert!(classified(ListenerExposure::Wider, LOCAL, &ours).is_ok());
+        assert!(
+            classified(ListenerExposure::Wider, LOCAL, &ours[..1]).is_err(),
+            "any page can cause a plain GET"
+        );
         assert!(with(("origin", "http://127.0.0.1:2381")).is_ok());
         assert!(with(("sec-fetch-site", "same-origin")).is_ok());
         for foreign in [
@@ -124,7 +133,7 @@ mod tests {
     #[test]
     fn only_hosts_that_cannot_be_rebound_are_trusted() {
         let by = |host| {
-            classified(Reach::AsClients, REMOTE, &[("host", host), (CSRF_HEADER, "1")])
+            classified(ListenerExposure::AsClients, REMOTE, &[("host", host), (CSRF_HEADER, "1")])
                 .expect("our page")
                 .has_trusted_host
         };
@@ -149,16 +158,20 @@ mod tests {
     #[test]
     fn only_local_clients_of_the_metrics_listener_count_as_reaching_the_client_port() {
         let ours = [("host", "127.0.0.1:2381"), (CSRF_HEADER, "1")];
-        assert!(classified(Reach::Wider, LOCAL, &ours).expect("our page").reaches_client_port);
+        assert!(classified(ListenerExposure::Wider, LOCAL, &ours).expect("our page").reaches_client_port);
         assert!(
-            classified(Reach::Wider, "[::ffff:127.0.0.1]:9", &ours).expect("our page").reaches_client_port
+            classified(ListenerExposure::Wider, "[::ffff:127.0.0.1]:9", &ours)
+                .expect("our page")
+                .reaches_client_port
         );
-        assert!(!classified(Reach::Wider, REMOTE, &ours).expect("our page").reaches_client_port);
-        assert!(classified(Reach::AsClients, REMOTE, &ours).expect("our page").reaches_client_port);
+        assert!(!classified(ListenerExposure::Wider, REMOTE, &ours).expect("our page").reaches_client_port);
+        assert!(
+            classified(ListenerExposure::AsClients, REMOTE, &ours).expect("our page").reaches_client_port
+        );
         for proxy in PROXY_HEADERS {
             let through = [ours[0], ours[1], (proxy, "10.0.0.9")];
             assert!(
-                !classified(Reach::Wider, LOCAL, &through).expect("our page").reaches_client_port,
+                !classified(ListenerExposure::Wider, LOCAL, &through).expect("our page").reaches_client_port,
                 "{proxy}"
             );
         }

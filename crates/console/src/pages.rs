@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 
 use crate::error::ApiError;
 use crate::jobs::Jobs;
-use crate::origin::{self, Origin, Reach};
+use crate::origin::{self, ListenerExposure, Origin};
 use crate::query::Query;
 use crate::rpc::{self, Caller, Service};
 use crate::{assets, table};
@@ -122,7 +122,7 @@ impl Console {
 
     /// The routes below `/console/`. Requests carry a [`ConnectionInfo`](pontoon_tls::ConnectionInfo) in their extensions; a request
     /// without one counts as remote.
-    pub fn routes(&self, reach: Reach) -> Router {
+    pub fn routes(&self, reach: ListenerExposure) -> Router {
         let site = Site { console: self.clone(), reach };
         let api = Router::new()
             .route("/session", get(session::session))
@@ -204,7 +204,7 @@ struct Identified {
 #[derive(Clone, Debug)]
 struct Site {
     console: Console,
-    reach: Reach,
+    reach: ListenerExposure,
 }
 
 impl Site {
@@ -223,7 +223,7 @@ impl Site {
 
     /// Rejects changes through a listener that is more exposed than the admin API. The admin API then checks the caller's role.
     async fn check_changes_allowed(&self, req: &ApiRequest) -> Result<(), ApiError> {
-        if self.reach == Reach::Wider && self.console.0.parts.admin_is_apart {
+        if self.reach == ListenerExposure::Wider && self.console.0.parts.admin_is_apart {
             return Err(ApiError::forbidden(
                 "the admin API has its own listener (--listen-admin), so the metrics listener accepts no changes; give the \
                  console its own listener with --listen-console",
@@ -322,14 +322,15 @@ impl FromRequestParts<Site> for ApiRequest {
     async fn from_request_parts(parts: &mut http::request::Parts, site: &Site) -> Result<Self, ApiError> {
         let store_parts = &site.console.0.parts;
         let origin = origin::classify(parts, site.reach, &store_parts.names)?;
-        if site.reach == Reach::Wider && store_parts.asks_for_certificates {
+        if site.reach == ListenerExposure::Wider && store_parts.asks_for_certificates {
             return Err(ApiError::forbidden(
                 "this cluster requires client certificates, which the metrics listener cannot check; give the console its own \
                  listener with --listen-console",
             ));
         }
         let caller = Caller::of(parts);
-        if site.reach == Reach::Wider && store_parts.admin_is_apart && site.is_open(&caller).await {
+        if site.reach == ListenerExposure::Wider && store_parts.admin_is_apart && site.is_open(&caller).await
+        {
             return Err(ApiError::forbidden(
                 "the admin API has its own listener (--listen-admin) and requires no login; give the console its own listener \
                  with --listen-console, or add an admin",

@@ -24,7 +24,7 @@ use crate::ring::{INTERVAL, Point, Ring};
 
 /// The gRPC service through which one store reports its metrics and keyspaces to the consoles.
 #[derive(Clone, Debug)]
-pub struct Own {
+pub struct ReportService {
     node: Node,
     engine: Engine,
     registry: watch::Receiver<Arc<Registry>>,
@@ -32,7 +32,7 @@ pub struct Own {
     limits: Limits,
 }
 
-impl Own {
+impl ReportService {
     /// Creates the reporting service of a store. `limits` are the defaults for keyspaces without their own.
     #[must_use]
     pub fn new(node: Node, engine: Engine, registry: watch::Receiver<Arc<Registry>>, limits: Limits) -> Self {
@@ -113,7 +113,7 @@ impl Own {
     }
 }
 
-async fn take_points(own: Own, requests: RequestTimes, log_dir: PathBuf) {
+async fn take_points(own: ReportService, requests: RequestTimes, log_dir: PathBuf) {
     let now = || (Instant::now(), requests.of(Effect::Write), requests.of(Effect::Read));
     let mut before = now();
     loop {
@@ -135,7 +135,7 @@ async fn take_points(own: Own, requests: RequestTimes, log_dir: PathBuf) {
 }
 
 #[tonic::async_trait]
-impl api::console_server::Console for Own {
+impl api::console_server::Console for ReportService {
     async fn trends(
         &self,
         request: Request<api::TrendsRequest>,
@@ -200,7 +200,7 @@ impl api::console_server::Console for Own {
     ) -> Result<Response<api::ReportResponse>, Status> {
         let (_, caller, api::ReportRequest { id, work }) = request.into_parts();
         let state = work.map(|work| self.state(&caller, work)).transpose()?;
-        self.engine.works().tell(id, state);
+        self.engine.works().report(id, state);
         Ok(Response::new(api::ReportResponse {}))
     }
 }

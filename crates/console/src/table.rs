@@ -104,7 +104,7 @@ impl Table {
 
 /// A sort column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum By {
+pub(crate) enum SortColumn {
     Name,
     State,
     Leader,
@@ -112,7 +112,7 @@ pub(crate) enum By {
     Size,
 }
 
-impl By {
+impl SortColumn {
     /// Parses the page's name of a column.
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(match name {
@@ -139,7 +139,7 @@ pub(crate) struct Filter<'a> {
     pub(crate) only_unwell: bool,
     /// Selects only closed (private) keyspaces if `true`, and only open ones if `false`.
     pub(crate) closed: Option<bool>,
-    pub(crate) by: By,
+    pub(crate) by: SortColumn,
     pub(crate) down: bool,
 }
 
@@ -158,13 +158,13 @@ pub(crate) fn find<'a>(
     };
     let mut found: Vec<_> = (0..rows.len()).filter(|at| fits(&rows[*at])).collect();
     let order = |a: &Row, b: &Row| match wanted.by {
-        By::Name => Ordering::Equal,
-        By::State => severity(b).cmp(&severity(a)),
-        By::Leader => a.leader.map(&leader).cmp(&b.leader.map(&leader)),
-        By::Rate => a.rate.unwrap_or(-1.0).total_cmp(&b.rate.unwrap_or(-1.0)),
-        By::Size => a.size.cmp(&b.size),
+        SortColumn::Name => Ordering::Equal,
+        SortColumn::State => severity(b).cmp(&severity(a)),
+        SortColumn::Leader => a.leader.map(&leader).cmp(&b.leader.map(&leader)),
+        SortColumn::Rate => a.rate.unwrap_or(-1.0).total_cmp(&b.rate.unwrap_or(-1.0)),
+        SortColumn::Size => a.size.cmp(&b.size),
     };
-    if wanted.by == By::Name {
+    if wanted.by == SortColumn::Name {
         if wanted.down {
             found.sort_unstable_by_key(|at| Reverse(*at));
         }
@@ -301,13 +301,14 @@ mod tests {
             None,
             Instant::now(),
         );
-        let wanted = Filter { search: "", only_unwell: false, closed: None, by: By::Name, down: false };
+        let wanted =
+            Filter { search: "", only_unwell: false, closed: None, by: SortColumn::Name, down: false };
         let found = |wanted| find(&table.rows, wanted, severity, |_| "n1");
         assert_eq!(found(wanted), [0, 1, 2, 3]);
         assert_eq!(found(Filter { down: true, ..wanted }), [3, 2, 1, 0]);
         assert_eq!(found(Filter { search: "gam", ..wanted }), [2, 3]);
-        assert_eq!(found(Filter { by: By::Size, down: true, ..wanted }), [1, 3, 0, 2]);
-        assert_eq!(found(Filter { by: By::State, ..wanted }), [1, 0, 2, 3]);
+        assert_eq!(found(Filter { by: SortColumn::Size, down: true, ..wanted }), [1, 3, 0, 2]);
+        assert_eq!(found(Filter { by: SortColumn::State, ..wanted }), [1, 0, 2, 3]);
         assert_eq!(found(Filter { only_unwell: true, ..wanted }), [1]);
         assert!(found(Filter { search: "none", ..wanted }).is_empty());
     }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cluster::UsageError;
-use pontoon_tls::Places;
+use pontoon_tls::ConnectionLimit;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The descriptors reserved for the log, metadata files, certificates and outgoing connections.
@@ -33,11 +33,11 @@ pub struct Files {
     /// The process's limit on open file descriptors.
     pub limit: usize,
     /// The connection limit of the client listeners.
-    pub clients: Arc<Places>,
+    pub clients: Arc<ConnectionLimit>,
     /// The connection limit of the peer listener.
-    pub peers: Arc<Places>,
+    pub peers: Arc<ConnectionLimit>,
     /// The connection limit of the metrics listener.
-    pub metrics: Arc<Places>,
+    pub metrics: Arc<ConnectionLimit>,
 }
 
 impl Files {
@@ -63,21 +63,22 @@ impl Files {
         let clients = limit - pontoon_kv::table_files_max(limit) - RESERVED - peers - metrics;
         Self {
             limit,
-            clients: Places::evicting(clients),
-            peers: Places::new(peers),
-            metrics: Places::evicting(metrics),
+            clients: ConnectionLimit::evicting(clients),
+            peers: ConnectionLimit::new(peers),
+            metrics: ConnectionLimit::evicting(metrics),
         }
     }
 
     /// Returns each listener's name and connection limit.
-    pub fn places(&self) -> [(&'static str, &Places); 3] {
+    pub fn places(&self) -> [(&'static str, &ConnectionLimit); 3] {
         [("client", &self.clients), ("peer", &self.peers), ("metrics", &self.metrics)]
     }
 
     /// Returns a warning for each listener that is full or has recently rejected a connection.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let is_full =
-            |places: &Places| places.open() >= places.max() || places.refused_within(WARNING_DURATION);
+        let is_full = |places: &ConnectionLimit| {
+            places.open() >= places.max() || places.refused_within(WARNING_DURATION)
+        };
         let full_listeners = self.places().into_iter().filter(move |(_, places)| is_full(places));
         full_listeners.map(|(listener, places)| {
             format!(
@@ -126,7 +127,7 @@ mod tests {
     fn a_full_listener_causes_a_warning() {
         let files = Files::divide(1024);
         assert_eq!(files.warnings().count(), 0);
-        let full = Files { metrics: Places::new(0), ..files };
+        let full = Files { metrics: ConnectionLimit::new(0), ..files };
         let warnings: Vec<_> = full.warnings().collect();
         assert!(warnings.len() == 1 && warnings[0].contains("metrics") && warnings[0].contains("1024"));
     }

@@ -15,7 +15,7 @@ use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::placement::CatchUp;
 use pontoon_kv::{ETCD_VERSION, Engine, MaintenanceStats};
 use pontoon_node::Node;
-use pontoon_tls::{Places, ServerTls};
+use pontoon_tls::{ConnectionLimit, ServerTls};
 use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
@@ -103,7 +103,7 @@ pub fn routes(
 pub fn serve(
     listener: TcpListener,
     tls: Option<ServerTls>,
-    places: Arc<Places>,
+    places: Arc<ConnectionLimit>,
     routes: Router,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {

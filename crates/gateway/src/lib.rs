@@ -42,7 +42,7 @@ pub use telemetry::latency::{Effect, Method, RequestTimes};
 pub use telemetry::recent;
 pub use telemetry::traces::Traces;
 pub use tenancy::FairQueue;
-pub use tls::{Side, StoreDialer, Tls, TlsConfig};
+pub use tls::{StoreDialer, Tls, TlsConfig, TlsFiles};
 
 /// The former name of [`AuditLog`].
 #[deprecated(note = "renamed to `AuditLog`")]
@@ -63,3 +63,7 @@ pub type Served = ClientServices;
 /// The former name of [`InternalKv`].
 #[deprecated(note = "renamed to `InternalKv`")]
 pub type Inside = InternalKv;
+
+/// Former name of [`TlsFiles`].
+#[deprecated(note = "renamed to `TlsFiles`")]
+pub type Side = TlsFiles;

@@ -35,16 +35,16 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsConfig {
     /// The settings for the client listeners, and for dialling the client listeners of other stores.
-    pub clients: Option<Side>,
+    pub clients: Option<TlsFiles>,
     /// Whether clients must present a certificate.
     pub client_auth: bool,
     /// The settings for peer links, which use mutual TLS.
-    pub peers: Option<Side>,
+    pub peers: Option<TlsFiles>,
 }
 
 /// A store's certificate and trusted CAs, for either client or peer traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Side {
+pub struct TlsFiles {
     /// The certificate that the store presents, with its key.
     pub certificate: Certificate,
     /// The file of CAs against which the other side's certificate is verified.

@@ -287,7 +287,7 @@ pub(crate) fn of_caller(caller: &Caller, command: Bytes) -> Bytes {
 /// Splits a command into its authenticated user, if [`of_caller`] prepended one, and the command itself.
 fn split_caller(command: &Bytes) -> Result<(Caller, Bytes), EtcdError> {
     let [FORMAT, KIND_OF_USER, rest @ ..] = &command[..] else {
-        return Ok((Caller::Nobody, command.clone()));
+        return Ok((Caller::Anonymous, command.clone()));
     };
     let caller = || {
         let (revision, rest) = rest.split_first_chunk()?;
@@ -426,8 +426,8 @@ mod tests {
         let user = Caller::User { name: "alice".into(), revision: 5 };
         let stamped = of_caller(&user, command.clone());
         assert_eq!(split_caller(&stamped), Ok((user, command.clone())));
-        assert_eq!(of_caller(&Caller::Nobody, command.clone()), command);
-        assert_eq!(split_caller(&command), Ok((Caller::Nobody, command.clone())));
+        assert_eq!(of_caller(&Caller::Anonymous, command.clone()), command);
+        assert_eq!(split_caller(&command), Ok((Caller::Anonymous, command.clone())));
         for length in 2..17 {
             assert!(split_caller(&stamped.slice(..length)).is_err(), "{length}");
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::consensus::Consensus;
 use crate::{
-    Engine, EtcdServices, FastPathKv, IdempotencyKey, Keyspace, Limits, MaintenanceStats, ResponseCharge,
-    Retention, StoreError, run_maintenance,
+    Engine, EtcdServices, FastPathKv, FastPathResponse, IdempotencyKey, Keyspace, Limits, MaintenanceStats,
+    QuotaPermit, ResponseCharge, Retention, StoreError, ThrottlePermit, run_maintenance,
 };
 
 impl Engine {
@@ -95,3 +95,14 @@ pub async fn look_after<C: Consensus>(
 ) {
     run_maintenance(engine, consensus, limits, keep, stats).await;
 }
+
+/// Former name of [`ThrottlePermit`].
+#[deprecated(note = "renamed to `ThrottlePermit`")]
+pub type Turn = ThrottlePermit;
+
+/// Former name of [`QuotaPermit`].
+#[deprecated(note = "renamed to `QuotaPermit`")]
+pub type Taken = QuotaPermit;
+
+/// Former name of [`FastPathResponse`].
+pub type Answered = FastPathResponse;

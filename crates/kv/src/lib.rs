@@ -91,7 +91,7 @@ pub use idempotency_key::IdempotencyKey;
 pub use limits::demand::Demand;
 pub use limits::responses::ResponseCharge;
 pub use limits::shares::{WatcherShare, on_connection};
-pub use limits::throttle::{Served, Turn};
+pub use limits::throttle::{Served, ThrottlePermit};
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
 pub use maintenance::task::{MaintenanceStats, run_maintenance};
@@ -100,6 +100,8 @@ pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
 pub use mvcc::frames::{MAGIC as SNAPSHOT_MAGIC, saved_revision};
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
-pub use mvcc::state::{Keyspace, KvHash, Limited, ReadFailure, Taken};
+pub use mvcc::state::{Keyspace, KvHash, Limited, QuotaPermit, ReadFailure};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
-pub use services::{Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall};
+pub use services::{
+    CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, FastPathResponse, Lists, SmallCall,
+};

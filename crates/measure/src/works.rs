@@ -2,7 +2,7 @@
 //! database) to a file.
 //!
 //! An operation in this process holds a [`Work`] handle and updates it periodically. A CLI command in another
-//! process instead [reports](Works::tell) its progress repeatedly, and its entry expires when the reports
+//! process instead [reports](Works::report) its progress repeatedly, and its entry expires when the reports
 //! stop.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// An operation in another process counts as ended after this long without a progress report.
-pub const HEARD_WITHIN: Duration = Duration::from_secs(15);
+pub const REPORT_TTL: Duration = Duration::from_secs(15);
 /// Maximum number of tracked operations in other processes. It is bounded because any client of the store can
 /// report them.
 const REMOTE_OPERATIONS_MAX: usize = 100;
@@ -76,7 +76,7 @@ impl Works {
     }
 
     /// Records the progress of the operation `id`, which runs in another process. `None` ends it.
-    pub fn tell(&self, id: u64, state: Option<State>) {
+    pub fn report(&self, id: u64, state: Option<State>) {
         let now = Instant::now();
         let mut all = self.lock();
         all.remove_expired(now);
@@ -109,10 +109,10 @@ impl Works {
 }
 
 impl All {
-    /// Removes the operations of other processes that have sent no progress report within `HEARD_WITHIN`.
+    /// Removes the operations of other processes that have sent no progress report within `REPORT_TTL`.
     fn remove_expired(&mut self, now: Instant) {
         self.remote
-            .retain(|_, entry| entry.reported_at.is_none_or(|reported_at| now - reported_at < HEARD_WITHIN));
+            .retain(|_, entry| entry.reported_at.is_none_or(|reported_at| now - reported_at < REPORT_TTL));
     }
 }
 
@@ -157,6 +157,18 @@ impl Drop for Work {
     }
 }
 
+/// Former name of [`REPORT_TTL`].
+#[deprecated(note = "renamed to `REPORT_TTL`")]
+pub const HEARD_WITHIN: Duration = REPORT_TTL;
+
+impl Works {
+    /// Former name of [`Self::report`].
+    #[deprecated(note = "renamed to `report`")]
+    pub fn tell(&self, id: u64, state: Option<State>) {
+        self.report(id, state);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -180,21 +192,21 @@ mod tests {
         let works = Works::default();
         let remote = State { kind: "export".into(), place: "ä".repeat(1000), ..State::default() };
         for id in 0..1000 {
-            works.tell(id, Some(remote.clone()));
+            works.report(id, Some(remote.clone()));
         }
         assert_eq!(works.list().len(), REMOTE_OPERATIONS_MAX);
         assert_eq!(works.list()[0].0.place, "ä".repeat(TEXT_MAX));
-        works.tell(3, Some(State { done: 9, ..remote }));
+        works.report(3, Some(State { done: 9, ..remote }));
         assert_eq!((works.list().len(), works.list()[3].0.done), (REMOTE_OPERATIONS_MAX, 9));
-        (0..1000).for_each(|id| works.tell(id, None));
+        (0..1000).for_each(|id| works.report(id, None));
         assert!(works.list().is_empty());
     }
 
     #[test]
     fn an_operation_without_reports_expires() {
         let works = Works::default();
-        works.tell(1, Some(State::default()));
-        works.lock().remove_expired(Instant::now() + HEARD_WITHIN);
+        works.report(1, Some(State::default()));
+        works.lock().remove_expired(Instant::now() + REPORT_TTL);
         assert!(works.list().is_empty());
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! A command completes when an entry with its id is applied, whichever attempt appended it. The host must
 //! check for that before it calls [`Attempt::settled`]. Where Open vSwitch's ovsdb fails a command with "lost
-//! leadership" or "timeout", this module retries it. [`Attempt::heard`] interprets the status that another
+//! leadership" or "timeout", this module retries it. [`Attempt::on_response`] interprets the status that another
 //! host returns.
 
 use crate::command_status::CommandStatus;
@@ -18,7 +18,7 @@ use crate::types::Term;
 
 /// What to do with a forwarded command after a response to one of its forwarding attempts has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum AttemptOutcome {
     /// Ignore the response: it belongs to an earlier forwarding attempt.
     Late,
     /// Keep waiting: the leader has the command. Its result becomes known when the entry is applied locally.
@@ -79,17 +79,17 @@ impl Attempt {
     }
 
     /// Handles the `status` that the leader's store returned for the forwarding attempt in `term`.
-    pub fn heard(&mut self, term: Term, status: CommandStatus) -> Heard {
+    pub fn on_response(&mut self, term: Term, status: CommandStatus) -> AttemptOutcome {
         if !self.is_of(term) {
-            return Heard::Late;
+            return AttemptOutcome::Late;
         }
         match status {
             // Only applying the entry locally proves success: the response may refer to an entry that a later
             // leader overwrites.
-            CommandStatus::InProgress | CommandStatus::Success => Heard::Wait,
+            CommandStatus::InProgress | CommandStatus::Success => AttemptOutcome::Wait,
             CommandStatus::NotLeader | CommandStatus::LostLeadership => {
                 self.0 = None;
-                Heard::HandOn
+                AttemptOutcome::HandOn
             }
             // With these statuses, forwarding the command again immediately would not help, and its entry may
             // have been appended before the error.
@@ -97,7 +97,7 @@ impl Attempt {
             | CommandStatus::Overloaded
             | CommandStatus::Shutdown
             | CommandStatus::IoError
-            | CommandStatus::TimedOut => Heard::End(status),
+            | CommandStatus::TimedOut => AttemptOutcome::End(status),
         }
     }
 
@@ -157,20 +157,24 @@ mod tests {
             let mut attempt = Attempt::default();
             attempt.forwarded(Term(3));
             for other in [2, 4] {
-                assert_eq!(attempt.heard(Term(other), status), Heard::Late, "{status} of term {other}");
+                assert_eq!(
+                    attempt.on_response(Term(other), status),
+                    AttemptOutcome::Late,
+                    "{status} of term {other}"
+                );
             }
-            let heard = attempt.heard(Term(3), status);
+            let outcome = attempt.on_response(Term(3), status);
             // A command is retried only if it definitely was not executed.
-            assert_eq!(heard == Heard::HandOn, !attempt.is_in_flight(), "{status}");
-            assert!(heard != Heard::HandOn || status.executed() == Some(false), "{status}");
+            assert_eq!(outcome == AttemptOutcome::HandOn, !attempt.is_in_flight(), "{status}");
+            assert!(outcome != AttemptOutcome::HandOn || status.executed() == Some(false), "{status}");
             // For `InProgress` and `Success`, the caller keeps waiting for the entry to be applied. A final
             // status is passed through unchanged.
             let waits = matches!(status, CommandStatus::InProgress | CommandStatus::Success);
-            assert_eq!(heard == Heard::Wait, waits, "{status}");
-            assert!(!matches!(heard, Heard::End(advance_clock) if advance_clock != status), "{status}");
+            assert_eq!(outcome == AttemptOutcome::Wait, waits, "{status}");
+            assert!(!matches!(outcome, AttemptOutcome::End(ended) if ended != status), "{status}");
             assert_eq!(
-                attempt.heard(Term(3), status) == Heard::Late,
-                heard == Heard::HandOn,
+                attempt.on_response(Term(3), status) == AttemptOutcome::Late,
+                outcome == AttemptOutcome::HandOn,
                 "{status} twice"
             );
         }

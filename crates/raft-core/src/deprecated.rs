@@ -1,6 +1,6 @@
 //! Former names of public items, kept so that existing programs still compile.
 
-use crate::attempt::Attempt;
+use crate::attempt::{Attempt, AttemptOutcome};
 use crate::command_status::CommandStatus;
 use crate::group::Group;
 use crate::lease::VOTE_SUPPRESSION_MS;
@@ -13,6 +13,11 @@ use crate::types::{LogIndex, Term};
 pub const BRIEF_PROMISE_MS: u64 = VOTE_SUPPRESSION_MS;
 
 impl Attempt {
+    /// Former name of [`Self::on_response`].
+    pub fn heard(&mut self, term: Term, status: CommandStatus) -> AttemptOutcome {
+        self.on_response(term, status)
+    }
+
     /// Former name of [`Self::is_in_flight`].
     #[deprecated(note = "renamed to `is_in_flight`")]
     #[must_use]
@@ -83,3 +88,6 @@ impl<L: LogView> Group<L> {
         self.are_elections_suspended()
     }
 }
+
+/// Former name of [`AttemptOutcome`].
+pub type Heard = AttemptOutcome;

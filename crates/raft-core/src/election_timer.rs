@@ -38,11 +38,11 @@ impl Raft {
     pub(crate) fn reset_election_deadline(&mut self) {
         let timer = self.election_timer_ms;
         let turn = self.staggered_delay(timer / 2);
-        let reluctance = timer * u64::from(PRIORITY_MAX - self.config.priority.min(PRIORITY_MAX)) / 100;
+        let priority_delay = timer * u64::from(PRIORITY_MAX - self.config.priority.min(PRIORITY_MAX)) / 100;
         // A replica that may have lost its log tail can win only unanimously (`doubt.rs`), so let the others
         // campaign first.
         let recovery_delay = if self.doubt.is_some() { timer } else { 0 };
-        self.election_deadline = self.now.saturating_add(timer + turn + reluctance + recovery_delay);
+        self.election_deadline = self.now.saturating_add(timer + turn + priority_delay + recovery_delay);
     }
 
     /// Schedules an early election after the leader's store has died. Deadlines are staggered, because all followers

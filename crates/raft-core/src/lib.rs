@@ -120,7 +120,7 @@ mod tickets;
 mod tracker;
 mod transfer;
 
-pub use attempt::{Attempt, Heard};
+pub use attempt::{Attempt, AttemptOutcome};
 pub use command_status::CommandStatus;
 pub use confchange::{ConfigurationChange, InvalidChange, MemberChange};
 pub use config::{Config, InitialState};

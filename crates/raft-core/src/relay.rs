@@ -71,7 +71,7 @@ struct Open {
 pub struct Relay {
     last: u64,
     open: BTreeMap<u64, Open>,
-    look_at: Option<u64>,
+    check_at: Option<u64>,
 }
 
 /// The status queries and timeouts that are due for a store's forwarded commands.
@@ -104,7 +104,7 @@ impl Relay {
     pub fn sent(&mut self, now: u64, id: EntryId, term: Term, timer_ms: u64) -> RelayNumber {
         self.last += 1;
         self.open.insert(self.last, Open { id, term, heard_at: now, asked_at: now });
-        self.look_at.get_or_insert_with(|| now.saturating_add(timer_ms));
+        self.check_at.get_or_insert_with(|| now.saturating_add(timer_ms));
         RelayNumber { number: self.last, floor: self.floor() }
     }
 
@@ -133,13 +133,13 @@ impl Relay {
     /// The time at which to call [`Relay::due`] next, to check for forwarded commands that have had no
     /// response.
     pub fn next_deadline(&self) -> Option<u64> {
-        self.look_at
+        self.check_at
     }
 
     /// Postpones the next check for forwarded commands that have had no response. Call it instead of `due`
     /// while no leader is known.
     pub fn later(&mut self, now: u64, timer_ms: u64) {
-        self.look_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
+        self.check_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
     }
 
     /// Returns the forwarded commands that have had no response and must now be timed out, or whose status
@@ -147,7 +147,7 @@ impl Relay {
     /// that sequence number. While no leader is known, call [`Relay::later`] instead.
     pub fn due(&mut self, now: u64, timer_ms: u64, is_open: impl Fn(EntryId, u64) -> bool) -> Due {
         let mut due = Due::default();
-        if self.look_at.is_none_or(|at| now < at) {
+        if self.check_at.is_none_or(|at| now < at) {
             return due;
         }
         self.open.retain(|number, open| is_open(open.id, *number));
@@ -170,7 +170,7 @@ impl Relay {
         }
         // Check the forwarded commands again after a quarter of the election timeout. That keeps the extra
         // delay small, and scans of many pending attempts infrequent.
-        self.look_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
+        self.check_at = (!self.open.is_empty()).then(|| now.saturating_add((timer_ms / 4).max(1)));
         due
     }
 }

@@ -90,9 +90,9 @@ impl Raft {
                     return Err(StepError::NeverSent);
                 }
                 let was = progress.state.clone();
-                let news = progress.accepted(match_index, now);
+                let has_advanced = progress.accepted(match_index, now);
                 let resumed = was != progress.state;
-                if !news && !resumed {
+                if !has_advanced && !resumed {
                     return Ok(());
                 }
                 progress.lost_acknowledged = false;
@@ -132,12 +132,12 @@ impl Raft {
             return Err(StepError::NeverSent);
         }
         let Some(progress) = leader.followers.get_mut(&from) else { return Ok(()) };
-        let news = round > progress.acked_round;
+        let has_advanced = round > progress.acked_round;
         progress.acked_round = progress.acked_round.max(round);
         if progress.probe_if_overdue(now, interval) {
             leader.dirty = true;
         }
-        if news {
+        if has_advanced {
             self.lease_answer(from, round);
             self.confirm_reads();
         }
@@ -330,9 +330,9 @@ fn next_message(
     let probing = retry;
     let start = progress.next_index;
     if start > log.last() {
-        let tells_commit = log.commit().min(start.prev()) > progress.sent_commit;
+        let advances_commit = log.commit().min(start.prev()) > progress.sent_commit;
         let asks = std::mem::take(&mut progress.asks);
-        return (probing || tells_commit || asks).then(|| Next::Append(empty_append(progress, log)));
+        return (probing || advances_commit || asks).then(|| Next::Append(empty_append(progress, log)));
     }
     let most = credit.as_ref().map_or(limits.append_bytes_max, |left| limits.append_bytes_max.min(**left));
     let (end, bytes) = extent(log, view, start, most);

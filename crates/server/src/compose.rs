@@ -17,10 +17,10 @@ use pontoon_cluster::fatal_errors::{self, Tasks};
 use pontoon_cluster::placement::{Downtime, SiteReporter};
 use pontoon_cluster::restart;
 use pontoon_cluster::{
-    Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus, Reconciler,
-    ReplicasService, Revivals, Schemes, Whereabouts, random_u64, seek, shutdown, states,
+    AddressBook, Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus,
+    Reconciler, ReopenBackoff, ReplicasService, Schemes, alternate_addresses, random_u64, shutdown, states,
 };
-use pontoon_console::{Console, Options, Own, Parts, Reach};
+use pontoon_console::{Console, ListenerExposure, Options, Parts, ReportService};
 use pontoon_gateway::files::Files;
 use pontoon_gateway::health::Measured;
 use pontoon_gateway::recent::RecentStats;
@@ -93,7 +93,7 @@ struct Store {
     stages: Stages,
     links: Option<ClientTls>,
     exposure: Exposure,
-    trail: Arc<AuditLog>,
+    audit_log: Arc<AuditLog>,
     tasks: Tasks,
     stop: CancellationToken,
     peers: PeerServer,
@@ -138,7 +138,7 @@ impl Store {
 
         let tasks = Tasks::new(stop.clone());
         let (progress, stages) = Stages::at_start();
-        let whereabouts = Arc::new(Whereabouts::new(&config.dial, &config.initial_cluster));
+        let address_book = Arc::new(AddressBook::new(&config.dial, &config.initial_cluster));
         let directory = Arc::new(KeyspaceDirectory::default());
         let reconciler = Reconciler {
             node: node.clone(),
@@ -146,17 +146,17 @@ impl Store {
             directory: Arc::clone(&directory),
             registry: registry.clone(),
             own: own.clone(),
-            whereabouts: Arc::clone(&whereabouts),
+            whereabouts: Arc::clone(&address_book),
             advertised: node.advertised(),
             data_dir: config.data_dir.clone(),
             stopped: node.stopped_replicas(),
-            revivals: Revivals::default(),
+            revivals: ReopenBackoff::default(),
             followed: Followed::default(),
         };
         // Register the peers before the peer listener starts. Otherwise a store that dials early is refused as unknown, and backs
         // off.
         reconciler.dial(&known);
-        let (trail, writer) = AuditLog::begin(
+        let (audit_log, writer) = AuditLog::begin(
             config.audit_log.clone(),
             |line| outlet::stdout().line(line),
             header.name.clone(),
@@ -167,7 +167,7 @@ impl Store {
         let membership = MembershipService::new(node.clone(), registry.clone(), header.cluster)
             .replacing(downtime.clone())
             .with_tls(tls.peers.clone(), tls.clients.clone())
-            .audited_by(Arc::<AuditLog>::clone(&trail));
+            .audited_by(Arc::<AuditLog>::clone(&audit_log));
         let store = Self {
             peers: PeerServer::start(
                 &node,
@@ -179,7 +179,7 @@ impl Store {
             ),
             links: tls.links.clone(),
             exposure: exposure::of(&config, &tls, registry.clone()),
-            trail,
+            audit_log,
             downtime,
             config,
             header,
@@ -191,12 +191,12 @@ impl Store {
             tasks,
             stop,
         };
-        store.background(positions.tell_all());
-        store.background(seek(
+        store.background(positions.send_to_all());
+        store.background(alternate_addresses(
             store.node.clone(),
             store.registry.clone(),
             store.node.advertised(),
-            whereabouts,
+            address_book,
         ));
         let (others, joins_as) = store.handshake_peers(&known, granted.as_ref());
         let pages = (listeners.metrics, listeners.console);
@@ -321,7 +321,7 @@ impl Store {
             };
             self.background(archivist.run_every(archive.interval));
         }
-        let own = Own::new(node.clone(), engine.clone(), self.registry.clone(), config.limits);
+        let own = ReportService::new(node.clone(), engine.clone(), self.registry.clone(), config.limits);
         self.background(own.watch(times.clone(), config.data_dir.join("log")));
         let etcd = EtcdServices::new(consensus, Arc::<KeyspaceDirectory>::clone(&directory), config.limits);
         let served = ClientServices {
@@ -337,7 +337,7 @@ impl Store {
         let server = ClientServer::new(served, &tls).timed_by(times);
         let server = server.allowing(config.access.cors.clone(), config.access.host_whitelist.clone());
         let server = server.with_keyspace_metrics(config.keyspace_metrics.then_some(config.limits));
-        let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.trail));
+        let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.audit_log));
         self.background(writer.run(server.inside(AUDIT_NAME)));
         let page = self.console(&server, &tls);
         let serve = |listener, tls, pages| {
@@ -346,17 +346,18 @@ impl Store {
         };
         if let Some(listener) = metrics {
             let has_console = !config.no_console && console.is_none();
-            let beside = if has_console { page.routes(Reach::Wider) } else { Router::new() };
-            serve(listener, None, pages.merge(beside));
+            let console_routes =
+                if has_console { page.routes(ListenerExposure::Wider) } else { Router::new() };
+            serve(listener, None, pages.merge(console_routes));
         }
         if let Some(listener) = console {
-            serve(listener, tls.clients.clone(), page.routes(Reach::AsClients));
+            serve(listener, tls.clients.clone(), page.routes(ListenerExposure::AsClients));
         }
         self.background(tls.watch());
         self.background(self.exposure.clone().log_token_expiry());
         self.background(server.run_distributed_limits());
-        for door in clients {
-            self.spawn(self.tasks.lasting(server.clone().run(door, self.stop.clone())));
+        for listener in clients {
+            self.spawn(self.tasks.lasting(server.clone().run(listener, self.stop.clone())));
         }
         Ok(())
     }
@@ -364,12 +365,16 @@ impl Store {
     /// Builds the web console, which calls the API with its users' own permissions.
     fn console(&self, server: &ClientServer, tls: &Tls) -> Console {
         let config = &self.config;
-        let told = [&config.advertise_client, &config.advertise_peer];
+        let advertised = [&config.advertise_client, &config.advertise_peer];
         let parts = Parts {
             store: self.header.store.0,
             service: server.in_process(),
             dialer: tls.stores.clone(),
-            names: told.into_iter().chain(&config.listen_console).map(|a| a.host().to_owned()).collect(),
+            names: advertised
+                .into_iter()
+                .chain(&config.listen_console)
+                .map(|a| a.host().to_owned())
+                .collect(),
             asks_for_certificates: config.tls.client_auth,
             admin_is_apart: !config.listen_admin.is_empty(),
         };
@@ -384,9 +389,9 @@ impl Store {
     /// Starts exporting request traces to the `--otlp` collector, if one is configured.
     fn traces(&self) -> anyhow::Result<Option<Traces>> {
         let Some(collector) = &self.config.otlp else { return Ok(None) };
-        let (traces, telling) =
+        let (traces, exporter) =
             Traces::start(collector, &self.header.name, random_u64()?).context("--otlp")?;
-        self.background(telling);
+        self.background(exporter);
         Ok(Some(traces))
     }
 
@@ -422,7 +427,7 @@ impl Store {
             self.stages.reached(Stage::Serves, Duration::MAX).await;
         }
         if let Some(name) = &self.config.access.initial_admin {
-            self.trail.add_first_admin(name).await;
+            self.audit_log.add_first_admin(name).await;
         }
         for warning in self.exposure.warnings() {
             tracing::warn!("{warning}");
@@ -473,13 +478,14 @@ impl Store {
         };
         self.background(reporter.run());
         self.spawn(comparer.run(self.stop.clone()));
-        self.background(states::look_after(engine.clone(), node.clone()));
+        self.background(states::monitor_engine(engine.clone(), node.clone()));
         // When a store forwards a request, it signs the client's identity with a cluster-wide secret. The
         // secret is needed only with client certificates, a separate admin listener, or logins.
-        let vouches = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
+        let forwards_identities = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
         let (secret, mut operators) = (keep_secret(node.clone(), registry.clone()), registry.clone());
         self.background(async move {
-            let is_needed = |registry: &Arc<Registry>| vouches || registry.operators.ask_for_login();
+            let is_needed =
+                |registry: &Arc<Registry>| forwards_identities || registry.operators.ask_for_login();
             let is_needed = operators.wait_for(is_needed).await.is_ok();
             if is_needed {
                 secret.await;

@@ -81,9 +81,10 @@ async fn release_free_memory() -> Infallible {
 /// and apply entries, and the kernel's network stack, need the other half. More workers only move tasks between threads
 /// (measured: a third more CPU per write on a busy two-core machine).
 fn worker_threads() -> usize {
-    let told = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
+    let configured =
+        std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    told.unwrap_or_else(|| cores.div_ceil(2))
+    configured.unwrap_or_else(|| cores.div_ceil(2))
 }
 
 /// Ensures that this process does not outlive its parent, even if the parent is killed.

@@ -19,9 +19,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use crate::certificate::{PeerCertificate, validity};
-use crate::connection_limit::{ConnectionSlot, Places};
+use crate::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::connection_state::ConnectionState;
-use crate::eviction::Tenure;
+use crate::eviction::EvictionHandle;
 use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
 use crate::trust::{BoundCredential, Verifier};
@@ -99,16 +99,16 @@ pub fn accept(
     listener: TcpListener,
     tls: Option<ServerTls>,
 ) -> impl Stream<Item = io::Result<ClientStream>> + Send + Unpin + 'static {
-    accept_within(listener, tls, Places::new(usize::MAX))
+    accept_within(listener, tls, ConnectionLimit::new(usize::MAX))
 }
 
-/// Like [`accept`], but with at most as many open connections as the limit `places` allows.
+/// Like [`accept`], but with at most as many open connections as the limit `limit` allows.
 pub fn accept_within(
     listener: TcpListener,
     tls: Option<ServerTls>,
-    places: Arc<Places>,
+    limit: Arc<ConnectionLimit>,
 ) -> impl Stream<Item = io::Result<ClientStream>> + Send + Unpin + 'static {
-    accept_until(listener, tls, places, std::future::pending())
+    accept_until(listener, tls, limit, std::future::pending())
 }
 
 /// Like [`accept_within`], until `stop`. The listener then closes, and the stream ends after yielding the connections in the
@@ -117,18 +117,18 @@ pub fn accept_within(
 pub fn accept_until(
     listener: TcpListener,
     tls: Option<ServerTls>,
-    places: Arc<Places>,
+    limit: Arc<ConnectionLimit>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> impl Stream<Item = io::Result<ClientStream>> + Send + Unpin + 'static {
     let (ready, accepted) = mpsc::channel(16);
-    tokio::spawn(accept_all(listener, tls, places, ready, stop));
+    tokio::spawn(accept_all(listener, tls, limit, ready, stop));
     ReceiverStream::new(accepted)
 }
 
 /// Like [`accept_within`], for a Unix socket. It uses no TLS, because the traffic stays on the machine.
 pub fn accept_local(
     listener: UnixListener,
-    places: Arc<Places>,
+    limit: Arc<ConnectionLimit>,
 ) -> impl Stream<Item = io::Result<ClientStream>> + Send + Unpin + 'static {
     let (ready, accepted) = mpsc::channel(16);
     tokio::spawn(async move {
@@ -146,7 +146,7 @@ pub fn accept_local(
                     continue;
                 }
             };
-            let Some(slot) = places.admit(None).await else { continue };
+            let Some(slot) = limit.admit(None).await else { continue };
             let own = rustix::process::geteuid().as_raw();
             let is_own_user = socket.peer_cred().is_ok_and(|peer| peer.uid() == own || peer.uid() == 0);
             let info = ConnectionInfo { is_own_user, ..ConnectionInfo::default() };
@@ -161,7 +161,7 @@ pub fn accept_local(
 async fn accept_all(
     listener: TcpListener,
     tls: Option<ServerTls>,
-    places: Arc<Places>,
+    limit: Arc<ConnectionLimit>,
     ready: mpsc::Sender<io::Result<ClientStream>>,
     stop: impl Future<Output = ()> + Send,
 ) {
@@ -194,8 +194,8 @@ async fn accept_all(
                 continue;
             }
         };
-        let Some(mut slot) = places.admit(Some(remote.ip())).await else {
-            full.log(Some(remote), &format!("the limit is {}", places.max()));
+        let Some(mut slot) = limit.admit(Some(remote.ip())).await else {
+            full.log(Some(remote), &format!("the limit is {}", limit.max()));
             continue;
         };
         // Disable Nagle's algorithm, or small responses would wait for delayed ACKs. Errors are ignored: if
@@ -362,8 +362,8 @@ impl ClientStream {
     /// Returns the handle with which the server can exempt this connection from eviction, if its listener
     /// [evicts](Places::evicting) connections when it is full.
     #[must_use]
-    pub fn tenure(&self) -> Option<Arc<Tenure>> {
-        self.slot.tenure()
+    pub fn eviction_handle(&self) -> Option<Arc<EvictionHandle>> {
+        self.slot.eviction_handle()
     }
 
     fn check_evicted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use crate::eviction::{Candidates, Eviction, Tenure};
+use crate::eviction::{Candidates, Eviction, EvictionHandle};
 
 /// The time that a new connection waits for an evicted one to close.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(250);
@@ -17,7 +17,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(250);
 /// A connection limit, shared by one or more listeners. A connection over the limit is closed at once, so that its client
 /// can try another server. In the kernel's accept queue it would look like a working connection.
 #[derive(Debug)]
-pub struct Places {
+pub struct ConnectionLimit {
     max: usize,
     open: AtomicUsize,
     refused: AtomicU64,
@@ -27,14 +27,14 @@ pub struct Places {
     released: Notify,
 }
 
-impl Places {
+impl ConnectionLimit {
     /// Creates a limit of `max` concurrent connections.
     #[must_use]
     pub fn new(max: usize) -> Arc<Self> {
         Self::with_candidates(max, None)
     }
 
-    /// Like [`Places::new`], but a full listener closes an older connection to accept a new one. See [`Tenure`].
+    /// Like [`ConnectionLimit::new`], but a full listener closes an older connection to accept a new one. See [`EvictionHandle`].
     #[must_use]
     pub fn evicting(max: usize) -> Arc<Self> {
         Self::with_candidates(max, Some(Arc::default()))
@@ -103,11 +103,11 @@ impl Places {
 
 /// A connection's slot in the connection limit, held for as long as the connection is open.
 #[derive(Debug)]
-pub(crate) struct ConnectionSlot(Arc<Places>, Option<Eviction>);
+pub(crate) struct ConnectionSlot(Arc<ConnectionLimit>, Option<Eviction>);
 
 impl ConnectionSlot {
-    pub(crate) fn tenure(&self) -> Option<Arc<Tenure>> {
-        self.1.as_ref().map(|eviction| Arc::clone(&eviction.tenure))
+    pub(crate) fn eviction_handle(&self) -> Option<Arc<EvictionHandle>> {
+        self.1.as_ref().map(|eviction| Arc::clone(&eviction.eviction_handle))
     }
 
     /// Ready when the connection has to be closed for a new one.
@@ -129,13 +129,13 @@ mod tests {
 
     #[test]
     fn slots_are_released() {
-        let places = Places::new(2);
-        let (first, second) = (places.take(), places.take());
-        assert!(first.is_some() && second.is_some() && places.take().is_none());
-        assert_eq!((places.open(), places.refused()), (2, 1));
-        assert!(places.refused_within(Duration::from_secs(60)));
+        let limit = ConnectionLimit::new(2);
+        let (first, second) = (limit.take(), limit.take());
+        assert!(first.is_some() && second.is_some() && limit.take().is_none());
+        assert_eq!((limit.open(), limit.refused()), (2, 1));
+        assert!(limit.refused_within(Duration::from_secs(60)));
         drop(first);
-        assert!(places.take().is_some());
-        assert_eq!((places.open(), places.refused()), (1, 1));
+        assert!(limit.take().is_some());
+        assert_eq!((limit.open(), limit.refused()), (1, 1));
     }
 }

@@ -1,7 +1,12 @@
 //! Former names of public items, kept so that existing programs still compile.
 
+use std::sync::Arc;
+
+use crate::accept::ClientStream;
 use crate::coalesce::{Coalesced, Flusher, coalesce_writes};
+use crate::connection_limit::ConnectionLimit;
 use crate::connection_state::ConnectionState;
+use crate::eviction::EvictionHandle;
 
 /// Former name of [`ConnectionState`].
 #[deprecated(note = "renamed to `ConnectionState`")]
@@ -19,4 +24,18 @@ pub type Outlet<T> = Flusher<T>;
 #[deprecated(note = "renamed to `coalesce_writes`")]
 pub fn gather<T>(io: T) -> (Coalesced<T>, Flusher<T>) {
     coalesce_writes(io)
+}
+
+/// Former name of [`ConnectionLimit`].
+pub type Places = ConnectionLimit;
+
+/// Former name of [`EvictionHandle`].
+pub type Tenure = EvictionHandle;
+
+impl ClientStream {
+    /// Former name of [`Self::eviction_handle`].
+    #[must_use]
+    pub fn tenure(&self) -> Option<Arc<EvictionHandle>> {
+        self.eviction_handle()
+    }
 }

@@ -66,9 +66,13 @@ impl Candidates {
         state.arrivals += 1;
         let arrival = state.arrivals;
         state.edit(source, |connections| connections.insert((false, arrival), evict));
-        let tenure =
-            Tenure { candidates: Arc::clone(self), source, arrival, is_active: AtomicBool::new(false) };
-        Eviction { tenure: Arc::new(tenure), signal: Some(evicted), is_evicted: false }
+        let eviction_handle = EvictionHandle {
+            candidates: Arc::clone(self),
+            source,
+            arrival,
+            is_active: AtomicBool::new(false),
+        };
+        Eviction { eviction_handle: Arc::new(eviction_handle), signal: Some(evicted), is_evicted: false }
     }
 
     /// Evicts a connection of the client address that has the most evictable connections: its oldest one
@@ -82,14 +86,14 @@ impl Candidates {
 
 /// The handle by which a server keeps one connection of an [evicting](crate::Places::evicting) listener from being evicted.
 #[derive(Debug)]
-pub struct Tenure {
+pub struct EvictionHandle {
     candidates: Arc<Candidates>,
     source: u64,
     arrival: u64,
     is_active: AtomicBool,
 }
 
-impl Tenure {
+impl EvictionHandle {
     /// Returns a number that is equal for all connections from one IPv4 address or IPv6 /64 network.
     #[must_use]
     pub fn source(&self) -> u64 {
@@ -117,10 +121,10 @@ impl Tenure {
 }
 
 /// The receiver for the signal that a connection has been evicted and must close. The connection holds it,
-/// while the server holds the matching [`Tenure`] handle.
+/// while the server holds the matching [`EvictionHandle`] handle.
 #[derive(Debug)]
 pub(crate) struct Eviction {
-    pub(crate) tenure: Arc<Tenure>,
+    pub(crate) eviction_handle: Arc<EvictionHandle>,
     /// Fires when the connection is evicted. `None` once that has happened or the connection is exempt from
     /// eviction.
     signal: Option<oneshot::Receiver<()>>,
@@ -141,7 +145,7 @@ impl Eviction {
 impl Drop for Eviction {
     fn drop(&mut self) {
         // The connection is closing, so remove it from the eviction candidates.
-        self.tenure.protect();
+        self.eviction_handle.protect();
     }
 }
 
@@ -157,8 +161,8 @@ mod tests {
         let addresses =
             ["10.0.0.9", "2001:db8::1", "2001:db8::2", "2001:db8::3", "2001:db8::4", "2001:db8::5"];
         let mut open = addresses.map(|address| candidates.add(address.parse().unwrap()));
-        open[1].tenure.protect();
-        open[2].tenure.mark_active();
+        open[1].eviction_handle.protect();
+        open[2].eviction_handle.mark_active();
         let mut evicted = || {
             assert!(candidates.evict());
             let mut cx = Context::from_waker(Waker::noop());

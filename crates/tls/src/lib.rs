@@ -23,7 +23,7 @@
 //! # }
 //! ```
 //!
-//! Listeners also guard against unused connections: [`Places`] limits their number, a client has ten seconds to send its
+//! Listeners also guard against unused connections: [`ConnectionLimit`] limits their number, a client has ten seconds to send its
 //! preface or first request header, and TCP keep-alive detects dead clients.
 //!
 //! TLS 1.2 and 1.3 come from rustls with ring. HTTP/2 is advertised (ALPN `h2`), which gRPC clients require.
@@ -53,10 +53,10 @@ pub use certificate::PeerCertificate;
 pub use channel::{channel, channel_over, lazy_channel, local_channel};
 pub use coalesce::{Coalesced, Flusher, coalesce_writes};
 pub use connect::{ClientTls, ConnectError, Stream, connector, dial, local_connector};
-pub use connection_limit::Places;
+pub use connection_limit::ConnectionLimit;
 pub use connection_state::ConnectionState;
 pub use deprecated::*;
-pub use eviction::Tenure;
+pub use eviction::EvictionHandle;
 pub use files::{Certificate, TlsError};
 pub use reload::{Reloader, ServerTls, watch};
 pub use summary::{Sha256, Summary};

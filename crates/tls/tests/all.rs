@@ -1,4 +1,4 @@
 //! Tests of handshakes and connection limits.
 
+mod connection_limit;
 mod handshakes;
-mod places;

@@ -51,19 +51,19 @@ pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
     let per_second = (scene.bytes_on_links().await? - bytes) / before.seconds;
     println!("before: {before}; {:.1} MB/s on the links", per_second / 1e6);
 
-    let patience = Duration::from_secs(arguments.moves_max);
+    let timeout = Duration::from_secs(arguments.moves_max);
     let mut verdict = Verdict::default();
     let index = cluster.add_joining()?;
     cluster.spawn(index)?;
     cluster.wait_store(index).await?;
     scene.calls.push(cluster.stores[index].client.clone());
-    let joined = scene.measure("a fourth store joins", &mut load, per_second, patience, STORES + 1).await?;
+    let joined = scene.measure("a fourth store joins", &mut load, per_second, timeout, STORES + 1).await?;
     verdict.at_most("p99 while it joins / before", ratio(&joined, &before), P99_RATIO_MAX);
 
     let calm = load.watch(length / 4).await;
     println!("between: {calm}");
     scene.watched.kick_store(KickStoreRequest { store: cluster.stores[0].name.clone() }).await?;
-    let kicked = scene.measure("the first store is kicked", &mut load, per_second, patience, STORES).await?;
+    let kicked = scene.measure("the first store is kicked", &mut load, per_second, timeout, STORES).await?;
     verdict.at_most("p99 while it is kicked / before", ratio(&kicked, &before), P99_RATIO_MAX);
     verdict.at_least("live voters of each group", scene.least as f64, STORES as f64);
     verdict.at_most(
@@ -97,7 +97,7 @@ impl Observer {
         what: &str,
         load: &mut Load,
         per_second: f64,
-        patience: Duration,
+        timeout: Duration,
         stores: usize,
     ) -> anyhow::Result<Figures> {
         let _ = load.take();
@@ -105,8 +105,8 @@ impl Observer {
         let (mut last, mut under_way, mut most) = (Instant::now(), 0, 0);
         let mut end = Instant::now();
         while last.elapsed() < SETTLE_PERIOD {
-            if start.elapsed() > patience {
-                bail!("{what}: replicas still move after {patience:?}");
+            if start.elapsed() > timeout {
+                bail!("{what}: replicas still move after {timeout:?}");
             }
             let there = self.watched.list_stores(ListStoresRequest {}).await?.into_inner().stores;
             let moves = self.poll(&there).await?;

@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Status};
 
 use crate::bulk::Answers;
-use crate::{AdminService, PATIENCE};
+use crate::{AdminService, LEADER_TIMEOUT};
 
 /// Limits the keyspaces that are saved concurrently: each stream holds a thread and a snapshot of the
 /// key-value engine. Further calls wait.
@@ -142,7 +142,7 @@ impl AdminService {
                 tokio::time::sleep(POLL).await;
             }
         };
-        tokio::time::timeout(PATIENCE, ready).await.map_err(|_elapsed| {
+        tokio::time::timeout(LEADER_TIMEOUT, ready).await.map_err(|_elapsed| {
             Status::unavailable(format!(
                 "the keyspace {:?} has no quorum or is not open yet; try again",
                 record.name

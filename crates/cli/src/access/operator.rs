@@ -444,7 +444,7 @@ async fn remove(name: String, open_to_all: bool, global: &Global) -> anyhow::Res
 
 async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::Result<()> {
     #[derive(Serialize)]
-    struct Made {
+    struct IssuedToken {
         operator: String,
         #[serde(flatten)]
         token: NewTokenRow,
@@ -455,7 +455,7 @@ async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::R
         OperatorsClient::new(channel).add_token(request.clone()).await
     });
     done.await.map_err(|error| pending.failed(error))?;
-    let made = Made { operator: request.operator, token: pending.row() };
+    let made = IssuedToken { operator: request.operator, token: pending.row() };
     let text =
         global.output.text(&made, |made| format!("{} has a new token; {}", made.operator, made.token))?;
     pending.print_or_revoke(&text, global).await

@@ -6,21 +6,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use pontoon_archive::{BackupLocation, Until};
-use pontoon_bucket::{Bucket, Key, Place};
+use pontoon_bucket::{Bucket, BucketUrl, Key};
 use pontoon_cluster::UsageError;
 
 /// A directory, or an object storage URL.
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     Directory(PathBuf),
-    Storage(Place),
+    Storage(BucketUrl),
 }
 
 impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if Place::is_meant(text) { text.parse().map(Self::Storage) } else { Ok(Self::Directory(text.into())) }
+        if BucketUrl::is_meant(text) {
+            text.parse().map(Self::Storage)
+        } else {
+            Ok(Self::Directory(text.into()))
+        }
     }
 }
 

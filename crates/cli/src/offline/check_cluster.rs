@@ -74,7 +74,7 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
     }
     let Findings { groups, events, entries, violations } = check(&records);
     let name = |id: GroupId| names.get(&id).map(|(name, _)| name.clone());
-    let mut told: Vec<_> = violations.iter().map(|v| violation(v, &stores, name(v.group))).collect();
+    let mut lines: Vec<_> = violations.iter().map(|v| violation(v, &stores, name(v.group))).collect();
     for (n, refused) in records.into_iter().enumerate().filter_map(|(n, store)| Some((n, refused(store)?))) {
         let group = match &refused {
             OpenError::Group { group, .. } => Some(GroupId(*group)),
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
             continue;
         }
         let Some(group) = group else { return Err(UsageError::new(one_line(&refused.into())).into()) };
-        told.push(ViolationDocument {
+        lines.push(ViolationDocument {
             rule: "recovery".to_owned(),
             store: stores[n].store,
             name: stores[n].name.clone(),
@@ -99,8 +99,8 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
             what: one_line(&refused.into()),
         });
     }
-    let found = told.len();
-    let document = Document { stores, groups, events, entries, violations: told };
+    let found = lines.len();
+    let document = Document { stores, groups, events, entries, violations: lines };
     global.output.print(&document, text)?;
     if found == 0 {
         return Ok(ExitCode::SUCCESS);
@@ -161,7 +161,7 @@ fn violation(violation: &Violation, stores: &[StoreDocument], group: Option<Stri
 }
 
 fn text(document: &Document) -> String {
-    let looked_at = format!(
+    let checked = format!(
         "{} stores, {} groups, {} events and {} entries of their records",
         document.stores.len(),
         document.groups,
@@ -169,7 +169,7 @@ fn text(document: &Document) -> String {
         document.entries
     );
     if document.violations.is_empty() {
-        return format!("no violation in {looked_at}");
+        return format!("no violation in {checked}");
     }
     let rows = document.violations.iter().map(|v| {
         vec![
@@ -182,5 +182,5 @@ fn text(document: &Document) -> String {
         ]
     });
     let rows = table(&["rule", "store", "group", "index>", "term>", "what"], rows);
-    format!("{rows}\n{} violations in {looked_at}", document.violations.len())
+    format!("{rows}\n{} violations in {checked}", document.violations.len())
 }

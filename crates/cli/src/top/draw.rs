@@ -12,7 +12,7 @@ use crate::screen::{self, Size};
 use crate::status::overview::{STORES_MAX, micros, rate, stores};
 
 /// A line and its style.
-pub(super) type Line = (Option<Tone>, String);
+pub(super) type StyledLine = (Option<Tone>, String);
 
 /// Recomputes latencies and rates over the time since the previous sample, instead of the last minute.
 pub(super) fn since(before: &HealthResponse, now: &mut HealthResponse) {
@@ -35,7 +35,7 @@ pub(super) fn since(before: &HealthResponse, now: &mut HealthResponse) {
 }
 
 /// The cluster's health in one line.
-fn verdict(problems: &[Problem]) -> Line {
+fn verdict(problems: &[Problem]) -> StyledLine {
     match problems.first() {
         Some(worst) if !is_healthy(problems) => {
             let tone = if worst.severity == Severity::Down { Tone::Bad } else { Tone::Warning };
@@ -72,7 +72,7 @@ pub(super) fn lines(
     page: &Page,
     view: &mut View,
     rows: usize,
-) -> Vec<Line> {
+) -> Vec<StyledLine> {
     let mut lines = vec![verdict(problems), (None, totals(health, page)), (None, String::new())];
     for (n, line) in stores(health, STORES_MAX).lines().enumerate() {
         let tone = if n == 0 { Some(Tone::Strong) } else { line.contains("  DOWN  ").then_some(Tone::Bad) };
@@ -111,9 +111,9 @@ fn footer(view: &View, shown: usize, all: usize) -> String {
 }
 
 /// Renders a frame that overwrites the previous one line by line, to avoid flicker.
-pub(super) fn frame(lines: &[Line], size: Option<Size>, paint: Paint) -> String {
+pub(super) fn frame(lines: &[StyledLine], size: Option<Size>, paint: Paint) -> String {
     let columns = size.map_or(usize::MAX, |size| size.columns);
-    let draw = |(tone, line): &Line| {
+    let draw = |(tone, line): &StyledLine| {
         let line = screen::clip(line, columns);
         tone.map_or_else(|| line.clone(), |tone| paint.text(tone, &line)) + CLEAR_LINE
     };

@@ -38,7 +38,7 @@ impl Sort {
 
 /// The effect of a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pressed {
+pub(super) enum KeyAction {
     Quit,
     /// The screen needs a redraw.
     Changed,
@@ -58,20 +58,20 @@ pub(super) struct View {
 
 impl View {
     /// Handles a key press. `page` is the scroll distance of `PageUp` and `PageDown`.
-    pub(super) fn press(&mut self, key: Key, page: usize) -> Pressed {
+    pub(super) fn press(&mut self, key: Key, page: usize) -> KeyAction {
         match key {
             Key::Enter => self.typing = false,
             Key::Escape if self.typing || !self.filter.is_empty() => {
                 (self.typing, self.offset) = (false, 0);
                 self.filter.clear();
             }
-            Key::Escape => return Pressed::Quit,
+            Key::Escape => return KeyAction::Quit,
             Key::Backspace if self.typing => _ = self.filter.pop(),
             Key::Char(c) if self.typing => {
                 self.filter.push(c);
                 self.offset = 0;
             }
-            Key::Char('q') => return Pressed::Quit,
+            Key::Char('q') => return KeyAction::Quit,
             Key::Char('s') => (self.sort, self.offset) = (self.sort.next(), 0),
             Key::Char('r') => (self.reversed, self.offset) = (!self.reversed, 0),
             Key::Char('/') => self.typing = true,
@@ -81,7 +81,7 @@ impl View {
             Key::PageDown | Key::Char(' ') => self.offset += page,
             Key::Char(_) | Key::Backspace => {}
         }
-        Pressed::Changed
+        KeyAction::Changed
     }
 
     /// Returns the visible groups, at most `page`, and the number of groups that match the filter.
@@ -144,11 +144,11 @@ mod tests {
         view.press(Key::PageDown, 2);
         assert_eq!(shown(&mut view, 2), "ab b of 3", "not beyond the end");
         for key in [Key::Char('/'), Key::Char('q'), Key::Backspace, Key::Char('b'), Key::Enter] {
-            assert_eq!(view.press(key, 2), Pressed::Changed);
+            assert_eq!(view.press(key, 2), KeyAction::Changed);
         }
         assert_eq!(shown(&mut view, 2), "ab b of 2");
-        assert_eq!(view.press(Key::Escape, 2), Pressed::Changed, "it clears the filter first");
+        assert_eq!(view.press(Key::Escape, 2), KeyAction::Changed, "it clears the filter first");
         assert_eq!(shown(&mut view, 9), "a ab b of 3");
-        assert_eq!(view.press(Key::Char('q'), 2), Pressed::Quit);
+        assert_eq!(view.press(Key::Char('q'), 2), KeyAction::Quit);
     }
 }

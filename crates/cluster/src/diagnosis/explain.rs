@@ -73,7 +73,7 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
 }
 
 fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let looks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 15] = [
+    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 15] = [
         no_majority,
         not_open,
         groups::broken_everywhere,
@@ -90,7 +90,7 @@ fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         slow_disks,
         queued,
     ];
-    looks.into_iter().find_map(|look| look(facts, group))
+    checks.into_iter().find_map(|look| look(facts, group))
 }
 
 /// Reports an unfinished restore from a backup as an outage, because the keyspace serves no requests until it

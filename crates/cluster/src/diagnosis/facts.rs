@@ -44,7 +44,7 @@ impl<'a> Facts<'a> {
     }
 
     /// Returns the stores that have a peer link to the queried store, but did not respond at their client address.
-    pub(super) fn mute(&self) -> Vec<u64> {
+    pub(super) fn unreachable_for_clients(&self) -> Vec<u64> {
         let older = |id: &u64| self.health.silent.iter().any(|other| other.store == *id && other.older);
         self.silent(true).into_iter().filter(|id| !older(id)).collect()
     }

@@ -8,8 +8,8 @@ use super::{Problem, Severity};
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let groups = &facts.health.unwell;
-    let of = |judge: fn(&Facts<'_>, &GroupHealth) -> Option<Problem>| -> Vec<Problem> {
-        groups.iter().filter_map(|group| judge(facts, group)).collect()
+    let of = |diagnose: fn(&Facts<'_>, &GroupHealth) -> Option<Problem>| -> Vec<Problem> {
+        groups.iter().filter_map(|group| diagnose(facts, group)).collect()
     };
     // The health response lists a limited number of unhealthy groups, so there may be more.
     let more = facts.health.unwell_total > groups.len() as u64;

@@ -24,7 +24,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         }
         problems.extend(missing.iter().map(|id| down(facts, *id, members)));
     }
-    problems.extend(facts.mute().into_iter().map(|id| mute(facts, id)));
+    problems.extend(facts.unreachable_for_clients().into_iter().map(|id| unreachable_for_clients(facts, id)));
     for store in facts.members().filter(|store| store.state() == StoreState::Fenced) {
         let why = store.fenced.clone().unwrap_or_default();
         let what = format!("{} is refused: its data directory is not the one it ran on last", store.name);
@@ -151,7 +151,7 @@ pub(super) fn some_of(names: &[String], total: u64) -> String {
     }
 }
 
-fn mute(facts: &Facts<'_>, id: u64) -> Problem {
+fn unreachable_for_clients(facts: &Facts<'_>, id: u64) -> Problem {
     let name = facts.name(id);
     let what = format!("{name} is connected to the other stores, but does not answer at its client address");
     let next = format!(

@@ -12,8 +12,8 @@ use crate::net::liveness::{leads, reached};
 
 /// Detects changes of leaders, members and stores by comparing them with the previous check.
 #[derive(Debug)]
-pub(crate) struct Survey {
-    last: Option<Seen>,
+pub(crate) struct ChangeDetector {
+    last: Option<Observation>,
     changed: ChangedGroups,
     with_extra_members: BTreeSet<GroupId>,
 }
@@ -21,19 +21,19 @@ pub(crate) struct Survey {
 /// The registry, leadership counters and reachable stores as of one check for changes of leaders, members and
 /// stores.
 #[derive(Debug)]
-struct Seen {
+struct Observation {
     registry: Arc<Registry>,
-    news: u64,
+    leadership_changes: u64,
     reached: BTreeSet<u64>,
     leads: BTreeMap<u64, usize>,
 }
 
-impl Seen {
+impl Observation {
     fn now(node: &Node, registry: &Arc<Registry>) -> Self {
         let links = node.transport().links();
         Self {
             registry: Arc::clone(registry),
-            news: node.leadership_changes(),
+            leadership_changes: node.leadership_changes(),
             reached: reached(&links),
             leads: leads(&links),
         }
@@ -41,18 +41,19 @@ impl Seen {
 
     fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.registry, &other.registry)
-            && (self.news, &self.reached, &self.leads) == (other.news, &other.reached, &other.leads)
+            && (self.leadership_changes, &self.reached, &self.leads)
+                == (other.leadership_changes, &other.reached, &other.leads)
     }
 }
 
-impl Survey {
+impl ChangeDetector {
     pub(crate) fn new(node: &Node) -> Self {
         Self { last: None, changed: node.changed_groups(), with_extra_members: BTreeSet::new() }
     }
 
     /// Checks the groups that have changed. Returns whether any leaders, members or stores have changed.
     pub(crate) fn refresh(&mut self, node: &Node, registry: &Arc<Registry>) -> bool {
-        let now = Seen::now(node, registry);
+        let now = Observation::now(node, registry);
         let mut groups: Vec<_> = self.changed.take().into_keys().chain([META_GROUP]).collect();
         if let Some(last) = self.last.as_ref().filter(|last| !Arc::ptr_eq(&last.registry, registry)) {
             let changes = registry.groups.changes_since(&last.registry.groups);

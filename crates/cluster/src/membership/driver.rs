@@ -22,12 +22,12 @@ use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId}
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::membership::change_detector::{Survey, has_more_members};
-use crate::membership::leader_balance::Spread;
-use crate::membership::move_throttle::MovePace;
+use crate::membership::change_detector::{ChangeDetector, has_more_members};
+use crate::membership::leader_balance::LeaderBalancer;
+use crate::membership::move_throttle::MoveThrottle;
 use crate::net::liveness::reached;
 use crate::placement::Downtime;
-use crate::placement::leaders::Steering;
+use crate::placement::leaders::LeaderPlacement;
 use crate::registry::change_registry;
 
 /// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
@@ -44,18 +44,18 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
-/// The throttle for the groups' membership changes: the adaptive pause between them (`MovePace`), driven by a
+/// The throttle for the groups' membership changes: the adaptive pause between them (`MoveThrottle`), driven by a
 /// real clock.
 struct StepThrottle {
     origin: Instant,
-    pace: MovePace,
+    pace: MoveThrottle,
     /// The time at which each replica was first seen to be marked for removal.
     draining: BTreeMap<(GroupId, ReplicaId), Instant>,
 }
 
 impl StepThrottle {
     fn new() -> Self {
-        Self { origin: Instant::now(), pace: MovePace::default(), draining: BTreeMap::new() }
+        Self { origin: Instant::now(), pace: MoveThrottle::default(), draining: BTreeMap::new() }
     }
 
     /// Returns whether a replica that is to be removed has had [`DRAIN_DELAY`] to finish its requests in
@@ -124,29 +124,29 @@ impl Members {
     }
 
     async fn follow(mut self, downtime: Downtime, stop: CancellationToken) {
-        let mut steering = Steering::default();
+        let mut leader_placement = LeaderPlacement::default();
         let mut ends = self.node.server_changes();
-        let mut spread = Spread::default();
+        let mut balancer = LeaderBalancer::default();
         let mut pace = StepThrottle::new();
-        let mut survey = Survey::new(&self.node);
+        let mut detector = ChangeDetector::new(&self.node);
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
             let is_busy = is_busy(&registry);
             pace.pass(&self.node, is_busy);
             pace.forget_removed(&registry);
-            let has_changed = survey.refresh(&self.node, &registry);
-            self.lead(&registry, survey.with_extra_members(), &mut pace).await;
+            let has_changed = detector.refresh(&self.node, &registry);
+            self.lead(&registry, detector.with_extra_members(), &mut pace).await;
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
             self.plan(&downtime).await;
-            if has_changed || steering.is_pending() {
-                steering.step(&self.node, &registry).await;
+            if has_changed || leader_placement.is_pending() {
+                leader_placement.step(&self.node, &registry).await;
             }
             if is_busy {
-                spread.wait();
-            } else if has_changed || spread.is_pending() {
-                spread.step(&self.node, &registry).await;
+                balancer.wait();
+            } else if has_changed || balancer.is_pending() {
+                balancer.step(&self.node, &registry).await;
             }
-            let pause = match (is_busy, steering.is_pending()) {
+            let pause = match (is_busy, leader_placement.is_pending()) {
                 (true, _) => pace.wait().min(BUSY_INTERVAL),
                 (false, true) => STEER_INTERVAL,
                 (false, false) => IDLE_INTERVAL,

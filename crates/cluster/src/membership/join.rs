@@ -46,20 +46,20 @@ const REMOTES_MAX: usize = 64;
 ///
 /// # Errors
 /// A store refuses permanently (exit code 2), or the directory cannot be written.
-pub fn ask_until_let_in<'a>(
+pub fn request_join<'a>(
     dir: &'a Path,
     client: &'a str,
     tls: Option<&'a ClientTls>,
     note: &'a mut JoinNote,
 ) -> BoxFuture<'a, anyhow::Result<()>> {
-    ask_with_token(dir, client, tls, None, note)
+    request_join_with_token(dir, client, tls, None, note)
 }
 
-/// Like [`ask_until_let_in`], and presents a join token if there is one.
+/// Like [`request_join`], and presents a join token if there is one.
 ///
 /// # Errors
-/// See [`ask_until_let_in`].
-pub fn ask_with_token<'a>(
+/// See [`request_join`].
+pub fn request_join_with_token<'a>(
     dir: &'a Path,
     client: &'a str,
     tls: Option<&'a ClientTls>,
@@ -77,7 +77,7 @@ async fn ask_all(
     note: &mut JoinNote,
 ) -> anyhow::Result<()> {
     let mut rounds = 0;
-    let mut last_said = String::new();
+    let mut last_logged = String::new();
     loop {
         let mut why = Vec::new();
         for address in note.remotes.clone() {
@@ -112,9 +112,9 @@ async fn ask_all(
             }
         }
         let why = why.join("; ");
-        if why != last_said || rounds % LOG_EVERY_ATTEMPTS == 0 {
+        if why != last_logged || rounds % LOG_EVERY_ATTEMPTS == 0 {
             tracing::warn!(why, "not admitted to the cluster yet: asking again each second");
-            last_said = why;
+            last_logged = why;
         }
         rounds += 1;
         tokio::time::sleep(RETRY_INTERVAL).await;

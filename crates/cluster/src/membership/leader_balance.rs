@@ -27,7 +27,7 @@ const COOL_DOWN_FACTOR: u32 = 20;
 
 /// The state that the leader balancer keeps between its checks of the stores' leader counts.
 #[derive(Debug, Default)]
-pub(crate) struct Spread {
+pub(crate) struct LeaderBalancer {
     imbalanced_checks: u32,
     cool_down_until: Option<Instant>,
     /// Whether a check of the leader balance was skipped, because the cool-down after the last scan of all
@@ -35,7 +35,7 @@ pub(crate) struct Spread {
     is_due: bool,
 }
 
-impl Spread {
+impl LeaderBalancer {
     /// Postpones the balancing of leaders in favour of more urgent work.
     pub(crate) fn wait(&mut self) {
         self.imbalanced_checks = 0;

@@ -23,16 +23,16 @@ const SWITCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Peer addresses from sources other than the registry, by store name.
 #[derive(Debug)]
-pub struct Whereabouts {
+pub struct AddressBook {
     /// The peer addresses from `--dial`, by store name. They override all other sources.
     fixed: BTreeMap<String, String>,
     /// The peer addresses from `--initial-cluster`, by store name.
     given: BTreeMap<String, String>,
     /// The stores that are currently dialled at their `--initial-cluster` address.
-    elsewhere: Mutex<BTreeSet<u64>>,
+    fallback: Mutex<BTreeSet<u64>>,
 }
 
-impl Whereabouts {
+impl AddressBook {
     /// Creates the address book from `--dial` (`fixed`) and `--initial-cluster` (`given`).
     #[must_use]
     pub fn new(fixed: &BTreeMap<String, HostPort>, given: &[NamedAddress]) -> Self {
@@ -40,7 +40,7 @@ impl Whereabouts {
         Self {
             fixed: fixed.iter().map(|(name, address)| (name.clone(), address.to_string())).collect(),
             given: given.map(|store| (store.name.clone(), store.address.to_string())).collect(),
-            elsewhere: Mutex::default(),
+            fallback: Mutex::default(),
         }
     }
 
@@ -48,11 +48,11 @@ impl Whereabouts {
     /// overrides the registry, which a moved store can update only once its peers reach it.
     pub fn of(&self, store: &StoreRecord, advertised: Option<&String>) -> String {
         let advertised = advertised.filter(|a| a.parse::<HostPort>().is_ok_and(|a| !a.is_unspecified()));
-        let elsewhere = || {
-            let turns = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-            self.given.get(&store.name).filter(|_| turns.contains(&store.store))
+        let fallback = || {
+            let on_fallback = self.fallback.lock().unwrap_or_else(PoisonError::into_inner);
+            self.given.get(&store.name).filter(|_| on_fallback.contains(&store.store))
         };
-        let known = self.fixed.get(&store.name).or(advertised).or_else(elsewhere);
+        let known = self.fixed.get(&store.name).or(advertised).or_else(fallback);
         known.unwrap_or(&store.peer_address).clone()
     }
 
@@ -65,20 +65,20 @@ impl Whereabouts {
 
     /// Switches between dialling the store at its registered address and at its `--initial-cluster` address.
     fn switch_address(&self, store: u64) {
-        let mut turns = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        if !turns.remove(&store) {
-            turns.insert(store);
+        let mut on_fallback = self.fallback.lock().unwrap_or_else(PoisonError::into_inner);
+        if !on_fallback.remove(&store) {
+            on_fallback.insert(store);
         }
     }
 }
 
 /// Runs forever. Dials each unreachable store alternately at its registered address and at its
 /// `--initial-cluster` address.
-pub async fn seek(
+pub async fn alternate_addresses(
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
     advertised: watch::Receiver<BTreeMap<StoreId, String>>,
-    whereabouts: Arc<Whereabouts>,
+    address_book: Arc<AddressBook>,
 ) {
     loop {
         tokio::time::sleep(SWITCH_INTERVAL).await;
@@ -94,9 +94,10 @@ pub async fn seek(
                 && store.state() != StoreState::Reserved
                 && !node.is_removed(store.id());
             let advertised = advertised.borrow().get(&store.id()).cloned();
-            if is_peer && advertised.is_none() && whereabouts.has_two_addresses(store) && !is_reached(store) {
-                whereabouts.switch_address(store.store);
-                let address = whereabouts.of(store, None);
+            if is_peer && advertised.is_none() && address_book.has_two_addresses(store) && !is_reached(store)
+            {
+                address_book.switch_address(store.store);
+                let address = address_book.of(store, None);
                 tracing::info!(
                     name = store.name,
                     address,
@@ -115,10 +116,10 @@ mod tests {
     #[test]
     fn the_registered_and_configured_addresses_alternate_until_a_handshake() {
         let map = |name: &str, address: &str| BTreeMap::from([(name.to_owned(), address.to_owned())]);
-        let known = Whereabouts {
+        let known = AddressBook {
             fixed: map("n2", "fixed:1"),
             given: map("n1", "new:1"),
-            elsewhere: Mutex::default(),
+            fallback: Mutex::default(),
         };
         let store = |id, name: &str| StoreRecord {
             store: id,

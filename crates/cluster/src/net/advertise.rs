@@ -5,20 +5,20 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use crate::net::address::HostPort;
 
-/// Returns the address to advertise for the configured address `told`. If that is a wildcard address, its
+/// Returns the address to advertise for the configured address `configured`. If that is a wildcard address, its
 /// port is kept. Its host is replaced by that of `other` (an address known to be reachable), or else by this
 /// machine's outbound IP address.
-pub fn dialable(flag: &str, told: &HostPort, other: Option<&HostPort>) -> HostPort {
-    if !told.is_unspecified() {
-        return told.clone();
+pub fn advertised_address(flag: &str, configured: &HostPort, other: Option<&HostPort>) -> HostPort {
+    if !configured.is_unspecified() {
+        return configured.clone();
     }
     let other = other.filter(|other| !other.is_unspecified() && !other.is_loopback());
     let instead = match other {
-        Some(other) => other.with_port(told.port()),
-        None => HostPort::of_ip(own_address(), told.port()),
+        Some(other) => other.with_port(configured.port()),
+        None => HostPort::of_ip(own_address(), configured.port()),
     };
     tracing::warn!(
-        "{flag} is {told}, a wildcard address: advertising {instead} instead; set {flag} if this store is reached at another address"
+        "{flag} is {configured}, a wildcard address: advertising {instead} instead; set {flag} if this store is reached at another address"
     );
     instead
 }
@@ -43,14 +43,15 @@ mod tests {
     #[test]
     fn a_wildcard_address_is_never_advertised() {
         let address = |text: &str| text.parse::<HostPort>().expect(text);
-        let told =
-            |told: &str, other: &str| dialable("--f", &address(told), Some(&address(other))).to_string();
-        assert_eq!(told("h:1", "n1:2380"), "h:1");
-        assert_eq!(told("0.0.0.0:2379", "n1:2380"), "n1:2379");
-        assert_eq!(told("[::]:2379", "[2001:db8::7]:2380"), "[2001:db8::7]:2379");
+        let configured = |configured: &str, other: &str| {
+            advertised_address("--f", &address(configured), Some(&address(other))).to_string()
+        };
+        assert_eq!(configured("h:1", "n1:2380"), "h:1");
+        assert_eq!(configured("0.0.0.0:2379", "n1:2380"), "n1:2379");
+        assert_eq!(configured("[::]:2379", "[2001:db8::7]:2380"), "[2001:db8::7]:2379");
         for any in ["0.0.0.0:7", "[::]:7"] {
             for other in ["127.0.0.1:2380", "localhost:2380", "[::1]:2380", "0.0.0.0:2380"] {
-                let instead = address(&told(any, other));
+                let instead = address(&configured(any, other));
                 assert!(!instead.is_unspecified() && instead.port() == 7, "{any} {other}: {instead}");
             }
         }

@@ -24,8 +24,8 @@ pub fn reached(links: &[LinkStatus]) -> BTreeSet<u64> {
 
 /// Returns the number of groups that each other store last reported leading.
 pub fn leads(links: &[LinkStatus]) -> BTreeMap<u64, usize> {
-    let says = links.iter().filter(|link| link.leads > 0);
-    says.map(|link| (link.store.0, usize::try_from(link.leads).unwrap_or(usize::MAX))).collect()
+    let leading = links.iter().filter(|link| link.leads > 0);
+    leading.map(|link| (link.store.0, usize::try_from(link.leads).unwrap_or(usize::MAX))).collect()
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const PAUSE_FACTOR: u32 = 20;
 /// The state of the task that transfers away the leaderships that this store should not hold: its cool-down
 /// and each group's back-off.
 #[derive(Debug, Default)]
-pub(crate) struct Steering {
+pub(crate) struct LeaderPlacement {
     /// Set if a scan for leaderships on the wrong store was skipped, or if the last one found any.
     is_pending: bool,
     paused_until: Option<Instant>,
@@ -35,7 +35,7 @@ pub(crate) struct Steering {
     retries: BTreeMap<GroupId, (Instant, Duration)>,
 }
 
-impl Steering {
+impl LeaderPlacement {
     /// Returns whether leaderships may still be on the wrong store, so that `step` must run again even if
     /// nothing changes.
     pub(crate) fn is_pending(&self) -> bool {
@@ -131,22 +131,23 @@ mod tests {
 
     #[test]
     fn a_failing_handover_backs_off_and_starts_over_after_a_success() {
-        let (mut steering, start) = (Steering::default(), Instant::now());
+        let (mut leader_placement, start) = (LeaderPlacement::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let attempts: Vec<_> =
-            (0..200).filter(|second| !steering.take_due(&groups(1), at(*second)).is_empty()).collect();
+        let attempts: Vec<_> = (0..200)
+            .filter(|second| !leader_placement.take_due(&groups(1), at(*second)).is_empty())
+            .collect();
         assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
-        assert!(steering.take_due(&groups(0), at(200)).is_empty());
-        assert_eq!(steering.take_due(&groups(1), at(201)), [GroupId(0)]);
-        assert_eq!(steering.take_due(&groups(1), at(202)), [GroupId(0)]);
+        assert!(leader_placement.take_due(&groups(0), at(200)).is_empty());
+        assert_eq!(leader_placement.take_due(&groups(1), at(201)), [GroupId(0)]);
+        assert_eq!(leader_placement.take_due(&groups(1), at(202)), [GroupId(0)]);
     }
 
     #[test]
     fn groups_in_back_off_do_not_starve_the_others() {
-        let (mut steering, now) = (Steering::default(), Instant::now());
+        let (mut leader_placement, now) = (LeaderPlacement::default(), Instant::now());
         let all = groups(ATTEMPTS_MAX as u64 + 1);
-        assert_eq!(steering.take_due(&all, now).len(), ATTEMPTS_MAX);
-        assert_eq!(steering.take_due(&all, now), [GroupId(ATTEMPTS_MAX as u64)]);
+        assert_eq!(leader_placement.take_due(&all, now).len(), ATTEMPTS_MAX);
+        assert_eq!(leader_placement.take_due(&all, now), [GroupId(ATTEMPTS_MAX as u64)]);
     }
 
     #[test]

@@ -32,11 +32,11 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use self::agenda::Agenda;
-use self::verdict::{Verdict, judge};
+use self::schedule::Schedule;
+use self::verdict::{Verdict, majority_verdict};
 use crate::net::rpc;
 
-mod agenda;
+mod schedule;
 mod service;
 mod verdict;
 
@@ -192,7 +192,7 @@ impl ComparerState {
         let mut running = JoinSet::new();
         let mut busy = BTreeSet::new();
         let mut starts = Starts::default();
-        let (mut agenda, changed) = (Agenda::default(), self.node.changed_groups());
+        let (mut schedule, changed) = (Schedule::default(), self.node.changed_groups());
         let mut before = Arc::clone(&self.registry.borrow());
         let mut changes = self.registry.clone();
         changes.mark_changed();
@@ -209,13 +209,13 @@ impl ComparerState {
                 }
             }
             let registry = Arc::clone(&self.registry.borrow());
-            agenda.add(changed.take().into_keys());
+            schedule.add(changed.take().into_keys());
             if !Arc::ptr_eq(&before, &registry) {
-                agenda.add(
+                schedule.add(
                     registry.groups.changes_since(&before.groups).iter().map(|change| GroupId(change.group)),
                 );
                 if before.stores != registry.stores {
-                    agenda.add(compared.keys().copied());
+                    schedule.add(compared.keys().copied());
                 }
                 before = Arc::clone(&registry);
             }
@@ -223,7 +223,7 @@ impl ComparerState {
             for group in self.node.diverged_groups().into_keys().filter(|group| !self.leads(*group)) {
                 self.node.set_divergence(group, None);
             }
-            for (n, group) in (1_usize..).zip(agenda.take(Instant::now())) {
+            for (n, group) in (1_usize..).zip(schedule.take(Instant::now())) {
                 if n.is_multiple_of(GROUPS_PER_YIELD) {
                     tokio::task::yield_now().await;
                 }
@@ -244,7 +244,7 @@ impl ComparerState {
                 let (last, now) = (compared.get(&group), Instant::now());
                 if !about.is_due(last, now) {
                     if let Some(at) = last.and_then(|last| about.due_at(last)) {
-                        agenda.add_at(at, group);
+                        schedule.add_at(at, group);
                     }
                     continue;
                 }
@@ -258,7 +258,7 @@ impl ComparerState {
                 while running.len() >= CONCURRENCY_MAX {
                     tokio::select! {
                         () = stop.cancelled() => return,
-                        done = running.join_next() => agenda.add(note(done, &mut compared, &mut busy)),
+                        done = running.join_next() => schedule.add(note(done, &mut compared, &mut busy)),
                     }
                 }
                 busy.insert(group);
@@ -267,7 +267,7 @@ impl ComparerState {
                 tokio::time::sleep(START_DELAY).await;
             }
             while let Some(done) = running.try_join_next() {
-                agenda.add(note(Some(done), &mut compared, &mut busy));
+                schedule.add(note(Some(done), &mut compared, &mut busy));
             }
             if running.is_empty() {
                 self.lines().clear();
@@ -336,8 +336,8 @@ impl ComparerState {
         tracing::error!(%group, name = record.name, stores = names.join(","), %index, "{what}");
         self.node.set_divergence(group, Some(what.clone()));
         if wrong.contains(&self.node.store()) {
-            let heir = record.voters().map(|r| StoreId(r.store)).find(|store| !wrong.contains(store));
-            let replaced = match self.node.transfer_leadership(group, heir).await {
+            let successor = record.voters().map(|r| StoreId(r.store)).find(|store| !wrong.contains(store));
+            let replaced = match self.node.transfer_leadership(group, successor).await {
                 Ok(_) => self.node.replace_state(group, what).await,
                 Err(error) => Err(error),
             };
@@ -354,11 +354,11 @@ impl ComparerState {
                 replica_number: replica.number,
                 index: index.0,
             };
-            let told = match self.client(store) {
+            let response = match self.client(store) {
                 Some(mut client) => client.replace(request).await.map(drop).map_err(|e| e.to_string()),
                 None => Err("the store is not a known peer".to_owned()),
             };
-            if let Err(error) = told {
+            if let Err(error) = response {
                 tracing::warn!(%group, store = self.name_of(store), error, "cannot ask a store to replace its state");
             }
         }
@@ -374,7 +374,7 @@ impl ComparerState {
             let commit = self.node.progress(group)?.0;
             let index = LogIndex(commit.0 + ahead);
             match self.hashes(record, keyspace, index).await {
-                Ok(hashes) if self.leads(group) => return Some((judge(&voters, &hashes), index)),
+                Ok(hashes) if self.leads(group) => return Some((majority_verdict(&voters, &hashes), index)),
                 Ok(_) => return None,
                 Err(HashMiss::Passed) => {
                     let since = self.node.progress(group)?.0.0.saturating_sub(commit.0);

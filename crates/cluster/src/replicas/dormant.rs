@@ -116,7 +116,7 @@ impl Positions {
     /// Sends the log positions of this store's dormant replicas to all other stores. Completes when each
     /// store has received them or was removed.
     #[must_use]
-    pub fn tell_all(self) -> BoxFuture<'static, ()> {
+    pub fn send_to_all(self) -> BoxFuture<'static, ()> {
         async move {
             // Wait for a current registry, because the copy on disk may lack some stores.
             while self.node.dormant_count() > 0 && self.node.read_barrier(META_GROUP).await.is_err() {

@@ -19,13 +19,13 @@ use crate::replicas::reconcile::Reconciler;
 /// Replicas opened or destroyed per batch: enough to amortise a sync, and few enough that the first does not wait long.
 const BATCH_SIZE: usize = 256;
 
-static FORGOTTEN: LogDigest = LogDigest::new("destroying more deleted groups");
+static DELETED: LogDigest = LogDigest::new("destroying more deleted groups");
 static DESTROYED: LogDigest = LogDigest::new("destroying more removed replicas");
 static UNOPENED: LogDigest = LogDigest::new("more replicas cannot be opened");
 
 /// A replica that the registry places on this store and that is not open yet.
 #[derive(Clone)]
-struct Wanted {
+struct PendingReplica {
     record: GroupRecord,
     own: ReplicaId,
     /// Whether an earlier replica's state may remain, after a crash between deleting its log and deleting its state.
@@ -39,7 +39,7 @@ enum Action {
     /// Reconciling the group's local replica with the registry failed, and must be retried.
     Again,
     /// The local replica must be opened.
-    Opens(Box<Wanted>),
+    Opens(Box<PendingReplica>),
 }
 
 impl Reconciler {
@@ -106,7 +106,7 @@ impl Reconciler {
 
     /// Frees the disk space of deleted groups, and returns the groups to retry.
     async fn forget(&self, groups: Vec<GroupId>) -> Vec<u64> {
-        for group in groups.iter().filter(|_| FORGOTTEN.should_log()) {
+        for group in groups.iter().filter(|_| DELETED.should_log()) {
             tracing::info!(%group, "destroying a deleted group");
         }
         self.destroy(groups).await
@@ -192,11 +192,11 @@ impl Reconciler {
             return Action::Done;
         }
         let has_leftover = here.is_none() && destroyed.is_some();
-        Action::Opens(Box::new(Wanted { record: record.clone(), own, has_leftover }))
+        Action::Opens(Box::new(PendingReplica { record: record.clone(), own, has_leftover }))
     }
 
     /// Opens replicas, and returns the groups to retry.
-    fn open_all(&self, wanted: Vec<Wanted>) -> BoxFuture<'_, Vec<u64>> {
+    fn open_all(&self, wanted: Vec<PendingReplica>) -> BoxFuture<'_, Vec<u64>> {
         async move {
             if wanted.is_empty() {
                 return Vec::new();
@@ -210,7 +210,7 @@ impl Reconciler {
             };
             self.node.failures().reach(DriverStep::OpenReplica.after());
             let mut again = Vec::new();
-            for (Wanted { record, .. }, opened) in wanted.iter().zip(opened) {
+            for (PendingReplica { record, .. }, opened) in wanted.iter().zip(opened) {
                 let (group, store) = (record.id(), self.node.store());
                 match opened {
                     Ok(hosted) => {
@@ -233,8 +233,12 @@ impl Reconciler {
     }
 
     /// Opens the replicas one by one after a batch panicked, so that one bad replica does not block the others.
-    async fn open_after_panic(&self, panicked: &tokio::task::JoinError, wanted: Vec<Wanted>) -> Vec<u64> {
-        if let [Wanted { record, .. }] = &wanted[..] {
+    async fn open_after_panic(
+        &self,
+        panicked: &tokio::task::JoinError,
+        wanted: Vec<PendingReplica>,
+    ) -> Vec<u64> {
+        if let [PendingReplica { record, .. }] = &wanted[..] {
             tracing::error!(group = %record.id(), name = record.name, %panicked, "cannot open a replica");
             return vec![record.group];
         }
@@ -250,9 +254,9 @@ impl Reconciler {
 }
 
 /// Opens the state machines and their replicas. The results are in the order of `wanted`.
-fn open_replicas(engine: &Engine, node: &Node, wanted: &[Wanted]) -> Vec<anyhow::Result<Hosted>> {
+fn open_replicas(engine: &Engine, node: &Node, wanted: &[PendingReplica]) -> Vec<anyhow::Result<Hosted>> {
     let mut founding = Vec::new();
-    let machines = wanted.iter().map(|Wanted { record, own, has_leftover }| {
+    let machines = wanted.iter().map(|PendingReplica { record, own, has_leftover }| {
         let group = record.id();
         if *has_leftover {
             engine.destroy_keyspace(group)?;

@@ -22,17 +22,17 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::membership::join::JoinNote;
-use crate::net::address_book::Whereabouts;
+use crate::net::address_book::AddressBook;
 use crate::registry::change_registry;
 use crate::replicas::directory::KeyspaceDirectory;
-use crate::replicas::reopen_backoff::Revivals;
+use crate::replicas::reopen_backoff::ReopenBackoff;
 use crate::supervision::fatal_errors;
 
 /// The delay before a failed step of reconciling this store with the registry is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 static DESTROYED: LogDigest = LogDigest::new("destroying more orphaned states");
-static REVIVED: LogDigest = LogDigest::new("reopening more replicas whose state machines have failed");
+static REOPENED: LogDigest = LogDigest::new("reopening more replicas whose state machines have failed");
 
 /// The task that reconciles this store with the registry.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub struct Reconciler {
     /// This store's name, addresses and start counter, which it announces to the registry.
     pub own: StoreRecord,
     /// The peer address book.
-    pub whereabouts: Arc<Whereabouts>,
+    pub whereabouts: Arc<AddressBook>,
     /// The addresses that other stores advertise in their handshakes.
     pub advertised: watch::Receiver<BTreeMap<StoreId, String>>,
     /// This store's data directory.
@@ -56,7 +56,7 @@ pub struct Reconciler {
     /// The replicas here whose state machines have failed.
     pub stopped: watch::Receiver<BTreeSet<GroupId>>,
     /// The back-off for reopening those failed replicas.
-    pub revivals: Revivals,
+    pub revivals: ReopenBackoff,
     /// The progress of reconciliation.
     pub followed: Followed,
 }
@@ -73,7 +73,7 @@ pub struct Followed {
 }
 
 /// The result of a sweep for orphaned states: state-machine data whose replica has no Raft log.
-enum Swept {
+enum SweepResult {
     /// No orphaned state (state-machine data without a Raft log) is left.
     All,
     /// Some state-machine data belongs to groups that the local registry does not know yet, and is kept for
@@ -155,7 +155,7 @@ impl Reconciler {
                 complete = false;
                 continue;
             }
-            if REVIVED.should_log() {
+            if REOPENED.should_log() {
                 tracing::warn!(%group, "reopening a replica whose state machine has failed");
             }
             self.directory.closing(group);
@@ -195,11 +195,11 @@ impl Reconciler {
             self.directory.set_swept(false);
         } else if !self.directory.is_swept() {
             match self.forget_orphans(registry).await {
-                Swept::All => self.directory.set_swept(true),
+                SweepResult::All => self.directory.set_swept(true),
                 // Some states belong to groups that the local registry does not have yet. Learning of them
                 // changes the registry, which triggers another sweep.
-                Swept::TooNew => {}
-                Swept::Failed => return false,
+                SweepResult::TooNew => {}
+                SweepResult::Failed => return false,
             }
         }
         complete && self.announce(registry).await && self.followed.left.is_empty()
@@ -242,7 +242,7 @@ impl Reconciler {
 
     /// Destroys the state-machine data of replicas that have no Raft log and will not get one. Such data
     /// remains when the process dies while destroying or opening a replica.
-    async fn forget_orphans(&mut self, registry: &Registry) -> Swept {
+    async fn forget_orphans(&mut self, registry: &Registry) -> SweepResult {
         let engine = self.engine.clone();
         let log = self.node.log().clone();
         let without_log = move || {
@@ -255,12 +255,12 @@ impl Reconciler {
             Ok(Ok(groups)) => groups,
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot list the states of groups");
-                return Swept::Failed;
+                return SweepResult::Failed;
             }
             // The blocking task fails only while the runtime shuts down.
-            Err(_) => return Swept::Failed,
+            Err(_) => return SweepResult::Failed,
         };
-        let (mut swept, mut orphans) = (Swept::All, Vec::new());
+        let (mut swept, mut orphans) = (SweepResult::All, Vec::new());
         for group in states {
             let log = self.node.log();
             let is_orphan = match registry.groups.get(&group.0) {
@@ -273,7 +273,7 @@ impl Reconciler {
                 None if group.0 < registry.next_group => true,
                 // After a restart, the local registry may not know this group yet, so keep the group's data.
                 None => {
-                    swept = Swept::TooNew;
+                    swept = SweepResult::TooNew;
                     false
                 }
             };
@@ -289,7 +289,7 @@ impl Reconciler {
         }
         if let Err(error) = self.destroy_states(orphans.clone()).await {
             tracing::error!(groups = orphans.len(), error = format!("{error:#}"), "cannot destroy states");
-            return Swept::Failed;
+            return SweepResult::Failed;
         }
         for group in orphans {
             self.directory.destroyed(group);

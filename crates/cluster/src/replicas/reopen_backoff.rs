@@ -11,9 +11,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// For each failed replica, the time it was last reopened and its current back-off.
 #[derive(Debug, Default)]
-pub struct Revivals(BTreeMap<GroupId, (Instant, Duration)>);
+pub struct ReopenBackoff(BTreeMap<GroupId, (Instant, Duration)>);
 
-impl Revivals {
+impl ReopenBackoff {
     /// Returns whether a failed replica should be reopened now, and records the attempt if so.
     pub(crate) fn is_due(&mut self, group: GroupId, now: Instant) -> bool {
         // Drop the back-off of replicas that have not failed again for a while.
@@ -39,21 +39,21 @@ mod tests {
 
     #[test]
     fn a_replica_that_keeps_failing_backs_off() {
-        let (mut revivals, group, begin) = (Revivals::default(), GroupId(7), Instant::now());
+        let (mut backoff, group, begin) = (ReopenBackoff::default(), GroupId(7), Instant::now());
         let mut opened = Vec::new();
         for second in 0..300 {
             let now = begin + Duration::from_secs(second);
-            if revivals.is_due(group, now) {
+            if backoff.is_due(group, now) {
                 opened.push(second);
             }
         }
         assert_eq!(opened, [0, 1, 3, 7, 15, 31, 63, 123, 183, 243]);
-        assert!(revivals.has_failed_again(group));
-        assert!(revivals.is_due(GroupId(8), begin + Duration::from_secs(300)), "each for itself");
-        assert!(!revivals.has_failed_again(GroupId(8)));
+        assert!(backoff.has_failed_again(group));
+        assert!(backoff.is_due(GroupId(8), begin + Duration::from_secs(300)), "each for itself");
+        assert!(!backoff.has_failed_again(GroupId(8)));
         let later = begin + Duration::from_secs(3_000);
         assert!(
-            revivals.is_due(group, later) && revivals.is_due(group, later + BACKOFF_MIN),
+            backoff.is_due(group, later) && backoff.is_due(group, later + BACKOFF_MIN),
             "a new beginning"
         );
     }

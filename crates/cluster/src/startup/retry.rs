@@ -14,33 +14,33 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The deadline that all waits of one start share.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct StartupRetry {
     until: Instant,
 }
 
-impl Patience {
+impl StartupRetry {
     /// Starts the timeout that all retried start-up steps share.
     #[expect(clippy::new_without_default, reason = "it depends on when it is made")]
     pub fn new() -> Self {
         Self { until: Instant::now() + TIMEOUT }
     }
 
-    /// Retries `attempt` until it succeeds, `passes` says that its error is not transient, or the deadline expires.
+    /// Retries `attempt` until it succeeds, `is_transient` says that its error is not transient, or the deadline expires.
     ///
     /// # Errors
     /// Returns the error of the last attempt.
     pub async fn wait<T, E: Display>(
         self,
         mut attempt: impl AsyncFnMut() -> Result<T, E>,
-        passes: impl Fn(&E) -> bool,
+        is_transient: impl Fn(&E) -> bool,
     ) -> Result<T, E> {
-        let mut is_told = false;
+        let mut is_logged = false;
         loop {
             match attempt().await {
-                Err(error) if passes(&error) && Instant::now() < self.until => {
-                    if !is_told {
+                Err(error) if is_transient(&error) && Instant::now() < self.until => {
+                    if !is_logged {
                         tracing::warn!(%error, "a start-up step is not yet possible; retrying for up to {TIMEOUT:?}");
-                        is_told = true;
+                        is_logged = true;
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -51,7 +51,7 @@ impl Patience {
 }
 
 /// Returns whether a bind error may be transient: the address is in use, not yet assigned, or not yet resolvable.
-pub fn may_be_bound_later(error: &io::Error) -> bool {
+pub fn is_transient_bind_error(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     !matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported)
 }
@@ -67,24 +67,24 @@ mod tests {
             tries += 1;
             if tries < 5 { Err("not there") } else { Ok(tries) }
         };
-        assert_eq!(Patience::new().wait(comes, |_| true).await, Ok(5));
+        assert_eq!(StartupRetry::new().wait(comes, |_| true).await, Ok(5));
     }
 
     /// A DNS label has at most 63 characters, so this lookup fails without querying a server.
     #[tokio::test]
     async fn a_name_that_is_not_resolved_is_waited_for() {
         let error = tokio::net::TcpListener::bind((format!("{}.invalid", "x".repeat(64)), 1)).await;
-        assert!(may_be_bound_later(&error.expect_err("no such name")));
-        assert!(!may_be_bound_later(&io::ErrorKind::PermissionDenied.into()));
+        assert!(is_transient_bind_error(&error.expect_err("no such name")));
+        assert!(!is_transient_bind_error(&io::ErrorKind::PermissionDenied.into()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn retries_end_at_the_timeout_or_at_a_permanent_error() {
         let begin = Instant::now();
         let never = async || Err::<(), _>("not there");
-        assert_eq!(Patience::new().wait(never, |_| false).await, Err("not there"));
+        assert_eq!(StartupRetry::new().wait(never, |_| false).await, Err("not there"));
         assert_eq!(begin.elapsed(), Duration::ZERO);
-        assert_eq!(Patience::new().wait(never, |_| true).await, Err("not there"));
+        assert_eq!(StartupRetry::new().wait(never, |_| true).await, Err("not there"));
         assert!((TIMEOUT..2 * TIMEOUT).contains(&begin.elapsed()));
     }
 }

@@ -104,7 +104,7 @@ pub async fn fetch_registry(node: &Node) {
 /// Runs background maintenance of the key-value engine. If damage is suspected and every group's state has
 /// another copy, it marks the engine as failed, so that the store restarts and checks the engine. It deletes
 /// the quarantined files of a damaged engine once all groups have their states again.
-pub async fn look_after(engine: Engine, node: Node) {
+pub async fn monitor_engine(engine: Engine, node: Node) {
     // Files are quarantined only at start-up, so once they are deleted this stays false.
     let mut has_quarantined_files = true;
     loop {
@@ -141,4 +141,10 @@ fn is_complete(engine: &Engine, node: &Node) -> bool {
     node.lost_states().is_empty()
         && node.log().groups().iter().all(is_there)
         && engine.keyspaces().iter().all(|keyspace| !keyspace.is_withheld())
+}
+
+/// Former name of [`monitor_engine`].
+#[deprecated(note = "renamed to `monitor_engine`")]
+pub async fn look_after(engine: Engine, node: Node) {
+    monitor_engine(engine, node).await;
 }

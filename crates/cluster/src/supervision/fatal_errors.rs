@@ -21,10 +21,10 @@ static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// Installs a panic hook that counts panics, and then calls the previous hook.
 pub fn count_panics() {
-    let tell = panic::take_hook();
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info: &PanicHookInfo<'_>| {
         PANICS.fetch_add(1, Ordering::Relaxed);
-        tell(info);
+        previous_hook(info);
     }));
 }
 
@@ -135,7 +135,7 @@ mod tests {
         tasks.spawn(tasks.lasting(stop.clone().cancelled_owned()));
         stop.cancel();
         tasks.end().await;
-        let told = tokio::time::timeout(Duration::ZERO, tasks.failed.notified()).await;
-        assert!(told.is_err(), "these ended as they should");
+        let notified = tokio::time::timeout(Duration::ZERO, tasks.failed.notified()).await;
+        assert!(notified.is_err(), "these ended as they should");
     }
 }

@@ -33,20 +33,20 @@ const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// A fatal error from which a restart may recover, with its reason.
 #[derive(Debug)]
-pub struct CannotGoOn(pub String);
+pub struct FatalError(pub String);
 
-impl fmt::Display for CannotGoOn {
+impl fmt::Display for FatalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "this store cannot go on: {}", self.0)
     }
 }
 
-impl std::error::Error for CannotGoOn {}
+impl std::error::Error for FatalError {}
 
 /// The history of a store's self-restarts after fatal errors, which each process inherits from its
 /// predecessor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Past {
+pub struct RestartHistory {
     /// The number of times that the store has restarted itself.
     pub restarts: u64,
     /// The number of consecutive self-restarts after fatal errors, which determines the back-off before the
@@ -58,7 +58,7 @@ pub struct Past {
     pub reason: String,
 }
 
-impl Past {
+impl RestartHistory {
     fn encode(&self) -> String {
         let Self { restarts, in_a_row, announced, reason } = self;
         format!("{restarts} {in_a_row} {announced} {reason}")
@@ -78,12 +78,12 @@ impl Past {
     /// restart would not help.
     fn next(&self, error: &anyhow::Error, ran: Duration, announced: bool) -> Option<(Self, Duration)> {
         // If the first process fails during start-up, leave that to the operator or supervisor that started it.
-        let is_ours = error.is::<CannotGoOn>() || (self.restarts > 0 && exit_code(error) == 1);
+        let is_ours = error.is::<FatalError>() || (self.restarts > 0 && exit_code(error) == 1);
         if !is_ours {
             return None;
         }
         let in_a_row = if ran >= BACKOFF_RESET_AFTER { 0 } else { self.in_a_row };
-        let rest = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(in_a_row)).min(BACKOFF_MAX);
+        let backoff = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(in_a_row)).min(BACKOFF_MAX);
         let next = Self {
             restarts: self.restarts + 1,
             in_a_row: in_a_row.saturating_add(1),
@@ -92,21 +92,23 @@ impl Past {
             // only be able to report that it cannot open the engine.
             reason: one_line(error),
         };
-        Some((next, rest))
+        Some((next, backoff))
     }
 }
 
 /// Returns the restart history that this process inherited.
-pub fn past() -> &'static Past {
-    static PAST: OnceLock<Past> = OnceLock::new();
-    PAST.get_or_init(|| std::env::var(VARIABLE).ok().and_then(|text| Past::decode(&text)).unwrap_or_default())
+pub fn history() -> &'static RestartHistory {
+    static HISTORY: OnceLock<RestartHistory> = OnceLock::new();
+    HISTORY.get_or_init(|| {
+        std::env::var(VARIABLE).ok().and_then(|text| RestartHistory::decode(&text)).unwrap_or_default()
+    })
 }
 
 static ANNOUNCED: AtomicBool = AtomicBool::new(false);
 
 /// Records that the store is ready. Returns true only the first time, counting across restarts.
 pub fn is_first_announcement() -> bool {
-    !ANNOUNCED.swap(true, Ordering::Relaxed) && !past().announced
+    !ANNOUNCED.swap(true, Ordering::Relaxed) && !history().announced
 }
 
 /// Handles an error from `serve` by re-executing the process after a back-off. It calls `flush` just before `exec`. It
@@ -115,14 +117,14 @@ pub fn is_first_announcement() -> bool {
 /// # Errors
 /// Returns `error` if a restart would not help, or an error if the restart failed.
 pub async fn after(error: anyhow::Error, began: Instant, flush: impl FnOnce()) -> anyhow::Result<()> {
-    let announced = ANNOUNCED.load(Ordering::Relaxed) || past().announced;
-    let Some((next, rest)) = past().next(&error, began.elapsed(), announced) else { return Err(error) };
-    tracing::error!(reason = next.reason, seconds = rest.as_secs(), "restarting after a back-off");
+    let announced = ANNOUNCED.load(Ordering::Relaxed) || history().announced;
+    let Some((next, backoff)) = history().next(&error, began.elapsed(), announced) else { return Err(error) };
+    tracing::error!(reason = next.reason, seconds = backoff.as_secs(), "restarting after a back-off");
     let stop = CancellationToken::new();
     shutdown::watch_signals(stop.clone())?;
     tokio::select! {
         () = stop.cancelled() => return Ok(()),
-        () = tokio::time::sleep(rest) => {}
+        () = tokio::time::sleep(backoff) => {}
     }
     let own = std::env::current_exe().context("cannot find this program")?;
     // An upgrade may have replaced or deleted the binary. `/proc/self/exe` still refers to the running one.
@@ -138,6 +140,20 @@ pub async fn after(error: anyhow::Error, began: Instant, flush: impl FnOnce()) -
     Err(error.context(format!("cannot execute {}: {failed}", program.display())))
 }
 
+/// Former name of [`RestartHistory`].
+#[deprecated(note = "renamed to `RestartHistory`")]
+pub type Past = RestartHistory;
+
+/// Former name of [`history`].
+#[deprecated(note = "renamed to `history`")]
+pub fn past() -> &'static RestartHistory {
+    history()
+}
+
+/// Former name of [`FatalError`]. It is a re-export, because a type alias cannot construct a tuple struct.
+#[doc(hidden)]
+pub use FatalError as CannotGoOn;
+
 #[cfg(test)]
 mod tests {
     use anyhow::anyhow;
@@ -147,33 +163,37 @@ mod tests {
 
     #[test]
     fn a_process_inherits_the_restart_history() {
-        let past =
-            Past { restarts: 7, in_a_row: 2, announced: true, reason: "no space left: /a b".to_owned() };
-        assert_eq!(Past::decode(&past.encode()), Some(past));
-        assert_eq!(Past::decode("7 x true"), None);
+        let history = RestartHistory {
+            restarts: 7,
+            in_a_row: 2,
+            announced: true,
+            reason: "no space left: /a b".to_owned(),
+        };
+        assert_eq!(RestartHistory::decode(&history.encode()), Some(history));
+        assert_eq!(RestartHistory::decode("7 x true"), None);
     }
 
     #[test]
     fn the_back_off_grows_until_a_run_succeeds() {
-        let failed = || anyhow::Error::new(CannotGoOn("full".to_owned()));
-        let (mut past, mut rests) = (Past::default(), Vec::new());
+        let failed = || anyhow::Error::new(FatalError("full".to_owned()));
+        let (mut history, mut backoffs) = (RestartHistory::default(), Vec::new());
         for _ in 0..8 {
-            let (next, rest) = past.next(&failed(), Duration::from_secs(3), true).unwrap();
-            rests.push(rest.as_secs());
-            past = next;
+            let (next, backoff) = history.next(&failed(), Duration::from_secs(3), true).unwrap();
+            backoffs.push(backoff.as_secs());
+            history = next;
         }
-        assert_eq!(rests, [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(past.next(&failed(), BACKOFF_RESET_AFTER, true).unwrap().1, BACKOFF_MIN);
-        assert_eq!(past.restarts, 8);
+        assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(history.next(&failed(), BACKOFF_RESET_AFTER, true).unwrap().1, BACKOFF_MIN);
+        assert_eq!(history.restarts, 8);
     }
 
     #[test]
     fn an_error_that_a_restart_cannot_fix_ends_the_store() {
-        let started_by_hand = Past::default();
+        let started_by_hand = RestartHistory::default();
         assert_eq!(started_by_hand.next(&anyhow!("cannot open"), Duration::ZERO, false), None);
-        let anew = Past { restarts: 1, ..Past::default() };
-        assert!(anew.next(&anyhow!("cannot open: no space left"), Duration::ZERO, false).is_some());
+        let restarted = RestartHistory { restarts: 1, ..RestartHistory::default() };
+        assert!(restarted.next(&anyhow!("cannot open: no space left"), Duration::ZERO, false).is_some());
         let usage = anyhow::Error::new(UsageError::new("another store's directory"));
-        assert_eq!(anew.next(&usage, Duration::ZERO, false), None);
+        assert_eq!(restarted.next(&usage, Duration::ZERO, false), None);
     }
 }

@@ -104,7 +104,7 @@ async fn range(
 }
 
 #[derive(Serialize)]
-pub(super) struct One {
+pub(super) struct KeyDetails {
     found: Option<Value>,
     history: Vec<Version>,
     /// The reason why the listed versions of the key do not reach back to its creation.
@@ -176,13 +176,13 @@ async fn history(
     Ok((versions, Some("There are older versions.")))
 }
 
-pub(super) async fn one(State(site): State<Site>, req: ApiRequest) -> ApiResult<One> {
+pub(super) async fn one(State(site): State<Site>, req: ApiRequest) -> ApiResult<KeyDetails> {
     let name = site.keys_of(&req).await?;
     let (key, revision) = (req.query.bytes("key")?, req.query.number("revision", 0)?);
     let request = RangeRequest { key: key.clone().into(), revision, ..Default::default() };
     let (found, _) = range(&site, &req.caller, name, request).await.map_err(keyspace_error)?;
     let (history, end) = history(&site, &req.caller, name, &key, revision).await.map_err(keyspace_error)?;
-    Ok(Json(One { found: found.kvs.into_iter().next().map(Value::from), history, end }))
+    Ok(Json(KeyDetails { found: found.kvs.into_iter().next().map(Value::from), history, end }))
 }
 
 /// A change of one key, conditional on the revision that the user saw. 0 means that the key must not exist.

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::{ApiRequest, ApiResult, Json, Site, name_of};
 use crate::error::ApiError;
 use crate::rpc::{self, Caller};
-use crate::table::{self, By, Filter, Row, Table};
+use crate::table::{self, Filter, Row, SortColumn, Table};
 
 /// The maximum number of keyspaces on one page of the table.
 const ROWS_MAX: usize = 500;
@@ -25,13 +25,13 @@ pub(super) struct Page {
     matched: usize,
     offset: usize,
     limit: usize,
-    rows: Vec<Shown>,
+    rows: Vec<KeyspaceRow>,
     /// The stores that sent no report, so that the statistics of their keyspaces are missing.
     silent: Vec<String>,
 }
 
 #[derive(Serialize)]
-pub(super) struct Shown {
+pub(super) struct KeyspaceRow {
     name: String,
     id: String,
     state: &'static str,
@@ -93,7 +93,7 @@ fn is_up(stores: &[StoreSummary], id: u64) -> bool {
     stores.iter().any(|store| store.store == id && store.alive)
 }
 
-pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> Shown {
+pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> KeyspaceRow {
     let replica = |id: &u64| Replica {
         name: name_of(stores, *id),
         standing: match row.leader {
@@ -105,7 +105,7 @@ pub(super) fn shown(row: &Row, stores: &[StoreSummary]) -> Shown {
     // Sort the replicas by store, so that their dots in the table line up across rows.
     let mut replicas: Vec<_> = row.replicas.iter().map(replica).collect();
     replicas.sort_by(|a, b| a.name.cmp(&b.name));
-    Shown {
+    KeyspaceRow {
         name: row.name.clone(),
         id: super::id(row.id),
         closed: row.closed,
@@ -154,7 +154,7 @@ pub(super) async fn table(
 
 pub(super) async fn keyspaces(State(site): State<Site>, req: ApiRequest) -> ApiResult<Page> {
     let query = &req.query;
-    let by = By::named(query.text("sort"))
+    let by = SortColumn::named(query.text("sort"))
         .ok_or_else(|| ApiError::bad("keyspaces are sorted by name, state, leader, rate or size"))?;
     let down = match query.text("order") {
         "" => by.is_figure(),

@@ -5,7 +5,7 @@ use pontoon_node::meta::AUDIT_NAME;
 use serde::Serialize;
 use tonic::Status;
 
-use super::keyspaces::{Availability, Shown, availability, shown, table};
+use super::keyspaces::{Availability, KeyspaceRow, availability, shown, table};
 use super::{ApiRequest, ApiResult, Json, Site};
 use crate::table::Row;
 
@@ -19,9 +19,9 @@ pub(super) struct Tenants {
     /// Whether the keyspaces' write rates are known. They need two samples.
     has_rates: bool,
     /// The keyspaces with the highest write rates.
-    busiest: Vec<Shown>,
+    busiest: Vec<KeyspaceRow>,
     /// The keyspaces that use the largest share of their quota; ties are ranked by size.
-    fullest: Vec<Shown>,
+    fullest: Vec<KeyspaceRow>,
 }
 
 /// The tenants with the highest scores, among those that have one.

@@ -7,7 +7,7 @@ use pontoon_cluster::{fatal_errors, restart};
 use pontoon_flow::{Class, StoreView};
 use pontoon_kv::{Engine, MaintenanceStats};
 use pontoon_node::{FlowView, Node};
-use pontoon_tls::Places;
+use pontoon_tls::ConnectionLimit;
 use pontoon_transport::{Direction, LinkStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
@@ -42,7 +42,7 @@ impl Collector for ProcessMetrics {
             gauge("process_open_fds", "Open file descriptors, including connections", open)?;
         }
         gauge("process_max_fds", "Limit on open file descriptors", self.files.limit)?;
-        let mut each = |name: &str, help: &str, kind: MetricType, value: fn(&Places) -> f64| {
+        let mut each = |name: &str, help: &str, kind: MetricType, value: fn(&ConnectionLimit) -> f64| {
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
             for (listener, places) in self.files.places() {
                 let labels = [("listener", listener)];
@@ -366,7 +366,7 @@ impl Collector for NodeMetrics {
         counter("log_written_bytes", "Bytes written to the journal", log.bytes_written)?;
         counter("log_checkpoints", "Journal segments moved to the cold store", log.checkpoints)?;
         let help = "Automatic restarts of the store after a fatal error";
-        counter("restarts", help, restart::past().restarts)?;
+        counter("restarts", help, restart::history().restarts)?;
         counter("panics", "Panics in this process", fatal_errors::panics())?;
         counter("log_disk_reads", "Reads of entries that were in no cache", log.disk_reads)?;
         let all_links = self.0.transport().links();

@@ -30,7 +30,7 @@ use std::sync::Arc;
 pub(crate) enum Caller {
     /// The request has no credentials, or authentication is disabled.
     #[default]
-    Nobody,
+    Anonymous,
     /// A user who has logged in.
     User {
         /// The user's name.

@@ -380,7 +380,7 @@ impl AuthStore {
     /// Checks that a caller is an existing user, if authentication is enabled.
     pub(crate) fn permit_user(&self, caller: &Caller) -> Result<(), EtcdError> {
         match caller {
-            Caller::Nobody if self.enabled => Err(EtcdError::UserEmpty),
+            Caller::Anonymous if self.enabled => Err(EtcdError::UserEmpty),
             Caller::User { name, .. } if self.enabled && self.user(name).is_none() => {
                 Err(EtcdError::PermissionDenied)
             }
@@ -394,7 +394,7 @@ impl AuthStore {
             Caller::User { name, .. } => {
                 self.user(name).is_some_and(|user| user.roles.iter().any(|r| r == role))
             }
-            Caller::Nobody => false,
+            Caller::Anonymous => false,
         };
         if own { Ok(()) } else { self.permit_admin(caller) }
     }

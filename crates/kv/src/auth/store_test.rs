@@ -85,7 +85,7 @@ fn only_changes_advance_the_auth_revision() {
     assert_eq!(store.revision(), before + 1);
     assert_eq!(store.permit(&old, Access::Read, b"a", b""), Err(EtcdError::AuthOldRevision));
     assert_eq!(store.permit(&user(&store, "root"), Access::Write, b"\0", b"\0"), Ok(()));
-    assert_eq!(store.permit(&Caller::Nobody, Access::Read, b"a", b""), Err(EtcdError::UserEmpty));
+    assert_eq!(store.permit(&Caller::Anonymous, Access::Read, b"a", b""), Err(EtcdError::UserEmpty));
 }
 
 #[test]

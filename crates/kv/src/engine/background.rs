@@ -174,14 +174,14 @@ impl Worker {
             own_commit = self.tables.db.last_commit();
             match unfinished {
                 Ok(true) => {
-                    let hurry = job.is_awaited();
+                    let is_urgent = job.is_awaited();
                     let mut pause = self.pause;
                     if clients_write && !job.is_behind() {
                         pause = pause.max((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
                     }
                     let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
                     queue.jobs.push_back(job);
-                    if !hurry && !queue.stop {
+                    if !is_urgent && !queue.stop {
                         // A newly submitted background job ends the pause early, so a growing queue speeds
                         // the work up.
                         drop(self.shared.changed.wait_timeout(queue, pause));

@@ -30,15 +30,15 @@ const FIRST: &str = "version";
 /// # Errors
 /// An I/O error. The call may be retried.
 pub(crate) fn move_files(dir: &Path) -> io::Result<()> {
-    let aside = dir.join(DAMAGED);
-    make_directory(&aside)?;
+    let quarantine_dir = dir.join(DAMAGED);
+    make_directory(&quarantine_dir)?;
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         names.push(entry?.file_name());
     }
     names.sort_by_key(|name| name != FIRST);
     for name in names.iter().filter(|name| *name != DAMAGED && *name != "lost+found") {
-        let (from, to) = (dir.join(name), aside.join(name));
+        let (from, to) = (dir.join(name), quarantine_dir.join(name));
         if !to.try_exists()? {
             fs::rename(from, to)?;
         } else if from.is_dir() {
@@ -50,7 +50,7 @@ pub(crate) fn move_files(dir: &Path) -> io::Result<()> {
             sync(dir)?;
         }
     }
-    sync(&aside)?;
+    sync(&quarantine_dir)?;
     sync(dir)
 }
 

@@ -150,7 +150,7 @@ impl ServiceTimeLimit {
     }
 
     /// Waits until the throttle admits one more request of the keyspace, and returns its permit.
-    pub(crate) async fn turn(self: Arc<Self>) -> Turn {
+    pub(crate) async fn turn(self: Arc<Self>) -> ThrottlePermit {
         let queue = self.queue.lock().await;
         while let Some(pause) = self.pause() {
             tokio::time::sleep(pause).await;
@@ -161,13 +161,13 @@ impl ServiceTimeLimit {
         let charged = self.mean_micros.load(Ordering::Relaxed);
         self.charge(charged);
         drop(queue);
-        Turn { pace: self, charged, since: Instant::now() }
+        ThrottlePermit { pace: self, charged, since: Instant::now() }
     }
 }
 
 /// A request's permit. Dropping it charges the actual service time.
 #[derive(Debug)]
-pub struct Turn {
+pub struct ThrottlePermit {
     pace: Arc<ServiceTimeLimit>,
     /// The request's estimated service time, which was taken from the token bucket in advance, in
     /// microseconds.
@@ -175,7 +175,7 @@ pub struct Turn {
     since: Instant,
 }
 
-impl Drop for Turn {
+impl Drop for ThrottlePermit {
     fn drop(&mut self) {
         let took = u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.pace.take(took as f64 - self.charged as f64);

@@ -41,7 +41,7 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
         for keyspace in engine.leased() {
             let leading = consensus
                 .status(keyspace.group())
-                .filter(|status| status.leader == Some(consensus.store_id()) && !keyspace.rests())
+                .filter(|status| status.leader == Some(consensus.store_id()) && !keyspace.is_frozen())
                 .map(|status| status.term);
             let mut leases = keyspace.leases();
             let Some(term) = leading else {

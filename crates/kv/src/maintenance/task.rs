@@ -90,7 +90,7 @@ pub async fn run_maintenance<C: Consensus>(
         let mut due = Vec::new();
         watched.retain(|group, watched| {
             // Stop tracking a soft-deleted keyspace. Undeleting reopens it, and tracking then resumes.
-            let Some(keyspace) = watched.keyspace.upgrade().filter(|keyspace| !keyspace.rests()) else {
+            let Some(keyspace) = watched.keyspace.upgrade().filter(|keyspace| !keyspace.is_frozen()) else {
                 return false;
             };
             let (control, keep) = (keyspace.control(), consensus.retention(*group, keep));

@@ -224,7 +224,7 @@ impl KeyspaceMachine {
     fn execute_once(&mut self, command: &Bytes, entry: &Entry) -> Result<Bytes, StoreError> {
         let (id, command) = IdempotencyKey::split(command);
         let Some(id) = id else { return self.execute(&command, entry, entry.wants_reply) };
-        match self.writer.judge(id, entry.index)? {
+        match self.writer.check_duplicate(id, entry.index)? {
             Verdict::New => {
                 // The response is stored for retries, which makes it part of the replicated state. Every
                 // replica therefore builds it, even if no client waits there.
@@ -248,7 +248,7 @@ impl KeyspaceMachine {
         };
         self.writer.wants_reply = wants_reply;
         self.writer.reply.begin();
-        if let Err(e) = settle(self.judge(&caller, &command))? {
+        if let Err(e) = settle(self.check_command(&caller, &command))? {
             return Ok(self.reply(wants_reply, &Err::<PutResponse, _>(e)));
         }
         self.writer.author = author;
@@ -327,7 +327,7 @@ impl KeyspaceMachine {
     }
 
     /// Checks the caller's permissions, the alarms, and that no restore is in progress.
-    fn judge(&mut self, caller: &Caller, command: &Command) -> Result<(), Fault> {
+    fn check_command(&mut self, caller: &Caller, command: &Command) -> Result<(), Fault> {
         let control = Arc::clone(&self.writer.control);
         if control.restore().is_some() && !matches!(command, Command::Restore(_)) {
             return Err(EtcdError::Restoring.into());

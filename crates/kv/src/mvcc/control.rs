@@ -101,7 +101,7 @@ impl Restore {
 
 /// The origin of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Raised {
+enum AlarmOrigin {
     /// A client raised the alarm, and a client has to deactivate it.
     ByClient,
     /// The keyspace exceeded its quota. The alarm clears automatically when the keyspace has shrunk.
@@ -116,7 +116,7 @@ pub(crate) type Write = (Vec<u8>, Option<Vec<u8>>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Control {
     /// Keyed by alarm type and store.
-    alarms: BTreeMap<(i32, u64), Raised>,
+    alarms: BTreeMap<(i32, u64), AlarmOrigin>,
     pub(crate) auth: AuthStore,
     restore: Option<Restore>,
     restored_authors: i64,
@@ -172,8 +172,8 @@ impl Control {
                 let (alarm, member) = name.split_first_chunk().ok_or_else(damaged)?;
                 let member = u64::from_be_bytes(member.try_into().map_err(|_| damaged())?);
                 let raised = match value {
-                    [0] => Raised::ByClient,
-                    [1] => Raised::ByQuota,
+                    [0] => AlarmOrigin::ByClient,
+                    [1] => AlarmOrigin::ByQuota,
                     _ => return Err(damaged()),
                 };
                 self.alarms.insert((i32::from_be_bytes(*alarm), member), raised);
@@ -201,7 +201,7 @@ impl Control {
     /// Whether the keyspace has a NOSPACE alarm that its quota raised. Such an alarm clears automatically.
     pub(crate) fn is_over_quota(&self) -> bool {
         let nospace = i32::from(AlarmType::Nospace);
-        self.alarms.iter().any(|((kind, _), raised)| *kind == nospace && *raised == Raised::ByQuota)
+        self.alarms.iter().any(|((kind, _), raised)| *kind == nospace && *raised == AlarmOrigin::ByQuota)
     }
 
     /// The alarms of one type, or all alarms if `kind` is `AlarmType::None`.
@@ -248,7 +248,7 @@ impl Control {
                 if self.alarms.len() >= ALARMS_MAX {
                     return Err(EtcdError::TooManyAlarms);
                 }
-                self.alarms.insert(key, Raised::ByClient);
+                self.alarms.insert(key, AlarmOrigin::ByClient);
                 Ok((Some(member), vec![(alarm_key(key), Some(vec![0]))]))
             }
             Ok(AlarmAction::Deactivate) => match self.alarms.remove(&key) {
@@ -266,11 +266,11 @@ impl Control {
             if self.has_alarm(AlarmType::Nospace) || self.alarms.len() >= ALARMS_MAX {
                 return Vec::new();
             }
-            self.alarms.insert((nospace, member), Raised::ByQuota);
+            self.alarms.insert((nospace, member), AlarmOrigin::ByQuota);
             return vec![(alarm_key((nospace, member)), Some(vec![1]))];
         }
-        let gone = |(&(kind, member), raised): (&(i32, u64), &Raised)| {
-            (kind == nospace && *raised == Raised::ByQuota).then_some((kind, member))
+        let gone = |(&(kind, member), raised): (&(i32, u64), &AlarmOrigin)| {
+            (kind == nospace && *raised == AlarmOrigin::ByQuota).then_some((kind, member))
         };
         let gone: Vec<_> = self.alarms.iter().filter_map(gone).collect();
         gone.into_iter()

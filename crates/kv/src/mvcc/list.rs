@@ -108,7 +108,7 @@ impl Chunks<'_> {
 
 /// Whether the response to a request can be encoded as a streamed list: it must ask for a range with values,
 /// in key order, and without filters.
-pub(crate) fn suits(r: &RangeRequest) -> bool {
+pub(crate) fn is_streamable(r: &RangeRequest) -> bool {
     let by_key = r.sort_target == i32::from(SortTarget::Key)
         && (r.sort_order == i32::from(SortOrder::None) || r.sort_order == i32::from(SortOrder::Ascend));
     let bounds = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
@@ -116,7 +116,7 @@ pub(crate) fn suits(r: &RangeRequest) -> bool {
 }
 
 /// Finds the key versions that a range request returns. The request must be one that this module can serve
-/// ([`suits`]). `past` is the validated revision to read at, or `None` for the current one.
+/// ([`is_streamable`]). `past` is the validated revision to read at, or `None` for the current one.
 ///
 /// # Errors
 /// The response exceeds the memory budget, or the engine fails.

@@ -85,7 +85,7 @@ fn streamed_lists_equal_range_responses() {
         for limit in [0, -1, 1, 7, 49, 50, 51, 200, 1000] {
             for revision in [0, 300, 500, now - 1, now] {
                 let r = RangeRequest { limit, revision, ..range(key, end) };
-                assert!(suits(&r));
+                assert!(is_streamable(&r));
                 let keyspace = machine.keyspace();
                 let expected = keyspace.range(&r).unwrap();
                 let mut meter = keyspace.answers().meter();

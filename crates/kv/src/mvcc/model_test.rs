@@ -202,7 +202,7 @@ impl Model {
 
     /// Validates the operations that a transaction would execute: its puts if `puts` is set, and otherwise
     /// its range reads.
-    fn judge(&self, state: &State, r: &TxnRequest, puts: bool) -> Result<(), EtcdError> {
+    fn validate_txn(&self, state: &State, r: &TxnRequest, puts: bool) -> Result<(), EtcdError> {
         for op in Self::taken(state, r).1 {
             match op.request.as_ref().unwrap() {
                 Request::RequestPut(r) if puts => self.validate_put(r)?,
@@ -214,7 +214,7 @@ impl Model {
                         return Err(EtcdError::Compacted);
                     }
                 }
-                Request::RequestTxn(r) => self.judge(state, r, puts)?,
+                Request::RequestTxn(r) => self.validate_txn(state, r, puts)?,
                 _ => {}
             }
         }
@@ -251,14 +251,15 @@ impl Model {
     fn execute(&mut self, command: &Command) -> String {
         let said = match command {
             Command::Put(r) => {
-                let judged = self.validate_put(r);
-                format!("{:?}", judged.map(|()| self.put_in(r)))
+                let validated = self.validate_put(r);
+                format!("{:?}", validated.map(|()| self.put_in(r)))
             }
             Command::DeleteRange(r) => format!("{:?}", Ok::<_, EtcdError>(self.delete_in(r))),
             Command::Txn(r) => {
                 let state = self.now();
-                let judged = self.judge(&state, r, true).and_then(|()| self.judge(&state, r, false));
-                format!("{:?}", judged.map(|()| self.run(&state, r)))
+                let validated =
+                    self.validate_txn(&state, r, true).and_then(|()| self.validate_txn(&state, r, false));
+                format!("{:?}", validated.map(|()| self.run(&state, r)))
             }
             Command::Compact(r) => {
                 let result = if r.revision <= self.compact {

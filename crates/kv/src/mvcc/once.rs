@@ -115,7 +115,7 @@ fn generation_key(slot: u64, generation: u64) -> Vec<u8> {
 /// The decision on a write with an idempotency key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The write is new. The caller must execute it, and call [`Once::remember`].
+    /// The write is new. The caller must execute it, and call [`Deduplicator::remember`].
     New,
     /// The write was executed before, with this response.
     Done(Bytes),
@@ -125,7 +125,7 @@ pub(crate) enum Verdict {
 
 /// Looks up and adds deduplication records while commands are applied. Owned by a
 /// [`Writer`](crate::mvcc::writer::Writer).
-pub(crate) struct Once {
+pub(crate) struct Deduplicator {
     slot: u64,
     window: Window,
     /// The responses that the current write batch stores, by idempotency key.
@@ -138,7 +138,7 @@ pub(crate) struct Once {
     forgotten: Option<Range<u64>>,
 }
 
-impl Once {
+impl Deduplicator {
     pub(crate) fn open(tables: &Tables, slot: u64) -> Result<Self, StoreError> {
         let window = window(&tables.snapshot(), slot)?;
         // Remove the expired generations of deduplication records again, because a restart may have
@@ -154,7 +154,7 @@ impl Once {
     }
 
     /// Decides whether the idempotent write in the entry at `index` is new, a duplicate, or rejected.
-    pub(crate) fn judge(
+    pub(crate) fn check_duplicate(
         &self,
         tables: &Tables,
         id: IdempotencyKey,

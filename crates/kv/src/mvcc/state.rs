@@ -38,7 +38,7 @@ use crate::mvcc::view::{Now, Past};
 use crate::mvcc::{hash, once, txn, writer};
 
 use limits::LimitState;
-pub use limits::{Limited, Taken};
+pub use limits::{Limited, QuotaPermit};
 use recent::Recent;
 
 /// One keyspace's state on this store. Reads see the locally applied state; reads and writes never block each other.
@@ -70,7 +70,7 @@ pub struct Keyspace {
     counts: LazyLock<Box<Counts>>,
     ended: Observable<bool>,
     /// The keyspace is soft-deleted: clients cannot reach it, and its state is frozen.
-    rests: AtomicBool,
+    is_frozen: AtomicBool,
     pub(crate) allowance: LimitState,
 }
 
@@ -106,7 +106,7 @@ impl Keyspace {
             mark: Mark::default(),
             counts: LazyLock::new(Box::default),
             ended: Observable::new(false),
-            rests: AtomicBool::new(false),
+            is_frozen: AtomicBool::new(false),
             allowance: LimitState::default(),
         }
     }
@@ -153,11 +153,11 @@ impl Keyspace {
     /// Freezes a soft-deleted keyspace so that it can be undeleted unchanged: no lease expires and nothing is
     /// compacted.
     pub fn set_frozen(&self, frozen: bool) {
-        self.rests.store(frozen, Ordering::Relaxed);
+        self.is_frozen.store(frozen, Ordering::Relaxed);
     }
 
-    pub(crate) fn rests(&self) -> bool {
-        self.rests.load(Ordering::Relaxed)
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::Relaxed)
     }
 
     pub(crate) fn withhold(&self, until: LogIndex) {

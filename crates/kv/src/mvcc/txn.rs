@@ -50,9 +50,9 @@ fn plan<'a>(view: &impl View, r: &'a TxnRequest) -> Result<Plan<'a>, StoreError>
     Ok(Plan { succeeded, ops, nested })
 }
 
-/// Validates every operation that the transaction will execute by calling `judge`, and stops at the first
+/// Validates every operation that the transaction will execute by calling `validate`, and stops at the first
 /// error.
-fn validate_all<E>(plan: &Plan<'_>, judge: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
+fn validate_all<E>(plan: &Plan<'_>, validate: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
 where
     E: From<EtcdError>,
 {
@@ -61,10 +61,10 @@ where
         match &op.request {
             Some(Request::RequestTxn(_)) => {
                 if let Some(plan) = nested.next() {
-                    validate_all(plan, judge)?;
+                    validate_all(plan, validate)?;
                 }
             }
-            Some(request) => judge(request)?,
+            Some(request) => validate(request)?,
             None => return Err(EtcdError::KeyNotFound.into()),
         }
     }

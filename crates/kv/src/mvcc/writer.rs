@@ -16,7 +16,7 @@ use crate::idempotency_key::IdempotencyKey;
 use crate::limits::responses::{Meter, Reply};
 use crate::mvcc::control::{Control, Restore, Write};
 use crate::mvcc::keys;
-use crate::mvcc::once::{Once, Verdict};
+use crate::mvcc::once::{Deduplicator, Verdict};
 use crate::mvcc::overlay::{Overlay, Working};
 use crate::mvcc::records::{self, Current, HISTORY_KEY_BYTES, KeyRange, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, SlotMeta};
@@ -29,7 +29,7 @@ pub(crate) struct Writer {
     pub(crate) meta: SlotMeta,
     /// The write batch in progress. It is allocated per batch, so that idle keyspaces hold no write buffers.
     pending: Option<Box<Pending>>,
-    pub(crate) once: Once,
+    pub(crate) once: Deduplicator,
     /// The alarms, users and roles, including the changes of the current command.
     pub(crate) control: Arc<Control>,
     /// Whether the alarms, users or roles in `control` have changed since they were last published to
@@ -126,7 +126,7 @@ impl Writer {
         let control = Control::open(&tables.snapshot(), slot)?;
         let reply = Reply::new(tables.answers.of(meta.group));
         let mut writer = Self {
-            once: Once::open(&tables, slot)?,
+            once: Deduplicator::open(&tables, slot)?,
             control,
             control_changed: true,
             lease_count: 0,
@@ -427,8 +427,8 @@ impl Writer {
     }
 
     /// Decides whether a write with an idempotency key is new, a duplicate, or rejected.
-    pub(crate) fn judge(&self, id: IdempotencyKey, index: LogIndex) -> Result<Verdict, StoreError> {
-        self.once.judge(&self.tables, id, index)
+    pub(crate) fn check_duplicate(&self, id: IdempotencyKey, index: LogIndex) -> Result<Verdict, StoreError> {
+        self.once.check_duplicate(&self.tables, id, index)
     }
 
     /// Stores the response of an executed write under its idempotency key.

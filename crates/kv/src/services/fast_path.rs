@@ -99,20 +99,20 @@ impl SmallCall {
 
 /// The response to a KV call on the fast path ([`SmallCall`]).
 #[derive(Debug)]
-pub enum Answered {
+pub enum FastPathResponse {
     /// A successful response without metadata: the encoded message, with its gRPC length prefix.
     Message(Bytes),
     /// A complete HTTP response, for an error or any other response that is more than a bare message.
     Response(Box<http::Response<Body>>),
 }
 
-impl From<Status> for Answered {
+impl From<Status> for FastPathResponse {
     fn from(status: Status) -> Self {
         Self::Response(Box::new(status.into_http()))
     }
 }
 
-impl Answered {
+impl FastPathResponse {
     /// Converts a fast-path response to the HTTP response that tonic would send.
     pub fn into_http(self) -> http::Response<Body> {
         match self {
@@ -148,7 +148,7 @@ impl<C: Consensus> FastPathKv<C> {
                 let keyspace = this.services.find(&head.headers, &head.extensions)?;
                 this.answer_small(call, keyspace, &http::Request::from_parts(head, ()), received).await
             };
-            Ok(answered.await.map_or_else(Status::into_http, Answered::into_http))
+            Ok(answered.await.map_or_else(Status::into_http, FastPathResponse::into_http))
         })
     }
 
@@ -163,12 +163,12 @@ impl<C: Consensus> FastPathKv<C> {
         keyspace: Arc<Keyspace>,
         head: &http::Request<()>,
         received: Bytes,
-    ) -> Result<Answered, Status> {
+    ) -> Result<FastPathResponse, Status> {
         let services = &self.services;
         let asked = match call {
             SmallCall::Put => message(&received).map(SmallRequest::Put),
             SmallCall::Range => {
-                message(&received).filter(|range| !list::suits(range)).map(SmallRequest::Range)
+                message(&received).filter(|range| !list::is_streamable(range)).map(SmallRequest::Range)
             }
             SmallCall::Txn => match payload(&received).map(nesting::decode_request) {
                 Some(Err(Undecodable::TooDeep)) => return Err(EtcdError::TooManyOps.status()),
@@ -177,7 +177,7 @@ impl<C: Consensus> FastPathKv<C> {
         };
         let Some(asked) = asked else {
             let Ok(response) = self.serve_with_tonic(keyspace, head, received).await;
-            return Ok(Answered::Response(Box::new(response)));
+            return Ok(FastPathResponse::Response(Box::new(response)));
         };
         drop(received);
         let session = services.session_in(keyspace, head.headers(), head.extensions()).await?;
@@ -194,7 +194,7 @@ impl<C: Consensus> FastPathKv<C> {
         head: &http::Request<()>,
         received: Bytes,
     ) -> <Self as Service<http::Request<Body>>>::Future {
-        let mut request = head.clone().map(|()| Body::new(Once(Some(received))));
+        let mut request = head.clone().map(|()| Body::new(BufferedBody(Some(received))));
         request.extensions_mut().insert(FoundKeyspace(keyspace));
         Box::pin(self.rest.clone().call(request))
     }
@@ -242,7 +242,7 @@ fn payload(received: &Bytes) -> Option<Bytes> {
     Some(received.slice(PREFIX_BYTES..end))
 }
 
-fn answer<M: Message>(answered: Response<M>) -> Result<Answered, Status> {
+fn answer<M: Message>(answered: Response<M>) -> Result<FastPathResponse, Status> {
     let (metadata, message, extensions) = answered.into_parts();
     let length = message.encoded_len();
     let prefix = u32::try_from(length).map_err(|_| {
@@ -255,9 +255,9 @@ fn answer<M: Message>(answered: Response<M>) -> Result<Answered, Status> {
     data.put_u32(prefix);
     message.encode_raw(&mut data);
     Ok(if metadata.is_empty() && extensions.is_empty() {
-        Answered::Message(data.into())
+        FastPathResponse::Message(data.into())
     } else {
-        Answered::Response(Box::new(response(data.into(), metadata.into_headers(), extensions)))
+        FastPathResponse::Response(Box::new(response(data.into(), metadata.into_headers(), extensions)))
     })
 }
 
@@ -300,9 +300,9 @@ impl http_body::Body for Answer {
 }
 
 /// An HTTP request body that yields bytes which the fast path has already read.
-struct Once(Option<Bytes>);
+struct BufferedBody(Option<Bytes>);
 
-impl http_body::Body for Once {
+impl http_body::Body for BufferedBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -27,8 +27,8 @@ use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
 
 /// Authorizes a read-only transaction. It attaches no key to a lease, so no lease is looked up.
 fn authorize_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {
-    let judged = authorize_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new()));
-    judged.map_err(|fault| fault.status())
+    let authorized = authorize_txn(&session.control().auth, &session.caller, r, &mut |_| Ok(Vec::new()));
+    authorized.map_err(|fault| fault.status())
 }
 
 /// The KV handlers that both tonic and the fast path in `fast_path.rs` call.

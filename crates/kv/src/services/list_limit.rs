@@ -56,7 +56,7 @@ pub(super) async fn check_txn_response_size(session: &Session, r: &TxnRequest) -
     if session.list_bytes_max().is_some() {
         reads_of(r, &mut reads);
     }
-    judge(session, reads).await
+    check_reads(session, reads).await
 }
 
 /// Rejects a deletion whose response would exceed the keyspace's limit.
@@ -69,10 +69,10 @@ pub(super) async fn check_delete_response_size(
         success: vec![RequestOp { request: Some(Request::RequestRange(read)) }],
         ..TxnRequest::default()
     });
-    judge(session, read.into_iter().collect()).await
+    check_reads(session, read.into_iter().collect()).await
 }
 
-async fn judge(session: &Session, reads: Vec<TxnRequest>) -> Result<(), Status> {
+async fn check_reads(session: &Session, reads: Vec<TxnRequest>) -> Result<(), Status> {
     // Skip the size check for a caller without read permission. It gets the permission error when the command
     // is applied.
     let may = |r: &TxnRequest| {
@@ -94,12 +94,12 @@ async fn judge(session: &Session, reads: Vec<TxnRequest>) -> Result<(), Status> 
 
 /// Counts the parts of a streamed range response against the keyspace's limit on response size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Left {
+pub(super) struct ResponseBudget {
     bytes_max: Option<usize>,
     sent: usize,
 }
 
-impl Left {
+impl ResponseBudget {
     pub(super) fn of(session: &Session) -> Self {
         Self { bytes_max: session.list_bytes_max(), sent: 0 }
     }

@@ -36,13 +36,13 @@ struct TakesEncoded;
 /// A response extension with the already encoded body of a range response, which replaces the empty one from
 /// tonic.
 #[derive(Clone)]
-struct Encoded(Arc<Wanted>);
+struct Encoded(Arc<RemainderGuard>);
 
 /// A handle to an encoded range response that is still to be sent. Dropping it cancels the read that produces
 /// the response.
-struct Wanted(Arc<Rest>);
+struct RemainderGuard(Arc<Rest>);
 
-impl Drop for Wanted {
+impl Drop for RemainderGuard {
     fn drop(&mut self) {
         self.0.throw_away();
     }
@@ -83,7 +83,7 @@ where
 
 /// An HTTP body that yields an encoded range response in chunks, then the trailers with the OK status.
 struct EncodedBody {
-    answer: Arc<Wanted>,
+    answer: Arc<RemainderGuard>,
     has_ended: bool,
 }
 
@@ -188,8 +188,8 @@ impl Drop for Streamer {
 }
 
 /// A list that has been read, or is being read.
-struct Begun {
-    answer: Arc<Wanted>,
+struct StartedList {
+    answer: Arc<RemainderGuard>,
     /// The list's encoded length, without the gRPC message prefix and the response header.
     len: usize,
     /// The keyspace's revision.
@@ -197,7 +197,7 @@ struct Begun {
 }
 
 /// Finds the key versions that a range request returns, and starts to read their values.
-async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Status> {
+async fn begin(session: &Session, r: RangeRequest) -> Result<(StartedList, Meter), Status> {
     let read = move |reader: &Arc<Keyspace>, meter: &mut Meter| -> Result<_, Fault> {
         let list = reader.find_list(&r, meter)?;
         let revision = list.revision;
@@ -223,7 +223,7 @@ async fn begin(session: &Session, r: RangeRequest) -> Result<(Begun, Meter), Sta
                 (Arc::new(Rest::whole(pieces)), len)
             }
         };
-        Ok(Begun { answer: Arc::new(Wanted(rest)), len, revision })
+        Ok(StartedList { answer: Arc::new(RemainderGuard(rest)), len, revision })
     };
     gather(&session.keyspace, false, read).await
 }
@@ -243,7 +243,7 @@ fn beginning(header: Option<ResponseHeader>, len: usize) -> Result<Bytes, Status
 
 /// Whether the response to this range request is encoded while it is read, instead of by tonic.
 pub(super) fn takes_encoded(request: &Request<RangeRequest>) -> bool {
-    request.extensions().get::<TakesEncoded>().is_some() && list::suits(request.get_ref())
+    request.extensions().get::<TakesEncoded>().is_some() && list::is_streamable(request.get_ref())
 }
 
 impl<C: Consensus> EtcdServices<C> {
@@ -258,7 +258,7 @@ impl<C: Consensus> EtcdServices<C> {
             self.read_barrier(&session).await?;
         }
         session.permit(Access::Read, &r.key, &r.range_end)?;
-        let (Begun { answer, len, revision }, meter) = begin(&session, r).await?;
+        let (StartedList { answer, len, revision }, meter) = begin(&session, r).await?;
         session.check_unchanged()?;
         answer.0.put_first(beginning(self.header(&session, revision), len)?);
         let mut response = meter.respond_with(RangeResponse::default(), &answer.0);
@@ -306,7 +306,7 @@ mod tests {
     fn the_read_stops_when_the_client_disconnects() {
         let rest = Arc::new(Rest::default());
         let mut streamer = streamer(&rest, 3000);
-        let answer = Wanted(Arc::clone(&rest));
+        let answer = RemainderGuard(Arc::clone(&rest));
         assert!(streamer.take(Bytes::from_static(b"abc")));
         drop(answer);
         let more = (0..1000).take_while(|_| streamer.take(Bytes::from_static(b"abc"))).count();

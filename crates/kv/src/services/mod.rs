@@ -20,7 +20,7 @@ mod snapshot;
 mod wait_queue;
 mod watch;
 
-pub use fast_path::{Answered, FastPathKv, SmallCall};
+pub use fast_path::{FastPathKv, FastPathResponse, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
 

@@ -5,7 +5,7 @@ use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use tonic::{Request, Response, Status};
 
-use super::list_limit::Left;
+use super::list_limit::ResponseBudget;
 use super::session::Session;
 use super::{EtcdServices, blocking};
 use crate::auth::Access;
@@ -60,7 +60,7 @@ impl<C: Consensus> EtcdServices<C> {
         session.permit(Access::Read, &r.key, &r.range_end)?;
         let charge = session.answers().stream().take(CHARGED_BYTES);
         let bytes_max = if charge.is_some() { PART_BYTES } else { SMALL_PART_BYTES };
-        let left = Left::of(&session);
+        let left = ResponseBudget::of(&session);
         let state = Some((self.clone(), session, Parts::new(r), left));
         let parts = stream::unfold(state, move |state| async move {
             let (services, session, parts, mut left) = state?;
@@ -83,7 +83,7 @@ impl<C: Consensus> EtcdServices<C> {
         session: &Session,
         mut parts: Parts,
         bytes_max: usize,
-        left: &mut Left,
+        left: &mut ResponseBudget,
     ) -> Result<(RangeStreamResponse, Option<Parts>), Status> {
         let (Part { kvs, end }, parts) = blocking(&session.keyspace, move |keyspace| {
             let part = parts.next(keyspace, bytes_max)?;

@@ -54,7 +54,7 @@ impl Keyspace {
 }
 
 /// The state of one `Fill` call.
-struct Filling<'a, C> {
+struct FillCall<'a, C> {
     services: &'a EtcdServices<C>,
     keyspace: &'a Arc<Keyspace>,
     parser: Parser,
@@ -99,7 +99,7 @@ impl<C: Consensus> EtcdServices<C> {
     }
 }
 
-impl<C: Consensus> Filling<'_, C> {
+impl<C: Consensus> FillCall<'_, C> {
     async fn step(&self, step: RestoreStep) -> Result<(), Status> {
         self.services.restore_step(self.keyspace, step).await
     }
@@ -187,7 +187,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     async fn fill(&self, request: Request<Streaming<FillRequest>>) -> Result<Response<FillResponse>, Status> {
         let keyspace = self.keyspace(&request)?;
         let _place = self.take_snapshot_permit()?;
-        let mut filling = Filling {
+        let mut filling = FillCall {
             services: self,
             keyspace: &keyspace,
             parser: Parser::default(),

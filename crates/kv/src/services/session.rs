@@ -143,7 +143,7 @@ impl Session {
             _ if !control.auth.is_enabled() => Ok(()),
             Caller::User { revision, .. } if *revision == control.auth.revision() => Ok(()),
             Caller::User { .. } => Err(EtcdError::AuthOldRevision.status()),
-            Caller::Nobody => Err(EtcdError::UserEmpty.status()),
+            Caller::Anonymous => Err(EtcdError::UserEmpty.status()),
         }
     }
 }
@@ -222,7 +222,7 @@ impl<C: Consensus> EtcdServices<C> {
             Err(EtcdError::InvalidAuthToken | EtcdError::AuthNotEnabled) => {
                 self.read_barrier(keyspace).await?;
                 match self.caller(keyspace, &shown) {
-                    Err(EtcdError::AuthNotEnabled) => Ok(Caller::Nobody),
+                    Err(EtcdError::AuthNotEnabled) => Ok(Caller::Anonymous),
                     known => known,
                 }
             }
@@ -242,7 +242,7 @@ impl<C: Consensus> EtcdServices<C> {
     pub(super) fn caller(&self, keyspace: &Keyspace, shown: &Credentials) -> Result<Caller, EtcdError> {
         let control = keyspace.control();
         let name = match shown {
-            Credentials::Nothing => return Ok(Caller::Nobody),
+            Credentials::Nothing => return Ok(Caller::Anonymous),
             Credentials::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
             Credentials::Token(token) => {
                 let name = control.auth.check_token(token, now_seconds());

@@ -37,7 +37,7 @@ use crate::limits::shares::{WatcherPermit, WatcherShare};
 use crate::mvcc::events;
 use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::KeyRange;
-use crate::mvcc::state::{Keyspace, Taken};
+use crate::mvcc::state::{Keyspace, QuotaPermit};
 
 /// The bytes of past events that a stream reads at once (a page) for its lagging watchers, or one revision if
 /// that is larger. It is small because each stream may hold one page, and keeps a buffer as large as its
@@ -74,14 +74,14 @@ struct Watcher {
     /// The revision that the client requested; 0 for new events only.
     start_revision: i64,
     /// The watcher's permits under the store's and the keyspace's limits on watchers.
-    _permits: (OwnedSemaphorePermit, Option<WatcherPermit>, Taken),
+    _permits: (OwnedSemaphorePermit, Option<WatcherPermit>, QuotaPermit),
 }
 
 /// A response, with the memory charge that is held until the client has received it.
 type Charged = (Result<WatchResponse, Status>, Option<ResponseCharge>);
 
 /// The error that ends a watch stream's task: the client has disconnected, or has been sent a final error.
-struct Gone;
+struct StreamClosed;
 
 struct Stream<C> {
     services: EtcdServices<C>,
@@ -152,7 +152,7 @@ impl<C: Consensus> Stream<C> {
         }
     }
 
-    async fn send(&self, revision: i64, response: WatchResponse) -> Result<(), Gone> {
+    async fn send(&self, revision: i64, response: WatchResponse) -> Result<(), StreamClosed> {
         self.send_charged(revision, response, None).await
     }
 
@@ -161,18 +161,18 @@ impl<C: Consensus> Stream<C> {
         revision: i64,
         mut response: WatchResponse,
         charge: Option<ResponseCharge>,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), StreamClosed> {
         response.header = self.services.header(&self.keyspace, revision);
-        self.responses.send((Ok(response), charge)).await.map_err(|_| Gone)
+        self.responses.send((Ok(response), charge)).await.map_err(|_| StreamClosed)
     }
 
-    async fn end(&self, status: Status) -> Result<(), Gone> {
+    async fn end(&self, status: Status) -> Result<(), StreamClosed> {
         // The stream ends whether or not the client receives this.
         let _ = self.responses.send((Err(status), None)).await;
-        Err(Gone)
+        Err(StreamClosed)
     }
 
-    async fn request(&mut self, request: WatchRequest) -> Result<(), Gone> {
+    async fn request(&mut self, request: WatchRequest) -> Result<(), StreamClosed> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(r)) => self.create(r).await,
             Some(RequestUnion::CancelRequest(r)) => {
@@ -200,7 +200,7 @@ impl<C: Consensus> Stream<C> {
         true
     }
 
-    async fn create(&mut self, r: WatchCreateRequest) -> Result<(), Gone> {
+    async fn create(&mut self, r: WatchCreateRequest) -> Result<(), StreamClosed> {
         let current = self.keyspace.revision();
         // An empty key means the smallest one, as in etcd. Copied, because a slice would pin the whole request.
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&r.key) };
@@ -259,7 +259,7 @@ impl<C: Consensus> Stream<C> {
         r: &WatchCreateRequest,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<(OwnedSemaphorePermit, Option<WatcherPermit>, Taken), String> {
+    ) -> Result<(OwnedSemaphorePermit, Option<WatcherPermit>, QuotaPermit), String> {
         if r.start_revision < 0 {
             return Err(EtcdError::Compacted.message().to_owned());
         }
@@ -335,7 +335,7 @@ impl<C: Consensus> Stream<C> {
     }
 
     /// Sends the new events that are queued in this stream's mailbox.
-    async fn distribute(&mut self) -> Result<(), Gone> {
+    async fn distribute(&mut self) -> Result<(), StreamClosed> {
         let held = self.mailbox.take();
         for delivery in held.deliveries {
             let Some(&id) = self.serials.get(&delivery.serial) else { continue };
@@ -356,7 +356,7 @@ impl<C: Consensus> Stream<C> {
 
     /// Sends one page of history to the lagging watchers, starting at their lowest revision. Those that catch
     /// up are subscribed to new events again.
-    async fn catch_up(&mut self) -> Result<(), Gone> {
+    async fn catch_up(&mut self) -> Result<(), StreamClosed> {
         let lagging = || self.lagging.iter().filter_map(|id| self.watchers.get(id));
         let Some(from) = lagging().map(|w| w.next).min() else { return Ok(()) };
         let interests: Vec<_> = lagging().map(|w| w.follower.interest.clone()).collect();
@@ -414,7 +414,7 @@ impl<C: Consensus> Stream<C> {
         revision: i64,
         events: Vec<Event>,
         charge: &ResponseCharge,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), StreamClosed> {
         let send = |response| self.send_charged(revision, response, Some(charge.clone()));
         if !fragment {
             return send(WatchResponse { watch_id: id, events, ..Default::default() }).await;
@@ -435,7 +435,7 @@ impl<C: Consensus> Stream<C> {
     }
 
     /// Cancels the watchers whose next revision is compacted, because they might miss events.
-    async fn cancel_compacted(&mut self, page: &Page) -> Result<(), Gone> {
+    async fn cancel_compacted(&mut self, page: &Page) -> Result<(), StreamClosed> {
         let compacted = |id: &&i64| {
             let next = self.watchers.get(id).map(|w| w.next);
             next.is_some_and(|next| next <= page.revision && next < page.compact_revision)
@@ -462,7 +462,7 @@ impl<C: Consensus> Stream<C> {
 
     /// Responds to a progress request once no watcher lags. The response carries one revision for the whole
     /// stream, so every watcher must have reached it.
-    async fn answer_progress(&mut self) -> Result<(), Gone> {
+    async fn answer_progress(&mut self) -> Result<(), StreamClosed> {
         if self.watchers.is_empty() {
             self.progress_requested = None;
         }
@@ -475,7 +475,7 @@ impl<C: Consensus> Stream<C> {
         self.send(revision, WatchResponse { watch_id: NO_WATCHER, ..Default::default() }).await
     }
 
-    async fn notify_progress(&mut self) -> Result<(), Gone> {
+    async fn notify_progress(&mut self) -> Result<(), StreamClosed> {
         let idle: Vec<_> = self
             .watchers
             .iter_mut()
@@ -492,7 +492,7 @@ impl<C: Consensus> Stream<C> {
         Ok(())
     }
 
-    async fn check_leader(&mut self) -> Result<(), Gone> {
+    async fn check_leader(&mut self) -> Result<(), StreamClosed> {
         if !self.services.knows_no_leader(&self.keyspace) {
             self.leader_seen = Instant::now();
         } else if self.leader_seen.elapsed() >= leaderless_max(self.services.consensus().election_timeout()) {

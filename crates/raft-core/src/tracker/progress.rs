@@ -138,8 +138,8 @@ impl Progress {
     /// Records that the follower acknowledged the entries up to `index`. Returns whether `match_index`
     /// advanced.
     pub(crate) fn accepted(&mut self, index: LogIndex, now: u64) -> bool {
-        let news = index > self.match_index;
-        if news {
+        let has_advanced = index > self.match_index;
+        if has_advanced {
             self.match_index = index;
             self.awaited_since = now;
         }
@@ -166,7 +166,7 @@ impl Progress {
                 }
             }
         }
-        news
+        has_advanced
     }
 
     pub(crate) fn become_replicate(&mut self) {

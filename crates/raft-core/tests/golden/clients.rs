@@ -196,16 +196,16 @@ impl Interpreter {
         let Answer { term, number, id, status } = answer;
         let host = self.hosts.get_mut(&n).expect("it was looked for");
         let asked = host.asked.get_mut(&id).filter(|asked| asked.number == number);
-        match asked.map_or(Heard::Late, |asked| asked.attempt.heard(term, status)) {
-            Heard::Late => {}
-            Heard::Wait => {
+        match asked.map_or(AttemptOutcome::Late, |asked| asked.attempt.on_response(term, status)) {
+            AttemptOutcome::Late => {}
+            AttemptOutcome::Wait => {
                 host.relay.in_progress(now, EntryId(id), term, number);
             }
-            Heard::HandOn => {
+            AttemptOutcome::HandOn => {
                 host.relay.over(number);
                 host.asked.entry(id).and_modify(|asked| asked.not_before = now + RETRY_MS);
             }
-            Heard::End(status) => self.end(n, id, status),
+            AttemptOutcome::End(status) => self.end(n, id, status),
         }
     }
 

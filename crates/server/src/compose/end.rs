@@ -1,7 +1,7 @@
 //! The reasons why a store stops, and the resulting process outcome.
 
 use pontoon_cluster::UsageError;
-use pontoon_cluster::restart::CannotGoOn;
+use pontoon_cluster::restart::FatalError;
 use pontoon_node::lineage::Fenced;
 use pontoon_storage::Header;
 
@@ -22,7 +22,7 @@ impl End {
     pub(super) fn outcome(self, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
         match self {
             Self::Signal => Ok(()),
-            Self::Failed(reason) => Err(CannotGoOn(reason).into()),
+            Self::Failed(reason) => Err(FatalError(reason).into()),
             Self::Fenced(why) if why.removed && leaving => {
                 tracing::info!(name = header.name, "has left the cluster");
                 Ok(())

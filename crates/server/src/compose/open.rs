@@ -8,8 +8,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use pontoon_cluster::data_dir::{check_not_etcd, found, founding_registry, open_parts, wrong_state};
 use pontoon_cluster::{
-    Endpoint, Granted, HostPort, JoinNote, Patience, UsageError, ask_with_token, dialable, establish,
-    identity, may_be_bound_later, random_id, random_u64, states,
+    Endpoint, Granted, HostPort, JoinNote, StartupRetry, UsageError, advertised_address, establish, identity,
+    is_transient_bind_error, random_id, random_u64, request_join_with_token, states,
 };
 use pontoon_gateway::{ListenerConfig, Tls};
 use pontoon_kv::{Engine, EngineOptions};
@@ -31,10 +31,10 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    async fn bind(config: &Config, patience: Patience) -> anyhow::Result<Self> {
+    async fn bind(config: &Config, retry: StartupRetry) -> anyhow::Result<Self> {
         let mut clients = Vec::new();
         for listener in &config.listen_client {
-            let bound = bind("--listen-client", &listener.address.to_string(), patience).await?;
+            let bound = bind("--listen-client", &listener.address.to_string(), retry).await?;
             let keyspace = listener.keyspace.clone();
             clients.push(ListenerConfig {
                 listener: bound.into(),
@@ -45,19 +45,19 @@ impl Listeners {
         for listener in &config.listen_admin {
             let listener = match listener {
                 Endpoint::Network(address) => {
-                    bind("--listen-admin", &address.to_string(), patience).await?.into()
+                    bind("--listen-admin", &address.to_string(), retry).await?.into()
                 }
-                Endpoint::Unix(path) => bind_local(path, patience).await?.into(),
+                Endpoint::Unix(path) => bind_local(path, retry).await?.into(),
             };
             clients.push(ListenerConfig { listener, keyspace: None, has_admin: true });
         }
-        let peer = bind("--listen-peer", &config.listen_peer.to_string(), patience).await?;
+        let peer = bind("--listen-peer", &config.listen_peer.to_string(), retry).await?;
         let metrics = match &config.metrics_listen {
-            Some(address) => Some(bind("--metrics-listen", &address.to_string(), patience).await?),
+            Some(address) => Some(bind("--metrics-listen", &address.to_string(), retry).await?),
             None => None,
         };
         let console = match &config.listen_console {
-            Some(address) => Some(bind("--listen-console", &address.to_string(), patience).await?),
+            Some(address) => Some(bind("--listen-console", &address.to_string(), retry).await?),
             None => None,
         };
         Ok(Self { clients, peer, metrics, console })
@@ -65,7 +65,7 @@ impl Listeners {
 }
 
 /// Binds a Unix socket, first removing a stale socket file that a dead process left behind.
-async fn bind_local(path: &Path, patience: Patience) -> anyhow::Result<UnixListener> {
+async fn bind_local(path: &Path, retry: StartupRetry) -> anyhow::Result<UnixListener> {
     let attempt = async || {
         let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
@@ -73,7 +73,7 @@ async fn bind_local(path: &Path, patience: Patience) -> anyhow::Result<UnixListe
         }
         UnixListener::bind(path)
     };
-    let bound = patience.wait(attempt, may_be_bound_later).await;
+    let bound = retry.wait(attempt, is_transient_bind_error).await;
     bound.map_err(|error| {
         let message = format!(
             "--listen-admin unix:{} cannot be bound: {error}; the path must not exist yet, be in an existing \
@@ -86,11 +86,11 @@ async fn bind_local(path: &Path, patience: Patience) -> anyhow::Result<UnixListe
 
 /// Classifies a bind error: exit code 2 only if a restart would not help.
 fn not_bound(error: &std::io::Error, message: String) -> anyhow::Error {
-    if may_be_bound_later(error) { anyhow::Error::msg(message) } else { UsageError::new(message).into() }
+    if is_transient_bind_error(error) { anyhow::Error::msg(message) } else { UsageError::new(message).into() }
 }
 
-async fn bind(flag: &str, address: &str, patience: Patience) -> anyhow::Result<TcpListener> {
-    let bound = patience.wait(async || TcpListener::bind(address).await, may_be_bound_later).await;
+async fn bind(flag: &str, address: &str, retry: StartupRetry) -> anyhow::Result<TcpListener> {
+    let bound = retry.wait(async || TcpListener::bind(address).await, is_transient_bind_error).await;
     bound.map_err(|error| {
         let message = format!(
             "{flag} {address} cannot be bound: {error}; each listener needs a free address of this machine; stop what \
@@ -110,10 +110,10 @@ pub(super) struct Prepared {
 impl Prepared {
     pub(super) async fn new(config: &Config) -> anyhow::Result<Self> {
         check_not_etcd(&config.data_dir)?;
-        let patience = Patience::new();
-        let listeners = Listeners::bind(config, patience).await?;
+        let retry = StartupRetry::new();
+        let listeners = Listeners::bind(config, retry).await?;
         // Retry loading the TLS files: during a renewal, the certificate and the key briefly do not match.
-        let tls = patience.wait(async || Tls::load(&config.tls), |_| true).await;
+        let tls = retry.wait(async || Tls::load(&config.tls), |_| true).await;
         let tls = tls.map_err(|error| anyhow::Error::msg(error.to_string()))?;
         let open = async || {
             let dir = config.data_dir.clone();
@@ -121,7 +121,7 @@ impl Prepared {
             opened.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked.into_panic()))
         };
         let passes = |error: &OpenError| matches!(error, OpenError::Io { .. } | OpenError::Locked { .. });
-        let log = patience.wait(open, passes).await;
+        let log = retry.wait(open, passes).await;
         let log = log.map_err(|error| if passes(&error) { error.into() } else { wrong_state(error) })?;
         Ok(Self { listeners, tls, log })
     }
@@ -141,13 +141,15 @@ pub(super) async fn join(
     };
     // A directory that was prepared to join already records the store's peer address.
     let prepared_at = note.as_ref().and_then(|note| note.peer_address.parse().ok());
-    let peers_told =
+    let advertised_peer =
         Some(&config.advertise_peer).filter(|told| !told.is_unspecified()).or(prepared_at.as_ref());
-    config.advertise_client = dialable("--advertise-client", &config.advertise_client, peers_told);
+    config.advertise_client =
+        advertised_address("--advertise-client", &config.advertise_client, advertised_peer);
     if let Some(note) = note.as_mut().filter(|note| note.granted.is_none()) {
         let client = config.advertise_client.to_string();
         let token = config.access.join_token()?;
-        let asked = ask_with_token(&config.data_dir, &client, tls.links.as_ref(), token.as_ref(), note);
+        let asked =
+            request_join_with_token(&config.data_dir, &client, tls.links.as_ref(), token.as_ref(), note);
         let Some(let_in) = stop.run_until_cancelled(asked).await else { return Ok(None) };
         let_in?;
         config.failures.around(DriverStep::NoteGranted, || note.save(&config.data_dir))?;
@@ -226,7 +228,7 @@ impl Opened {
             let made_with =
                 opened.header.peer_address.parse::<HostPort>().ok().filter(|a| !a.is_unspecified());
             config.advertise_peer = made_with.unwrap_or_else(|| {
-                dialable("--advertise-peer", &config.advertise_peer, Some(&config.advertise_client))
+                advertised_address("--advertise-peer", &config.advertise_peer, Some(&config.advertise_client))
             });
             opened.own.peer_address = config.advertise_peer.to_string();
         }

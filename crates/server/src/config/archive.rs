@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use pontoon_bucket::{Bucket, Key, Place};
+use pontoon_bucket::{Bucket, BucketUrl, Key};
 use pontoon_cli::units;
 use pontoon_cluster::UsageError;
 
@@ -14,7 +14,7 @@ use pontoon_cluster::UsageError;
 pub(crate) struct ArchiveArgs {
     /// Upload every change to object storage: s3://BUCKET/PREFIX (also gs://, az://)
     #[arg(long, value_name = "URL")]
-    pub(crate) backup_to: Option<Place>,
+    pub(crate) backup_to: Option<BucketUrl>,
 
     /// Keep restore points for this long
     #[arg(long, value_name = "D", default_value = "7d", value_parser = units::backup_keep)]

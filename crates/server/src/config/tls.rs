@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pontoon_cluster::UsageError;
-use pontoon_gateway::{Side, TlsConfig};
+use pontoon_gateway::{TlsConfig, TlsFiles};
 use pontoon_tls::Certificate;
 
 /// The flags of `pontoon serve` about TLS; without any, everything is plaintext.
@@ -59,12 +59,12 @@ pub(crate) fn tls_config(args: TlsArgs) -> Result<TlsConfig, UsageError> {
     Ok(TlsConfig { clients, client_auth: args.tls_client_auth, peers })
 }
 
-fn side(flags: [&str; 3], files: [Option<PathBuf>; 3]) -> Result<Option<Side>, UsageError> {
+fn side(flags: [&str; 3], files: [Option<PathBuf>; 3]) -> Result<Option<TlsFiles>, UsageError> {
     let [chain, key, authority] = files;
     match (chain, key, authority) {
         (None, None, None) => Ok(None),
         (Some(chain), Some(key), Some(authority)) => {
-            Ok(Some(Side { certificate: Certificate { chain, key }, authority }))
+            Ok(Some(TlsFiles { certificate: Certificate { chain, key }, authority }))
         }
         (chain, key, authority) => {
             let given = [chain.is_some(), key.is_some(), authority.is_some()];

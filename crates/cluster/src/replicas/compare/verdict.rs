@@ -22,7 +22,7 @@ pub(crate) enum Verdict {
 }
 
 /// Compares the hashes of a group. Learners are checked, but only `voters` count towards the majority.
-pub(crate) fn judge(voters: &BTreeSet<StoreId>, hashes: &BTreeMap<StoreId, u64>) -> Verdict {
+pub(crate) fn majority_verdict(voters: &BTreeSet<StoreId>, hashes: &BTreeMap<StoreId, u64>) -> Verdict {
     let all_voted = voters.iter().all(|voter| hashes.contains_key(voter));
     let mut votes: BTreeMap<u64, usize> = BTreeMap::new();
     for (_, hash) in hashes.iter().filter(|(store, _)| voters.contains(store)) {
@@ -50,9 +50,9 @@ pub(crate) fn judge(voters: &BTreeSet<StoreId>, hashes: &BTreeMap<StoreId, u64>)
 mod tests {
     use super::*;
 
-    fn judged(voters: u64, hashes: &[(u64, u64)]) -> Verdict {
+    fn verdict_of(voters: u64, hashes: &[(u64, u64)]) -> Verdict {
         let voters = (1..=voters).map(StoreId).collect();
-        judge(&voters, &hashes.iter().map(|(store, hash)| (StoreId(*store), *hash)).collect())
+        majority_verdict(&voters, &hashes.iter().map(|(store, hash)| (StoreId(*store), *hash)).collect())
     }
 
     fn wrong(stores: &[u64]) -> Verdict {
@@ -61,27 +61,27 @@ mod tests {
 
     #[test]
     fn two_of_three_are_right() {
-        assert_eq!(judged(3, &[(1, 7), (2, 7), (3, 7)]), Verdict::Same);
-        assert_eq!(judged(3, &[(1, 7), (2, 8), (3, 7)]), wrong(&[2]));
-        assert_eq!(judged(3, &[(1, 8), (2, 7), (3, 7)]), wrong(&[1]));
-        assert_eq!(judged(3, &[(1, 7), (2, 7)]), Verdict::Unknown);
-        assert_eq!(judged(3, &[(1, 7), (2, 8)]), Verdict::Undecided { for_good: false });
-        assert_eq!(judged(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::Undecided { for_good: true });
-        assert_eq!(judged(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), wrong(&[2, 4]));
+        assert_eq!(verdict_of(3, &[(1, 7), (2, 7), (3, 7)]), Verdict::Same);
+        assert_eq!(verdict_of(3, &[(1, 7), (2, 8), (3, 7)]), wrong(&[2]));
+        assert_eq!(verdict_of(3, &[(1, 8), (2, 7), (3, 7)]), wrong(&[1]));
+        assert_eq!(verdict_of(3, &[(1, 7), (2, 7)]), Verdict::Unknown);
+        assert_eq!(verdict_of(3, &[(1, 7), (2, 8)]), Verdict::Undecided { for_good: false });
+        assert_eq!(verdict_of(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::Undecided { for_good: true });
+        assert_eq!(verdict_of(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), wrong(&[2, 4]));
     }
 
     #[test]
     fn without_a_majority_no_replica_is_blamed() {
-        assert_eq!(judged(2, &[(1, 7), (2, 8)]), Verdict::Undecided { for_good: true });
-        assert_eq!(judged(4, &[(1, 7), (2, 7), (3, 8), (4, 8)]), Verdict::Undecided { for_good: true });
-        assert_eq!(judged(5, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided { for_good: false });
-        assert_eq!(judged(3, &[]), Verdict::Unknown);
+        assert_eq!(verdict_of(2, &[(1, 7), (2, 8)]), Verdict::Undecided { for_good: true });
+        assert_eq!(verdict_of(4, &[(1, 7), (2, 7), (3, 8), (4, 8)]), Verdict::Undecided { for_good: true });
+        assert_eq!(verdict_of(5, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided { for_good: false });
+        assert_eq!(verdict_of(3, &[]), Verdict::Unknown);
     }
 
     #[test]
     fn learners_are_checked_but_do_not_vote() {
-        assert_eq!(judged(3, &[(1, 7), (2, 7), (3, 7), (9, 8)]), wrong(&[9]));
-        assert_eq!(judged(1, &[(1, 7), (8, 8), (9, 8)]), wrong(&[8, 9]));
-        assert_eq!(judged(3, &[(1, 7), (9, 7)]), Verdict::Unknown);
+        assert_eq!(verdict_of(3, &[(1, 7), (2, 7), (3, 7), (9, 8)]), wrong(&[9]));
+        assert_eq!(verdict_of(1, &[(1, 7), (8, 8), (9, 8)]), wrong(&[8, 9]));
+        assert_eq!(verdict_of(3, &[(1, 7), (9, 7)]), Verdict::Unknown);
     }
 }

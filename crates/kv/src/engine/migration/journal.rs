@@ -101,7 +101,7 @@ fn read_batch(journal: &mut impl Read) -> io::Result<u64> {
     expect(take(journal)? == [START])?;
     let items = u32::from_le_bytes(take(journal)?);
     let number = u64::from_le_bytes(take(journal)?);
-    let mut summed = Summed { journal, sum: Xxh3::new() };
+    let mut summed = ChecksumReader { journal, sum: Xxh3::new() };
     for _ in 0..items {
         let [tag] = take(&mut summed)?;
         expect(tag == ITEM || tag == CLEAR)?;
@@ -135,12 +135,12 @@ fn expect(holds: bool) -> io::Result<()> {
 }
 
 /// A reader that computes a checksum of the bytes it reads.
-struct Summed<'a, R> {
+struct ChecksumReader<'a, R> {
     journal: &'a mut R,
     sum: Xxh3,
 }
 
-impl<R: Read> Read for Summed<'_, R> {
+impl<R: Read> Read for ChecksumReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.journal.read(buffer)?;
         self.sum.update(&buffer[..read]);

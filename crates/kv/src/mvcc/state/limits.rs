@@ -15,7 +15,7 @@ use super::Keyspace;
 use crate::check::Limits;
 use crate::error::outcome;
 use crate::limits::demand::{Demand, DemandTracker};
-use crate::limits::throttle::{self, Served, Service, ServiceTimeLimit, Turn};
+use crate::limits::throttle::{self, Served, Service, ServiceTimeLimit, ThrottlePermit};
 use crate::limits::token_bucket::{TokenBucket, lock};
 
 /// The retry delay that is suggested when a keyspace is at its limit of watchers, leases or connections. Time
@@ -139,7 +139,7 @@ impl Limited {
     /// # Cancel safety
     /// Dropping the future while it waits takes no permit.
     #[deprecated(note = "the server uses fair queueing instead of this throttle")]
-    pub async fn turn(&self) -> Option<Turn> {
+    pub async fn turn(&self) -> Option<ThrottlePermit> {
         Some(Arc::clone(self.pace.as_ref()?).turn().await)
     }
 
@@ -245,13 +245,13 @@ impl LimitState {
 
 /// A permit for one watcher or connection of a keyspace. Dropping it releases the permit.
 #[derive(Debug)]
-pub struct Taken {
+pub struct QuotaPermit {
     /// The reference is weak, because the replica may be closed before the permit is dropped.
     keyspace: Weak<Keyspace>,
     what: Counted,
 }
 
-impl Drop for Taken {
+impl Drop for QuotaPermit {
     fn drop(&mut self) {
         if let Some(keyspace) = self.keyspace.upgrade() {
             keyspace.allowance.count(self.what).fetch_sub(1, Ordering::Relaxed);
@@ -419,16 +419,16 @@ impl Keyspace {
         limited.limits.list_bytes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
     }
 
-    fn take(self: &Arc<Self>, what: Counted) -> Taken {
+    fn take(self: &Arc<Self>, what: Counted) -> QuotaPermit {
         self.allowance.count(what).fetch_add(1, Ordering::Relaxed);
-        Taken { keyspace: Arc::downgrade(self), what }
+        QuotaPermit { keyspace: Arc::downgrade(self), what }
     }
 
     /// Takes a permit for one more watcher.
     ///
     /// # Errors
     /// The keyspace is at its limit.
-    pub(crate) fn take_watch(self: &Arc<Self>) -> Result<Taken, Status> {
+    pub(crate) fn take_watch(self: &Arc<Self>) -> Result<QuotaPermit, Status> {
         if let Some(limited) = self.limited() {
             let count = self.allowance.watches.load(Ordering::Relaxed) as u64
                 + limited.elsewhere.watches.load(Ordering::Relaxed);
@@ -441,7 +441,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// The keyspace is at its limit.
-    pub fn take_connection(self: &Arc<Self>, limited: &Limited) -> Result<Taken, Status> {
+    pub fn take_connection(self: &Arc<Self>, limited: &Limited) -> Result<QuotaPermit, Status> {
         let count = self.allowance.connections.load(Ordering::Relaxed) as u64
             + limited.elsewhere.connections.load(Ordering::Relaxed);
         limited.admit_one("connections", count, limited.limits.connections)?;

@@ -6,12 +6,12 @@ use std::time::Instant;
 use pontoon_raft_core::types::GroupId;
 
 #[derive(Debug, Default)]
-pub(super) struct Agenda {
+pub(super) struct Schedule {
     next: BTreeSet<GroupId>,
     later: BTreeSet<(Instant, GroupId)>,
 }
 
-impl Agenda {
+impl Schedule {
     /// Schedules `groups` for the next check of whether their replicas are due to be compared.
     pub(super) fn add(&mut self, groups: impl IntoIterator<Item = GroupId>) {
         self.next.extend(groups);
@@ -39,13 +39,13 @@ mod tests {
 
     #[test]
     fn a_group_is_returned_once_and_only_when_due() {
-        let (mut agenda, now) = (Agenda::default(), Instant::now());
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
         let later = now + Duration::from_secs(10);
-        agenda.add([GroupId(1)]);
-        agenda.add_at(now, GroupId(1));
-        agenda.add_at(later, GroupId(2));
-        assert_eq!(agenda.take(now), [GroupId(1)].into());
-        assert_eq!(agenda.take(later), [GroupId(2)].into());
-        assert!(agenda.take(later).is_empty());
+        schedule.add([GroupId(1)]);
+        schedule.add_at(now, GroupId(1));
+        schedule.add_at(later, GroupId(2));
+        assert_eq!(schedule.take(now), [GroupId(1)].into());
+        assert_eq!(schedule.take(later), [GroupId(2)].into());
+        assert!(schedule.take(later).is_empty());
     }
 }

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use pontoon_tls::{ClientStream, Places, accept, accept_within};
+use pontoon_tls::{ClientStream, ConnectionLimit, accept, accept_within};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::StreamExt as _;
@@ -23,8 +23,8 @@ async fn next(
 #[tokio::test]
 async fn a_connection_over_the_limit_is_closed_until_a_slot_is_free() {
     let (listener, address) = listener().await;
-    let places = Places::new(2);
-    let mut connections = accept_within(listener, None, places.clone());
+    let limit = ConnectionLimit::new(2);
+    let mut connections = accept_within(listener, None, limit.clone());
     let mut clients = Vec::new();
     let mut served = Vec::new();
     for _ in 0..2 {
@@ -35,11 +35,11 @@ async fn a_connection_over_the_limit_is_closed_until_a_slot_is_free() {
     // The client over the connection limit sees either a close or a reset.
     let end = late.read_u8().await.expect_err("the limit is reached").kind();
     assert!(matches!(end, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), "{end}");
-    assert_eq!((places.open(), places.refused()), (2, 1));
+    assert_eq!((limit.open(), limit.refused()), (2, 1));
     served.pop();
     let _again = TcpStream::connect(address).await.expect("connects");
     let _served = next(&mut connections).await;
-    assert_eq!((places.open(), places.refused()), (2, 1));
+    assert_eq!((limit.open(), limit.refused()), (2, 1));
 }
 
 /// The paused clock jumps to the next deadline whenever all tasks are idle.
