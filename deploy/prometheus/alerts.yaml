@@ -7,7 +7,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer. With a quorum up nothing else is lost; a second one would be."
+          summary: "{{ $labels.instance }} does not respond. Groups keep serving while they have a quorum; a second failure may cost it."
       - alert: PontoonKeyspacesUnavailable
         # The least count, because a store that is cut off sees every keyspace as unavailable.
         expr: min by (job) (pontoon_keyspaces_unavailable) > 0
@@ -31,7 +31,7 @@ groups:
         expr: increase(pontoon_restarts_total[15m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} could not go on and started itself anew; `pontoon status` says why. It tries again until that is mended."
+          summary: "{{ $labels.instance }} restarted itself after a fatal error; `pontoon status` says why. It retries until the cause is fixed."
       - alert: PontoonReplicasDiffer
         expr: pontoon_replicas_differ > 0
         for: 5m
@@ -43,13 +43,13 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Replicas on {{ $labels.instance }} have failed and are not open again; `pontoon status` says which, and why."
+          summary: "Replicas on {{ $labels.instance }} have failed and have not been reopened; `pontoon status` says which, and why."
       - alert: PontoonDiskNearlyFull
         expr: pontoon_log_space_low == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has less room than its reserve and leads nothing. Make room; it goes on by itself."
+          summary: "{{ $labels.instance }} has less free disk space than its reserve and leads no groups. Free some space; it resumes automatically."
       - alert: PontoonDiskFilling
         expr: pontoon_state_disk_free_bytes - pontoon_state_disk_reserve_bytes < 0.15 * pontoon_state_disk_capacity_bytes
         for: 1m
@@ -73,25 +73,25 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The keyspace {{ $labels.keyspace }} takes no puts. Delete and compact, or give it a larger quota; `pontoon explain {{ $labels.keyspace }}` says more."
+          summary: "The keyspace {{ $labels.keyspace }} rejects puts. Delete and compact, or give it a larger quota; `pontoon explain {{ $labels.keyspace }}` says more."
       - alert: PontoonBackupBehind
         expr: max by (instance) (pontoon_backup_behind_seconds) > 30
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "The backup of what {{ $labels.instance }} leads lacks changes that are older than 30 seconds; `pontoon status` there says why."
+          summary: "The backup of the groups that {{ $labels.instance }} leads lacks changes that are older than 30 seconds; `pontoon status` there says why."
       - alert: PontoonDiskSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(pontoon_log_sync_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One of 100 disk syncs of {{ $labels.instance }} takes more than 100 ms, and clients wait for them. Give its log a disk of its own, or a faster one."
+          summary: "The p99 disk sync latency of {{ $labels.instance }} exceeds 100 ms, which delays writes. Give its log a disk of its own, or a faster one."
       - alert: PontoonCertificateEnds
         expr: pontoon_certificate_end_timestamp_seconds - time() < 7 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} for its {{ $labels.listener }} listener ends within a week. Write a new one to its file; it is taken over without a restart."
+          summary: "The certificate of {{ $labels.instance }} for its {{ $labels.listener }} listener expires within a week. Write a new one to its file; the store reloads it without a restart."
       - alert: PontoonCredentialEnds
         expr: min by (job, kind) (pontoon_credential_end_timestamp_seconds) - time() < 7 * 86400
         for: 1h
@@ -127,22 +127,22 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} drops messages to its peers: a store is too slow, or a link too narrow."
+          summary: "{{ $labels.instance }} drops messages to its peers: a store is too slow, or a link lacks bandwidth."
       - alert: PontoonConnectionsScarce
         expr: pontoon_connections > 0.9 * pontoon_connections_max
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The {{ $labels.listener }} listener of {{ $labels.instance }} has hardly any room for connections. Raise the limit of open files, or let clients share connections."
+          summary: "The {{ $labels.listener }} listener of {{ $labels.instance }} is near its connection limit. Raise the limit of open files, or let clients share connections."
       - alert: PontoonWritesPileUp
         expr: pontoon_waiting_proposals > 14000
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "So many writes wait on {{ $labels.instance }} that it is about to refuse some; `pontoon status` says what is slow."
+          summary: "{{ $labels.instance }} is near its limit of pending writes, and is about to reject some; `pontoon status` says what is slow."
       - alert: PontoonAdminApiOpen
         expr: pontoon_admin_api_open == 1
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "Whoever reaches {{ $labels.instance }} by the network may delete keyspaces and remove stores. Add an operator: `pontoon operator add NAME --role admin`."
+          summary: "Any client that reaches {{ $labels.instance }} over the network may delete keyspaces and remove stores. Add an operator: `pontoon operator add NAME --role admin`."

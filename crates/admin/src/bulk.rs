@@ -155,7 +155,7 @@ impl AdminService {
         let differs = if there.kind() != GroupKind::Kv {
             Some(format!("is a {}", noun(there.kind())))
         } else if new.replicas != 0 && new.replicas != self.replicas_wanted(there) {
-            Some(format!("is to have {} replicas, not {}", self.replicas_wanted(there), new.replicas))
+            Some(format!("has a target of {} replicas, not {}", self.replicas_wanted(there), new.replicas))
         } else if new.limits.is_some_and(|limits| there.limits != kept_limits(&limits)) {
             Some("has other limits (`pontoon keyspace limit` changes them)".to_owned())
         } else if new.closed && !self.registry().is_closed(there.id()) {

@@ -47,7 +47,7 @@ impl AdminService {
         // the certificates that this CA signs, and they would then not be bound to the keyspace.
         if !ca.is_root {
             return Err(Status::invalid_argument(
-                "this CA is an intermediate one; a keyspace's CA must be self-signed, so that no other CA vouches for it",
+                "this is an intermediate CA; a keyspace's CA must be self-signed, so that trust in it depends on no other CA",
             ));
         }
         if self.exposure.is_cluster_ca(der) {
@@ -131,7 +131,7 @@ impl Credentials for AdminService {
         let records = self.certificate_records(&certificates)?;
         if !from_backup && !self.sees_certificates {
             return Err(Status::failed_precondition(
-                "this store asks clients for no certificates; start the stores with --tls-client-auth",
+                "this store does not request client certificates; start the stores with --tls-client-auth",
             ));
         }
         if !from_backup && records.iter().any(|record| record.certificate.ends_ms <= now_ms()) {

@@ -38,7 +38,7 @@ fn changed(
         let bytes = asked.unwrap_or(present);
         if asked.is_some() && !(POOL_BYTES_MIN..=most).contains(&bytes) {
             return Err(format!(
-                "a {what} limit of {bytes} bytes is out of bounds; {POOL_BYTES_MIN} to {most}; give another"
+                "a {what} limit of {bytes} bytes is out of bounds; give {POOL_BYTES_MIN} to {most}"
             ));
         }
         Ok(bytes)
@@ -50,7 +50,7 @@ fn changed(
     };
     if limits.elastic_bytes > limits.regular_bytes {
         return Err(format!(
-            "the elastic limit of {} bytes is above the regular one of {}; elastic work is to starve first; give less",
+            "the elastic limit of {} bytes is above the regular one of {}; elastic work must be throttled first; give a lower limit",
             limits.elastic_bytes, limits.regular_bytes
         ));
     }
@@ -80,9 +80,9 @@ mod tests {
             (api::SetFlowControlRequest { forced_limit_bytes: Some(1 << 30), ..request.clone() }, "forced"),
             (
                 api::SetFlowControlRequest { elastic_limit_bytes: Some(32 << 20), ..request.clone() },
-                "give less",
+                "give a lower limit",
             ),
-            (api::SetFlowControlRequest { regular_limit_bytes: Some(4 << 20), ..request }, "starve first"),
+            (api::SetFlowControlRequest { regular_limit_bytes: Some(4 << 20), ..request }, "throttled first"),
         ] {
             let refused = ask(request).expect_err("it breaks a rule");
             assert!(refused.contains(word), "{refused}");

@@ -65,7 +65,7 @@ impl AdminService {
         }
         self.wait_until_it_serves(&name, GroupId(reply.group)).await?;
         let record = self.registry().groups.get(&reply.group).cloned();
-        record.ok_or_else(|| Status::aborted("it was deleted again in the same moment"))
+        record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))
     }
 
     /// Fails if `name` belongs to a group of another kind (a log instead of a keyspace, or the reverse). If
@@ -77,7 +77,7 @@ impl AdminService {
         let Some(other) = found.filter(|g| g.kind() != kind) else { return Ok(()) };
         let (is, meant) = (noun(other.kind()), noun(kind));
         Err(Status::failed_precondition(format!(
-            "{name:?} is a {is} and no {meant}; delete it by `pontoon {is} delete`"
+            "{name:?} is a {is}, not a {meant}; delete it with `pontoon {is} delete`"
         )))
     }
 

@@ -105,7 +105,7 @@ impl AdminService {
     ) -> Result<api::StoreHealth, api::SilentStore> {
         let silent = |reason: String, older| api::SilentStore { store: other.store, reason, older };
         if other.client_address.is_empty() {
-            return Err(silent("it has not said where it is reached".to_owned(), false));
+            return Err(silent("it has not announced its address".to_owned(), false));
         }
         let channel = self.dialer.channel(&other.client_address);
         let mut client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
@@ -114,7 +114,7 @@ impl AdminService {
         match tokio::time::timeout(REPORT_TIMEOUT, client.health(query)).await {
             Err(_) => Err(silent(format!("no answer within {REPORT_TIMEOUT:?}"), false)),
             Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
-                Err(silent("its version does not know this question".to_owned(), true))
+                Err(silent("its version does not support health reports".to_owned(), true))
             }
             Ok(Err(refused)) => Err(silent(cause(&refused), false)),
             Ok(Ok(answer)) => {
@@ -264,7 +264,7 @@ impl AdminService {
         let stopped = node.stopped_replicas().borrow().contains(&group);
         let failure = match stopped {
             true => {
-                "its state machine has failed; it is opened again from time to time, and the log says why"
+                "its state machine has failed; the replica is reopened with back-off, and the log has the cause"
                     .to_owned()
             }
             false => node.diverged_groups().remove(&group).unwrap_or_default(),

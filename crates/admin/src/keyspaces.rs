@@ -67,7 +67,7 @@ impl AdminService {
             [(one, _)] => Ok(one.id()),
             [] => Err(Status::not_found(format!(
                 "there is no deleted keyspace {name:?} that can be undeleted; `pontoon keyspace list --deleted` shows \
-                 those that there are"
+                 the deleted keyspaces"
             ))),
             several => {
                 let ids: Vec<_> = several.iter().map(|(group, _)| format!("{:016x}", group.group)).collect();

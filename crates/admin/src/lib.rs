@@ -194,10 +194,12 @@ impl AdminService {
 
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
         change_registry(&self.node, self.with_placement(change)).await.map_err(|error| match error {
-            ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => Status::resource_exhausted(error.to_string()),
+            ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
+                Status::resource_exhausted(error.to_string())
+            }
             ProposeError::TimedOut => Status::unavailable(format!(
-                "the registry (group meta) did not answer in time: {error}; retry, `keyspace list` shows what \
-                 became of it"
+                "the registry (group meta) did not answer in time: {error}; retry; `keyspace list` shows \
+                 the outcome"
             )),
             _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
         })

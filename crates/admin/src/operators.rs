@@ -133,7 +133,7 @@ impl Operators for AdminService {
         check_operator_name(&asked.name).map_err(Status::invalid_argument)?;
         if !asked.replace && asked.token.is_none() && !self.sees_certificates {
             return Err(Status::failed_precondition(
-                "the operator could not log in: this store asks clients for no certificates (--tls-client-auth); give it a token",
+                "the operator could not log in: this store does not request client certificates (--tls-client-auth); give it a token",
             ));
         }
         self.catch_up().await;

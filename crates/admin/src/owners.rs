@@ -12,7 +12,7 @@ pub(crate) fn store(store: api::StoreSummary) -> api::StoreSummary {
 /// Returns the error for an owner that asks about the whole cluster.
 pub(crate) fn whole_cluster() -> Status {
     Status::permission_denied(
-        "pontoon: an owner may ask this for a keyspace of its own, `pontoon explain NAME`; for the whole cluster this call needs a \
+        "pontoon: an owner may check only its own keyspaces, with `pontoon explain NAME`; for the whole cluster this call needs a \
          viewer at least",
     )
 }

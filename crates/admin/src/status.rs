@@ -92,12 +92,12 @@ impl AdminService {
     fn troubles(&self, registry: &Registry) -> Vec<String> {
         let mut troubles = Vec::new();
         if let Some(reason) = fatal_errors::failure(&self.node, &self.engine) {
-            troubles.push(format!("this store cannot go on and is about to start anew: {reason}"));
+            troubles.push(format!("this store has hit a fatal error and is about to restart: {reason}"));
         }
         for group in &*self.node.stopped_replicas().borrow() {
             let name = registry.group(*group).map_or_else(|| group.to_string(), |group| group.name.clone());
             troubles.push(format!(
-                "the state machine of the replica of {name} here has failed; it is opened again from time to time; the log \
+                "the state machine of the replica of {name} here has failed; it is reopened with back-off; the log \
                  says why"
             ));
         }
@@ -108,7 +108,7 @@ impl AdminService {
         let history = restart::history();
         if history.restarts > 0 {
             troubles.push(format!(
-                "this store has started itself anew {} times, the last time because: {}",
+                "this store has restarted itself {} times; the last cause was: {}",
                 history.restarts, history.reason
             ));
         }

@@ -35,7 +35,7 @@ impl BucketError {
         let code = element(&text, "Code");
         let is_bucket = code == Some("NoSuchBucket") || text.contains("ContainerNotFound");
         let what = match (code, error) {
-            _ if is_bucket => format!("there is no bucket {}; make it first", place.bucket),
+            _ if is_bucket => format!("there is no bucket {}; create it first", place.bucket),
             (_, StoreError::NotFound { .. }) => format!("there is no {name}"),
             (Some("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken" | "ExpiredToken"), _) => {
                 format!(

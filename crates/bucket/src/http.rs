@@ -72,9 +72,7 @@ impl Connector {
         let usual = || BUNDLES.iter().map(PathBuf::from).find(|path| path.exists());
         let tls = match named.map(PathBuf::from).or_else(usual) {
             Some(path) => connector_trusting(&path).map_err(|error| format!("{}: {error}", path.display())),
-            None => {
-                Err("no authorities are known here; install ca-certificates, or set SSL_CERT_FILE".to_owned())
-            }
+            None => Err("no CA bundle was found; install ca-certificates, or set SSL_CERT_FILE".to_owned()),
         };
         Self { tls: tls.map_err(Arc::from) }
     }
@@ -137,7 +135,7 @@ fn kind(error: &ClientError) -> HttpErrorKind {
 
 fn timed_out(timeout: Duration) -> HttpError {
     let error =
-        io::Error::new(io::ErrorKind::TimedOut, format!("the server has said nothing for {timeout:?}"));
+        io::Error::new(io::ErrorKind::TimedOut, format!("the server has sent no data for {timeout:?}"));
     HttpError::new(HttpErrorKind::Timeout, error)
 }
 

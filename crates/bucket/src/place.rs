@@ -158,7 +158,7 @@ impl FromStr for BucketUrl {
                 ("addressing", "auto") => place.addressing = Addressing::Auto,
                 _ => {
                     return Err(format!(
-                        "{setting:?} is no setting; there are endpoint=URL, region=NAME and addressing=path|virtual|auto"
+                        "unknown setting {setting:?}; the settings are endpoint=URL, region=NAME and addressing=path|virtual|auto"
                     ));
                 }
             }
@@ -191,7 +191,7 @@ mod tests {
             ("s3://b/../b", "cannot be used"),
             ("https://b.s3.amazonaws.com/x", "s3://BUCKET/PREFIX"),
             ("s3://b?endpoint=127.0.0.1:9000", "http://HOST:PORT"),
-            ("s3://b?regoin=eu", "no setting"),
+            ("s3://b?regoin=eu", "unknown setting"),
         ] {
             let error = wrong.parse::<BucketUrl>().expect_err(wrong);
             assert!(error.contains(says), "{wrong}: {error}");

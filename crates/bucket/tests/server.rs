@@ -105,7 +105,7 @@ async fn refusals_say_what_to_do() {
     let wrong = refused(&url, "wrong").await;
     assert!(wrong.contains("credentials are refused (SignatureDoesNotMatch)"), "{wrong}");
     let missing = refused(&url.replace("backups", "other"), server.environment()[1].1).await;
-    assert!(missing.contains("there is no bucket other; make it first"), "{missing}");
+    assert!(missing.contains("there is no bucket other; create it first"), "{missing}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -193,7 +193,7 @@ impl std::fmt::Display for UnfinishedRow {
         }
         write!(
             f,
-            "not finished, {} pieces are in; clients are rejected until it finishes; if it has stopped, run \
+            "not finished, {} chunks received; clients are rejected until it finishes; if it has stopped, run \
              `keyspace restore` again",
             self.pieces
         )

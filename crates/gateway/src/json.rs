@@ -230,7 +230,9 @@ fn metadata(parts: &http::request::Parts) -> Result<HeaderMap, Status> {
     for (name, value) in &parts.headers {
         if let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX) {
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| {
-                Status::invalid_argument(format!("the header {METADATA_PREFIX}{name} names no metadata"))
+                Status::invalid_argument(format!(
+                    "the header {METADATA_PREFIX}{name} does not have a valid metadata key"
+                ))
             })?;
             metadata.append(name, value.clone());
         } else if *name == header::AUTHORIZATION || name == "grpc-timeout" {

@@ -42,7 +42,7 @@ pub enum InvalidChange {
     #[error("the change would leave the group without a voter")]
     NoVoters,
     /// The change would leave the configuration as it is.
-    #[error("the change changes nothing")]
+    #[error("the change has no effect")]
     NoChange,
     /// The list of membership changes names this replica twice.
     #[error("replica {0} appears twice in the change")]

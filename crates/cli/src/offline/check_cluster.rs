@@ -106,7 +106,7 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
         return Ok(ExitCode::SUCCESS);
     }
     report_error(&format!(
-        "{found} violations of Raft's guarantees; the cluster's history is not one that Raft allows; keep the \
+        "{found} violations of Raft's guarantees; keep the \
          directories as they are for a report"
     ));
     Ok(ExitCode::from(1))

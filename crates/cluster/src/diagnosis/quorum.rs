@@ -201,12 +201,8 @@ fn cut_off(facts: &Facts<'_>, missing: &[u64], problems: &mut Vec<Problem>) {
         let address = facts.store(*to).map_or("", |store| store.address.as_str());
         format!("{} does not reach {} at {address}", facts.name(*from), facts.name(*to))
     });
-    let what = format!("{} answer clients, and are not reached by all other stores", listed(&names));
-    let what = if names.len() == 1 {
-        what.replacen("answer clients, and are", "answers clients, and is", 1)
-    } else {
-        what
-    };
+    let (verb, pronoun) = if names.len() == 1 { ("responds", "it") } else { ("respond", "them") };
+    let what = format!("{} {verb} to clients, but some other stores cannot reach {pronoun}", listed(&names));
     let next = "check the network and --advertise-peer between them; `pontoon status --wide` has the last error of each connection";
     problems.push(Problem::new("store-cut-off", Severity::Risk, what, next).because(evidence).at(names));
 }

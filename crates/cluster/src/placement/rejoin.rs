@@ -63,6 +63,8 @@ pub fn resume(dir: &Path, name: &str, peer_address: &str, remotes: &[String]) ->
         .save(dir)?;
     fs::remove_file(marker)?;
     File::open(dir)?.sync_all()?;
-    tracing::info!("the cluster has run with another directory of this name: joining as a new store");
+    tracing::info!(
+        "the cluster knows a store of this name with another data directory: joining as a new store"
+    );
     Ok(())
 }

@@ -64,7 +64,7 @@ fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow:
     };
     if code != confirm {
         return Err(usage_error(format!(
-            "--confirm {confirm} is not of this plan; run `pontoon recover plan` with the same directories, which \
+            "--confirm {confirm} does not match this plan; run `pontoon recover plan` with the same directories, which \
              prints the current plan and its confirmation code"
         )));
     }

@@ -57,7 +57,7 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
     }
     tracing::error!(
         error = %damage,
-        "the key-value engine is damaged: its files are set aside, and the states of all groups are fetched from the other stores"
+        "the key-value engine is damaged: its files are quarantined, and the states of all groups are fetched from the other stores"
     );
     Engine::quarantine(kv)
         .with_context(|| format!("cannot quarantine the damaged files in {}", kv.display()))?;
@@ -115,12 +115,14 @@ pub async fn monitor_engine(engine: Engine, node: Node) {
         let (engine_, node_) = (engine.clone(), node.clone());
         let looked = tokio::task::spawn_blocking(move || {
             if engine_.is_suspect() && only_here(node_.log()).is_ok_and(|only_here| only_here.is_empty()) {
-                engine_.fail("its data may be damaged: they are checked, and fetched from the other stores if they are");
+                engine_.fail("its data may be damaged: the next start verifies it, and fetches it from the other stores if necessary");
             }
             if engine_.has_quarantined_files() && is_complete(&engine_, &node_) {
                 match engine_.delete_quarantined_files() {
                     Ok(()) => {
-                        tracing::info!("all groups have their states again: the damaged files are removed");
+                        tracing::info!(
+                            "all groups have recovered their states: removed the quarantined files"
+                        );
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot remove the files of the damaged key-value engine");

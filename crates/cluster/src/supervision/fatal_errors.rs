@@ -108,7 +108,7 @@ pub async fn leave(node: &Node, reason: &str) {
     tracing::error!(
         reason,
         leads = node.groups_led(),
-        "this store cannot go on, and transfers its leaderships"
+        "this store has hit a fatal error: transferring its leaderships"
     );
     node.fail_store(reason);
     let left = async {

@@ -37,7 +37,7 @@ pub struct FatalError(pub String);
 
 impl fmt::Display for FatalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "this store cannot go on: {}", self.0)
+        write!(f, "this store has hit a fatal error: {}", self.0)
     }
 }
 

@@ -38,8 +38,8 @@ impl LeaderLeases {
         let name =
             name.ok_or_else(|| Status::unavailable("pontoon: the keyspace is gone from the registry"))?;
         let value = MetadataValue::try_from(name.as_str());
-        let value =
-            value.map_err(|_| Status::internal("pontoon: the keyspace's name fits into no header"))?;
+        let value = value
+            .map_err(|_| Status::internal("pontoon: the keyspace's name is not a valid header value"))?;
         request.metadata_mut().insert(KEYSPACE, value);
         if let Some(user) = request.extensions_mut().remove::<CertificateUser>()
             && let Some(signed_user) = self.signer.sign_user(&name, &user).await

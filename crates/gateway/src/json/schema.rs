@@ -99,7 +99,7 @@ impl MessageType {
 pub(super) enum SchemaError {
     #[error("the descriptors cannot be read: {0}")]
     Unreadable(#[from] prost::DecodeError),
-    #[error("{0} is used and not described")]
+    #[error("{0} is used, but has no descriptor")]
     Missing(String),
     #[error("the field {field} has the type {kind}, which the JSON gateway does not know")]
     Kind { field: String, kind: i32 },

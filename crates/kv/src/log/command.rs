@@ -84,7 +84,7 @@ pub enum AppendRefused {
         last: EntryId,
     },
     /// An entry with this id has another payload.
-    #[error("the id names another entry, at index {index}; use a new id for each entry")]
+    #[error("the id belongs to another entry, at index {index}; use a new id for each entry")]
     IdTaken {
         /// That entry's index.
         index: LogIndex,

@@ -162,7 +162,9 @@ impl<C: Consensus> EtcdServices<C> {
                 Some(Done::ResponseRange(r)) => r.kvs.into_iter().next(),
                 _ => None,
             };
-            let kv = found.ok_or_else(|| Status::internal("pontoon: a place was neither made nor found"))?;
+            let kv = found.ok_or_else(|| {
+                Status::internal("pontoon: the caller's key in the wait queue was neither created nor found")
+            })?;
             (place.since, place.value) = (kv.create_revision, kv.value);
         }
         let key = place.is_new.then(|| place.key.clone());

@@ -642,7 +642,7 @@ async fn a_restore_that_dies_at_each_step_is_done_by_the_next_one() {
         assert!(!done || err.contains("exists already"), "{point}: {err}");
         whole(&name);
     }
-    kill_a_restore(&cluster, "copy", file, |out| out.contains("pieces are in"));
+    kill_a_restore(&cluster, "copy", file, |out| out.contains("chunks received"));
     for point in points(Play::RestoreAgain) {
         dies_at("copy", point);
     }

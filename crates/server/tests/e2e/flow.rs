@@ -84,7 +84,7 @@ async fn flow_control_changes_while_the_store_runs() {
     assert_eq!((code, out), (Some(0), format!("{now}, {was}")), "{err}");
     for (flags, word) in [
         (["--regular", "1KiB"], "out of bounds"),
-        (["--elastic", "16MiB"], "starve first"),
+        (["--elastic", "16MiB"], "throttled first"),
         (["--forced", "1GiB"], "out of bounds"),
     ] {
         let (code, out, err) = set(&flags);

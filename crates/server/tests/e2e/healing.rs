@@ -67,7 +67,7 @@ async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
     assert!(cluster.runs(failing));
     assert_eq!(cluster.pid(failing), process);
     let troubles = troubles(&cluster, failing);
-    assert!(troubles.contains("started itself anew") && troubles.contains("engine has failed"), "{troubles}");
+    assert!(troubles.contains("restarted itself") && troubles.contains("engine has failed"), "{troubles}");
 }
 
 /// Applies a forged put to the state machine in the directory `kv`, in place of the Raft log's next entry.

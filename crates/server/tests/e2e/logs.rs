@@ -53,7 +53,7 @@ async fn the_commands_append_with_prerequisites_read_tail_and_delete() {
     let again = json(&cluster, &["log", "append", "events", "two", "--prereq", first_id, "--id", id]);
     assert_eq!((&again["index"], &again["repeated"]), (&second["index"], &Value::Bool(true)));
     let (code, _, err) = pontoon(&cluster, &["log", "append", "events", "other", "--id", id]);
-    assert!(code == Some(1) && err.contains("names another entry"), "{err}");
+    assert!(code == Some(1) && err.contains("belongs to another entry"), "{err}");
     let (code, _, err) = pontoon(&cluster, &["log", "append", "default", "x"]);
     assert!(code == Some(1) && err.contains("no log \"default\""), "{err}");
 

@@ -98,7 +98,7 @@ async fn damaged_state_is_fetched_from_the_other_stores() {
         let found = cluster.range(victim, "small/", true).await;
         assert_eq!(found.kvs.len(), round + 1, "{what}");
         let aside = cluster.data_dir(victim).join("kv/damaged");
-        retry("the damaged files are removed", || async {
+        retry("removed the quarantined files", || async {
             if aside.exists() { Err(format!("{} is there, after: {what}", aside.display())) } else { Ok(()) }
         })
         .await;
@@ -158,7 +158,7 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
             .await;
         }
         cluster.equal_hashes().await;
-        assert!(cluster.log(victim).contains("its files are set aside"), "{met_by}");
+        assert!(cluster.log(victim).contains("its files are quarantined"), "{met_by}");
         assert_eq!(cluster.range(victim, "small/", true).await.kvs.len(), round + 1, "{met_by}");
         let there = cluster.kv(victim).await;
         retry("the other keyspace is back", || {

@@ -76,7 +76,7 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     let words = plan["confirm"].as_str().expect("words").to_owned();
     assert_eq!(json(&["recover", "plan", &dir])["confirm"], words.as_str());
     let (code, _, err) = run(&["recover", "apply", &dir, "--confirm", "give-up-2-00000000"]);
-    assert!(code == Some(2) && err.contains("not of this plan"), "{err}");
+    assert!(code == Some(2) && err.contains("does not match this plan"), "{err}");
     let (code, out, err) = run(&["recover", "plan", &dir]);
     assert_eq!(code, Some(0), "{err}");
     assert!(out.contains("acknowledged writes after the last entry") && out.contains(&words), "{out}");

@@ -165,7 +165,7 @@ async fn a_restore_that_was_killed_is_run_again() {
     assert_eq!(code, Some(0), "{out}{err}");
     let saved = hash(&cluster, 0, "default").await;
 
-    let left = kill_a_restore(&cluster, "copy", file, |out| out.contains("pieces are in"));
+    let left = kill_a_restore(&cluster, "copy", file, |out| out.contains("chunks received"));
     assert!(left.contains("not finished") && left.contains("run `keyspace restore` again"), "{left}");
     let range = RangeRequest { key: "k1".into(), ..RangeRequest::default() };
     let mut request = Request::new(range);

@@ -232,5 +232,5 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
         fs::remove_file(disk.0.join("filler")).expect("removed");
     }
     cluster.put(0, "after", "a deletion").await;
-    assert!((0..3).all(|store| !cluster.log(store).contains("cannot go on")));
+    assert!((0..3).all(|store| !cluster.log(store).contains("has hit a fatal error")));
 }

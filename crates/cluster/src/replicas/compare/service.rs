@@ -75,7 +75,9 @@ impl Replicas for ReplicasService {
         let group = GroupId(group);
         let here = self.node.log().replica(group).map(|replica| replica.number);
         if here != Some(replica_number) {
-            return Err(Status::not_found(format!("replica {replica_number} of group {group} is not here")));
+            return Err(Status::not_found(format!(
+                "replica {replica_number} of group {group} is not on this store"
+            )));
         }
         let reason = format!("it differs from the majority's state after entry {index}");
         tracing::error!(%group, index, "the state of a local replica has diverged: {reason}");
