@@ -8,7 +8,8 @@ use crate::units;
 
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 const LIFETIME_MIN: Duration = Duration::from_secs(30);
-/// Replaced client certificates and CAs that stay valid. A keyspace accepts 64 and 4 in all.
+/// The maximum numbers of replaced client certificates and CAs that stay valid. A keyspace accepts at most 64
+/// certificates and 4 CAs in total.
 const REPLACED_CLIENTS_MAX: usize = 8;
 const REPLACED_CAS_MAX: usize = 1;
 
@@ -61,7 +62,7 @@ impl Schedule {
             }
             certificate.replaced_time.get_or_insert(units::time(now));
             let left = if certificate.is_ca { &mut cas_left } else { &mut clients_left };
-            // The key of an undelivered certificate was lost when the controller stopped.
+            // Never keep an undelivered certificate: its private key was lost when the controller stopped.
             if certificate.delivered && now < self.next_event(certificate) && *left > 0 {
                 *left -= 1;
             } else {

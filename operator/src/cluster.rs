@@ -221,7 +221,8 @@ impl Cluster {
     /// Adds the user `root` and enables etcd's authentication.
     pub async fn enable_authentication(&self, name: &str) -> Result<()> {
         let keyspace = self.client.keyspace(name).map_err(Failure::invalid)?;
-        // The controller is not one of the keyspace's users, so it is denied once authentication is on.
+        // `PermissionDenied` means that authentication is already on, because the controller is not one of
+        // the keyspace's users.
         match call!(keyspace, AuthClient.auth_status, etcd::AuthStatusRequest {}) {
             Ok(status) if !status.enabled => {}
             enabled => return unless(Code::PermissionDenied, enabled),

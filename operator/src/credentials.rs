@@ -22,7 +22,8 @@ use crate::pass::Pass;
 use crate::resource::{Certificate, Layout};
 use crate::units::{self, hex};
 
-/// The one user that every keyspace with authentication has, such as an imported one.
+/// The default common name of a client certificate. The user `root` exists in every keyspace that has
+/// authentication enabled.
 const COMMON_NAME_DEFAULT: &str = "root";
 
 /// A certificate with its private key.
@@ -142,7 +143,8 @@ pub async fn reconcile(pass: &mut Pass<'_>, described: &Described) -> Result<i64
     }
     let secret = secrets[0].0.as_ref().unwrap_or(&Value::Null);
 
-    // Undelivered certificates go first, or a Secret that cannot be written would add one with each retry.
+    // Revoke undelivered certificates before issuing new ones. Otherwise each failed write of the Secret
+    // would leave one more behind.
     let in_secret =
         |keys: [&str; 2]| Held::parse(&layout::read(secret, keys[0])?, layout::read(secret, keys[1])?);
     let in_secret: Vec<_> =
@@ -180,7 +182,7 @@ pub async fn reconcile(pass: &mut Pass<'_>, described: &Described) -> Result<i64
         client: &held[0].issued,
         ca: held.get(1).map(|ca| &ca.issued),
     };
-    // The Secret with the key comes last, so that its existence implies the others.
+    // Write the Secret with the client's private key last, so that its existence implies that the other Secrets exist.
     for ((existing, secret), wanted) in secrets.iter().zip(layout::secrets(&pass.resource, &contents)).rev() {
         secret.write(existing.as_ref(), wanted).await?;
     }

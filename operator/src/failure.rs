@@ -12,7 +12,7 @@ pub struct Failure {
 pub type Result<T> = std::result::Result<T, Failure>;
 
 impl Failure {
-    /// The reason of a write that lost a race. The pass is repeated without a report.
+    /// The failure reason for an API write that lost a race. The reconciliation is retried without updating the status.
     pub const STALE: &str = "Stale";
 
     pub fn new(reason: &'static str, message: impl ToString) -> Self {

@@ -54,7 +54,7 @@ async fn supervise(mut child: Child, enter: oneshot::Receiver<()>) -> std::resul
     };
     let press_enter = async {
         if enter.await.is_ok() {
-            // If the child has ended, its exit status reports why.
+            // Ignore a write error: it means that the child has exited, and its exit status reports why.
             let _ = stdin.write_all(b"\n").await;
         }
         std::future::pending().await

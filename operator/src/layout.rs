@@ -62,7 +62,8 @@ pub fn secrets(resource: &Keyspace, contents: &Contents<'_>) -> Vec<Value> {
         entries.push(("etcd-client-ca.crt", store_ca.to_owned()));
         return vec![secret("Opaque", entries)];
     }
-    // Kamaji signs with the first certificate of the file, and verifies the stores with all of them.
+    // Put the keyspace's CA first: Kamaji signs with the bundle's first certificate, and verifies the stores
+    // with all of them.
     entries.push((CA_KEYS[0], ca.map_or("", |ca| &ca.certificate).to_owned() + store_ca));
     entries.extend(ca.map(|ca| (CA_KEYS[1], ca.key.clone())));
     if layout == Layout::VCluster {

@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn the_format_is_stable() {
-        // Retained keyspaces and backups depend on it. `printf default | sha256sum` gives the tag.
+        // The name format must not change, because retained keyspaces and backups depend on it. The tag is
+        // the start of `printf default | sha256sum`.
         assert_eq!(keyspace_name("default", "a.b", UID), "default-a-b-37a8eec1ce19687d-7c1e90ab");
     }
 

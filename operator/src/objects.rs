@@ -10,7 +10,7 @@ use crate::resource::Keyspace;
 /// Owner references cannot cross namespaces, so a label marks all owned objects.
 const OWNER_LABEL: &str = "pontoon.dev/owner-uid";
 
-/// The place of one owned object, which may not exist.
+/// A handle to one Kubernetes object that a resource owns. The object may not exist yet.
 pub struct Owned {
     api: Api<DynamicObject>,
     kind: ApiResource,
@@ -128,7 +128,7 @@ impl Owned {
     pub async fn delete(&self) -> kube::Result<bool> {
         let object = match self.api.get(&self.name).await {
             Ok(object) if self.is_owned(&object) => object,
-            // 404 also covers a kind that is not installed.
+            // A 404 means that the object does not exist, or that its CRD is not installed.
             Err(error) if !matches!(&error, kube::Error::Api(status) if status.code == 404) => {
                 return Err(error);
             }

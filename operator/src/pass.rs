@@ -1,4 +1,4 @@
-//! The state that all reconciliations share, and the state of one.
+//! The state that all reconciliations share, and the state of a single reconciliation.
 
 use std::sync::Arc;
 

@@ -143,7 +143,7 @@ fn backed_up_until(health: &HealthResponse) -> Option<i64> {
         let backup = report.backups.first().filter(|backup| backup.trouble.is_empty())?;
         Some((report.clock_ms.saturating_sub(backup.behind_ms) / 1000) as i64)
     });
-    // `None` is less than any time.
+    // `None` sorts before every time, so the minimum is `None` if any store reports no backup time.
     of_stores.min().flatten()
 }
 
@@ -192,7 +192,8 @@ async fn finalize(pass: &mut Pass<'_>) -> Result<()> {
                     format!("waiting for Kamaji to release the DataStore {name}"),
                 ));
             }
-            // Without this permission, the controller cannot have created it.
+            // If the controller may not access `DataStore` objects, it cannot have created one, so there is
+            // nothing to delete.
             Err(kube::Error::Api(status))
                 if status.is_forbidden() && pass.resource.status.data_store.is_none() => {}
             Err(error) => return Err(error.into()),
@@ -202,7 +203,8 @@ async fn finalize(pass: &mut Pass<'_>) -> Result<()> {
         && let Some(described) = pass.cluster.describe(&pass.keyspace).await?
     {
         let status = &pass.resource.status;
-        // A keyspace that was created but never handed out holds nothing of its own, so no policy keeps it.
+        // A keyspace that was created but never published in the status holds no tenant data, so it is
+        // deleted regardless of the deletion policy.
         let is_unfinished = status.keyspace_id.is_none() && !pass.resource.adopts();
         let is_bound = status.keyspace_id == Some(described.id());
         let keys: Vec<_> = status.certificates.iter().map(|record| record.key_sha256.clone()).collect();

@@ -161,7 +161,7 @@ pub struct Etcd {
     pub quiet_for: Option<String>,
 }
 
-/// Absent fields serialize as `null`, which removes them in a merge patch.
+/// The status of a `Keyspace` resource. Absent fields serialize as `null`, which removes them in a merge patch.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
@@ -193,7 +193,7 @@ pub struct Certificate {
     pub is_ca: bool,
     pub issued_time: Time,
     pub expiry_time: Time,
-    /// It has been written to the Secret, so clients may hold it.
+    /// Whether the certificate has been written to the Secret, so that clients may hold it.
     pub delivered: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced_time: Option<Time>,

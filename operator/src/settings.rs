@@ -9,7 +9,8 @@ use crate::failure::{Failure, Result};
 use crate::resource::{Access, Class, Layout, Spec};
 use crate::units::{self, Size};
 
-/// Kamaji turns the API server's own compaction off. This is the API server's default interval.
+/// The default history retention for Kamaji, which turns off the API server's own compaction. It equals the
+/// API server's default compaction interval.
 const KAMAJI_RETENTION: Duration = Duration::from_secs(300);
 
 fn compaction(spec: &Spec) -> Result<Option<AutoCompaction>> {

@@ -46,7 +46,7 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
             return complete(existing(pass).await?);
         }
         State::Ended(Err(error)) => {
-            // The command may have failed its final check. The next pass must not take that data as complete.
+            // Delete the keyspace even if it looks complete: the command may have failed only its final verification.
             if let Some(filled) = filled(pass).await? {
                 pass.cluster.delete(&filled.keyspace, Some(0)).await?;
             }
@@ -58,7 +58,8 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
         return complete(filled);
     }
     let invocation = invocation(pass, &source).await?;
-    // The commands fill an empty keyspace, and keep it private whatever the source was.
+    // Create the private keyspace first. The command then fills it, and leaves it private even if the source
+    // was public.
     ensure_exists(pass).await?;
     if !jobs.start(uid, pass.resource.namespace(), &pass.shared.config.pontoon, invocation)? {
         return Ok(Progress::Pending("Queued", "too many clones, restores and imports are running"));
@@ -86,7 +87,7 @@ async fn ensure_exists(pass: &Pass<'_>) -> Result<Described> {
     existing(pass).await
 }
 
-/// The keyspace, if it has data and no unfinished restore.
+/// Returns the keyspace if it has data and no unfinished restore.
 async fn filled(pass: &Pass<'_>) -> Result<Option<Described>> {
     let Some(described) = pass.cluster.describe(&pass.keyspace).await? else { return Ok(None) };
     let progress = pass.cluster.progress(&pass.keyspace).await?;
@@ -94,7 +95,7 @@ async fn filled(pass: &Pass<'_>) -> Result<Option<Described>> {
     Ok(is_filled.then_some(described))
 }
 
-/// Passes changes of the spec on to a running job.
+/// Applies changes of the resource's spec, such as a requested cut-over, to a running import.
 async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
     let Source::Etcd(etcd) = source else { return Ok(COPYING) };
     let (jobs, uid) = (&pass.shared.jobs, pass.resource.uid());
@@ -103,7 +104,7 @@ async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
         jobs.stop(uid).await;
         return Ok(COPYING);
     }
-    // A restarted command deletes an unfinished keyspace before it creates the next.
+    // Ignore errors: the keyspace is briefly missing while a restarted import deletes and recreates it.
     let restore = pass.cluster.progress(&pass.keyspace).await.ok().and_then(|progress| progress.restore);
     if etcd.cut_over {
         jobs.press_enter(uid);
@@ -137,7 +138,7 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
     Owned::service(&pass.shared.kube, &pass.resource, &pass.shared.config.store_namespace).get().await?;
     pass.resource.status.keyspace_id = Some(described.id());
     if let Err(failure) = pass.save_status().await {
-        // The claim must not be written later, without the lock.
+        // Undo the claim in memory, so that a later status update cannot write it without holding the adoption lock.
         pass.resource.status.keyspace_id = None;
         return Err(failure);
     }

@@ -16,10 +16,11 @@ pub mod v1 {
 
 /// Pontoon's own calls to a single keyspace (`proto/pontoon/keyspace/v1/usage.proto`).
 pub mod keyspace {
-    /// The beginning of their gRPC paths. They are addressed and authorized like etcd's calls, unlike the admin API.
+    /// The prefix of the gRPC paths of Pontoon's keyspace calls. They are addressed and authorized like etcd's
+    /// calls, unlike the admin API.
     pub const PATH_PREFIX: &str = "/pontoon.keyspace.";
 
-    /// Version 1.
+    /// Version 1 of Pontoon's keyspace calls.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]
         #![allow(clippy::all)]

@@ -26,7 +26,7 @@ const CHANGES_IN_FLIGHT_MAX: usize = 1_000;
 /// The most requests in flight on one stream of bulk keyspace changes: the next request commits while the
 /// previous one's replicas are opened.
 const REQUESTS_IN_FLIGHT_MAX: usize = 2;
-/// Keyspaces that one response describes.
+/// The maximum number of keyspaces that one response describes.
 const PAGE: usize = 1_000;
 
 /// A stream of responses.

@@ -49,7 +49,8 @@ impl AdminService {
         change: impl FnOnce(meta_command::CreateGroup) -> meta_command::Change,
     ) -> Result<GroupRecord, Status> {
         check_group_name(&name).map_err(Status::invalid_argument)?;
-        // By default a new group aims at three replicas, which it reaches once there are enough stores.
+        // Without an explicit count, the group's target is three replicas. It gets them once the cluster has
+        // enough stores.
         let create = meta_command::CreateGroup {
             name: name.clone(),
             kind: kind as i32,

@@ -74,7 +74,7 @@ fn not_read(error: &ReadError) -> Status {
     }
 }
 
-/// Where a log is served.
+/// The location of a log: a replica on this store, or a client for a store that has one.
 enum LogLocation {
     Here(Arc<LogState>),
     Elsewhere(AdminClient<Channel>),

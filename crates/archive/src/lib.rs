@@ -78,7 +78,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Formats milliseconds since 1970 as RFC 3339, as `restore --at` reads it.
 #[must_use]
 pub fn format_time(ms: u64) -> String {
-    // The formatter fails after the year 9999.
+    // Cap the time at the end of the year 9999, because RFC 3339 formatting fails for later times.
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999)))
         .to_string()
 }

@@ -277,7 +277,7 @@ async fn keyspace(
     }
     restore_from(wanted, source, RevisionBump::default(), None, session).await?;
     match contents(name, revision, user, session).await {
-        // `keys` may be `None` because the keyspace's clients have already compacted that revision.
+        // Skip the comparison if `keys` is `None`: the keyspace's clients have already compacted the restored revision.
         Ok(existing) if existing.keys.is_some() && existing.keys != saved.keys => {
             bail!("it differs from the backup at revision {revision}; delete it, and report this as a bug")
         }

@@ -117,7 +117,7 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
         }
         for (writer, batch) in (0..).zip(batches) {
             put(&bucket, segment(writer), second % 5, batch).await;
-            // A store that crashes leaves its segment without an index.
+            // Leave about a quarter of the segments without an index, as a store that crashes does.
             if second % 5 == 4 && random.below(4) > 0 {
                 segment(writer).write_index(&bucket).await.expect("indexed");
             }

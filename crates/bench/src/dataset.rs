@@ -30,7 +30,8 @@ impl Random {
 
     /// A number in `[0, below)`.
     pub(super) fn below(&mut self, below: usize) -> usize {
-        // The high half of a 128-bit product: no division, and a bias of less than below / 2^64.
+        // Multiply and keep the upper 64 bits. This maps to the range without a division, with a bias below
+        // `below / 2^64`.
         ((u128::from(self.next()) * below as u128) >> 64) as usize
     }
 }

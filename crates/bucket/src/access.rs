@@ -93,7 +93,8 @@ fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn 
             .transpose()
             .map_err(|error| BucketError::new(place, error))?,
     };
-    // A certificate for `*.HOST` does not cover a bucket name that contains a dot.
+    // By default, avoid virtual-hosted URLs for a bucket name with a dot, because the server's `*.HOST`
+    // certificate would not match.
     let by_host = match place.addressing {
         Addressing::Auto => endpoint.is_none() && !place.bucket.contains('.'),
         Addressing::Path => false,
@@ -295,7 +296,8 @@ mod tests {
         open(&place, &env).err().map(|error| error.to_string())
     }
 
-    /// Without configured credentials, the client must not fall back to those of the machine.
+    /// Without configured credentials, the client must not query the cloud's metadata service for the
+    /// machine's identity.
     #[test]
     fn nobody_is_asked_for_credentials_but_whom_the_environment_names() {
         let here = "?endpoint=http://127.0.0.1:1";

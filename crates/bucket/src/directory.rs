@@ -53,7 +53,7 @@ fn meta(location: Path, size: u64) -> ObjectMeta {
 /// Makes a new or renamed entry of a directory durable.
 fn sync_parent(path: &std::path::Path) -> io::Result<()> {
     match std::path::absolute(path)?.parent().map(File::open) {
-        // A directory can be writable and not readable. Its entries cannot be synced then.
+        // A directory without read permission cannot be opened, so skip its sync.
         Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         Some(parent) => parent?.sync_all(),
         None => Ok(()),
@@ -204,7 +204,7 @@ impl ObjectStore for Directory {
         let (prefix, mut common_prefixes) = (prefix.cloned().unwrap_or_default(), Vec::new());
         for entry in self.entries(&prefix).map_err(failed)?.into_iter().flatten() {
             let entry = entry.map_err(failed)?;
-            // The root of a mounted volume has this directory, which only root may read.
+            // Skip `lost+found`, which the root of a mounted volume has and only root may read.
             if entry.path().is_dir() && entry.file_name() != "lost+found" {
                 common_prefixes.push(prefix.clone().join(&*entry.file_name().to_string_lossy()));
             }

@@ -109,7 +109,7 @@ impl Key {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&self.0);
         let purpose = [&b"pontoon object"[..]];
         let derived = secret.expand(&purpose, &AES_256_GCM);
-        // Cannot fail: HKDF can derive up to 255 times this length.
+        // Cannot fail: HKDF can derive keys of up to 255 hash lengths, and this key needs one.
         LessSafeKey::new(UnboundKey::from(derived.expect("32 bytes can be derived")))
     }
 }
@@ -155,7 +155,7 @@ pub(crate) struct Sealer {
 impl Sealer {
     pub(crate) fn new(key: &Key, name: &str) -> Self {
         let mut salt = [0; SALT_BYTES];
-        // A system without a working random number generator cannot run Pontoon at all.
+        // Panicking is acceptable: Pontoon cannot run at all without the system's random number generator.
         SystemRandom::new().fill(&mut salt).expect("the system has random numbers");
         let mut sealed = BytesMut::from(&MAGIC[..]);
         sealed.extend_from_slice(&key.id_bytes());
@@ -175,7 +175,7 @@ impl Sealer {
         let nonce = self.numbers.next(is_last);
         let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(self.name.as_bytes()), &mut chunk);
         self.sealed.extend_from_slice(&chunk);
-        // Sealing fails only for more than 64 GiB in one call.
+        // Encryption fails only for more than 64 GiB of input, and a chunk is far smaller.
         self.sealed.extend_from_slice(tag.expect("a chunk is short").as_ref());
     }
 

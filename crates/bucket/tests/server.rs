@@ -14,7 +14,7 @@ fn open(server: &Server, url: &str, key: Option<Key>) -> Bucket {
 }
 
 fn some(length: usize) -> Bytes {
-    // A prime period, so that consecutive parts and chunks differ.
+    // The pattern repeats every 251 bytes. That is a prime, so consecutive upload parts and encryption chunks differ.
     let some: Vec<u8> = (0..251_u32).map(|n| (n * n % 251) as u8).collect();
     let mut whole = some.repeat(length.div_ceil(some.len()));
     whole.truncate(length);

@@ -82,7 +82,7 @@ pub(super) async fn import(args: ImportArgs, global: &Global) -> anyhow::Result<
 /// Completes when the user presses Enter. The end of standard input does not complete it.
 async fn enter_key() {
     let (sender, pressed) = oneshot::channel();
-    // Not tokio's `stdin`: its pending read would block the runtime's shutdown.
+    // Read on a plain thread, because a pending read on tokio's `stdin` would block the runtime's shutdown.
     std::thread::spawn(move || {
         if let Ok(1..) = std::io::stdin().read_line(&mut String::new()) {
             let _ = sender.send(());

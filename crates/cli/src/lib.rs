@@ -171,7 +171,7 @@ pub struct Global {
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) token_file: Option<std::path::PathBuf>,
 
-    /// From the environment or the configuration file; [`parse`] refuses it on the command line.
+    /// The operator token, from the environment or the configuration file. [`parse`] refuses it on the command line.
     #[arg(long, global = true, value_name = "TOKEN", hide = true)]
     pub(crate) token: Option<String>,
 
@@ -421,7 +421,8 @@ pub fn parse_translated<S: Args, B: Subcommand>(
         let serve = S::augment_args(clap::Command::new("serve"));
         cli.warnings = args::config::unused_by_serve(&serve, &origins, &typed);
     } else if typed.contains(&"cert") && cli.global.cacert.is_none() {
-        // Not clap's `requires`, which does not count a value from the file or the environment.
+        // Checked here, because clap's `requires` would ignore a `--cacert` from the configuration file or
+        // the environment.
         return Err(Stop::Usage("--cert is given without --cacert, which turns TLS on; give both".into()));
     }
     Ok(cli)

@@ -29,7 +29,7 @@ pub(super) fn typed_id(text: &str) -> Result<TypedId, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     let all = |is: fn(&char) -> bool| !digits.is_empty() && digits.chars().all(|c| is(&c));
     let hex = all(char::is_ascii_hexdigit).then(|| u64::from_str_radix(digits, 16).ok()).flatten();
-    // Sixteen characters are the zero-padded hex form that `describe` prints.
+    // An id of exactly 16 characters is always hexadecimal, because `describe` prints ids in that form.
     let is_whole = text.len() == 16;
     let decimal = (all(char::is_ascii_digit) && !is_whole).then(|| text.parse().ok()).flatten();
     match (hex, decimal) {

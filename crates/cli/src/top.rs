@@ -39,7 +39,7 @@ mod view;
 /// (`LEAVE`).
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
-/// Move the cursor home; clear to the end of the line; clear to the end of the screen.
+/// ANSI escape sequences that move the cursor home, clear to the end of the line, and clear to the end of the screen.
 const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[K";
 const CLEAR_REST: &str = "\x1b[J";

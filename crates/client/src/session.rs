@@ -468,7 +468,7 @@ mod tests {
             keyspace: None,
             remotes: 1,
         };
-        // The first call may still be attempted on the broken connection.
+        // Discard the first call, which may fail on the broken connection before the channel notices that it is closed.
         let _ = ask(&channel, &settings).await;
         let status = ask(&channel, &settings).await.err().expect("the connection is gone");
         assert!(is_unsent(std::error::Error::source(&status).unwrap()), "{status:?}");

@@ -306,7 +306,7 @@ async fn a_store_that_is_cut_off_is_found_by_probes() {
     assert!(error.contains("no response to a probe within 10"), "{error}");
 }
 
-/// Probes keep an idle session alive, which requires a response on each of its connections.
+/// Keep-alive probes keep an idle session open. Each of the session's connections must respond to them.
 #[tokio::test]
 async fn an_idle_session_stays() {
     let cluster = Cluster::start(1);

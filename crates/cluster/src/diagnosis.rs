@@ -88,7 +88,7 @@ impl Problem {
     }
 }
 
-/// The problems that a tenant causes in its own keyspace.
+/// The names of the problems that a tenant causes in its own keyspace.
 const TENANT_PROBLEMS: [&str; 3] = ["alarm-raised", "keyspace-full", "restore-unfinished"];
 
 /// Returns all problems: the cluster's, then the tenants', then notes, each by severity. The first is not always the most severe.

@@ -94,7 +94,8 @@ impl<T: Clone + Send + 'static> Jobs<T> {
         jobs.push_back(Job { id, operator: Arc::clone(operator), finished: None });
         let (all, runtime) = (Self(Arc::clone(&self.0)), Handle::current());
         tokio::spawn(async move {
-            // A runtime that shuts down drops this task, and with it the sender. That ends the blocking thread.
+            // If the runtime shuts down, it drops this task and `_running`. The blocking thread then sees
+            // `shut_down` and exits.
             let (_running, shut_down) = oneshot::channel::<()>();
             let run = move || {
                 runtime.block_on(async {

@@ -36,7 +36,7 @@ pub enum ListenerExposure {
 /// The result of checking where an HTTP request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
-    /// The host name cannot be rebound by another site.
+    /// Whether the request's host is safe from DNS rebinding by another site.
     pub(crate) has_trusted_host: bool,
     /// The client can also reach the client port.
     pub(crate) reaches_client_port: bool,

@@ -194,7 +194,7 @@ async fn with_timeout(request: Request, next: Next) -> Response {
 
 /// The authenticated caller of a request, as the admin API's `Identity` call on this store reports it.
 struct Identified {
-    /// The caller. It is a nameless admin while the cluster requires no login.
+    /// The caller. While the cluster requires no login, it is an admin without a name.
     operator: Operator,
     store: api::IdentityResponse,
     registry: Arc<Registry>,

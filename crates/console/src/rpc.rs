@@ -76,7 +76,7 @@ impl Caller {
         Self { operator: None, user: None, connection }
     }
 
-    /// The same operator without the login of a keyspace's user.
+    /// Returns a copy of the caller that keeps its operator credentials, and drops its login as a keyspace's user.
     pub(crate) fn without_user(&self) -> Self {
         Self { user: None, ..self.clone() }
     }
@@ -86,7 +86,8 @@ impl Caller {
         let token = self.operator.as_ref().map_or(&[][..], |operator| operator.as_encoded_bytes());
         let certificate = self.connection.as_ref().and_then(|connection| connection.certificate.as_ref());
         let name = certificate.and_then(|certificate| certificate.common_name.as_deref()).unwrap_or_default();
-        // A header value cannot contain a newline.
+        // The newline is an unambiguous separator, because the token comes from a header value, which cannot
+        // contain one.
         [token, b"\n", name.as_bytes()].concat()
     }
 
@@ -105,7 +106,7 @@ impl Caller {
         }))
     }
 
-    /// A call of the admin API.
+    /// Builds a request to the admin API with the caller's credentials.
     pub(crate) fn admin<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         if let Some(connection) = &self.connection {

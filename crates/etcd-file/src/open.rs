@@ -74,7 +74,7 @@ impl EtcdFile {
         } else {
             File::open(path)?
         };
-        // A member holds this lock as long as it runs.
+        // A running etcd member holds an exclusive lock on its database file, so this fails if the file is in use.
         if flock(&file, FlockOperation::NonBlockingLockShared).is_err() {
             return Err(FileError::InUse);
         }

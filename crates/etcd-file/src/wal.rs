@@ -91,7 +91,7 @@ pub(crate) fn commands_after(wal: &Path, applied: u64) -> Result<Vec<Bytes>, Fil
             while later.last().is_some_and(|(index, _)| *index >= entry.index) {
                 later.pop();
             }
-            // Other kinds of entries change the membership.
+            // Keep only normal entries (kind 0). The other kinds are membership changes.
             if entry.index > applied && entry.kind == 0 {
                 later.push((entry.index, entry.data));
             }

@@ -62,7 +62,7 @@ fn snapshots_of_real_versions_are_read() {
                 keys.insert(key, change.kv);
             }
         }
-        // Two in the transaction's range, and one in each transaction before.
+        // The history has four deletions: two from one range deletion, and one from each of two earlier transactions.
         assert_eq!(deletions, 4, "{name}");
         let names: Vec<_> = keys.keys().map(String::as_str).collect();
         let config = ["0", "1", "2", "3", "5", "6"].map(|n| format!("app/config/{n}"));
@@ -118,7 +118,8 @@ fn member(database: &[u8], wal: &[u8]) -> tempfile::TempDir {
     dir
 }
 
-/// etcd acknowledges a write before it syncs the commit index that covers it.
+/// etcd acknowledges a write before it syncs the commit index that covers it, so entries above the WAL's
+/// commit index count too.
 #[test]
 fn a_write_beyond_the_commit_index_of_the_log_is_missed() {
     let record = |kind: u8, data: &[u8]| {
@@ -152,7 +153,7 @@ fn mutated_files_never_panic() {
     let (log, mut outcomes) = (read("killed.wal"), [0; 2]);
     for case in 0..1500 {
         let mut database = databases[below(databases.len())].clone();
-        // Strip the file's checksum, which would catch every mutation.
+        // Strip the trailing checksum, or it would reject every corrupted file before the parser sees it.
         database.truncate(database.len() / 4096 * 4096);
         let mut wal = if case % 4 == 0 { log.clone() } else { Vec::new() };
         for _ in 0..=below(4) {
@@ -199,7 +200,7 @@ fn one_root_is_enough() {
     for page in [0, 4096] {
         let mut torn = bytes.clone();
         torn[page + 60] ^= 1;
-        // The older meta page may describe less data.
+        // Only check that the file is readable: the intact meta page may be the older one, which describes less data.
         assert!(read_all(&EtcdFile::open(&file(&torn).1).expect("one is left")).is_ok());
     }
 }
@@ -237,7 +238,8 @@ fn branch_sizes(bytes: &[u8]) -> Vec<u16> {
     sizes
 }
 
-/// etcd panics at its first compaction of keys below a branch page that has a single child.
+/// etcd panics when it compacts keys below a branch page that has a single child, so the writer must never
+/// produce such a page.
 #[test]
 fn no_branch_page_has_a_single_child() {
     // Each entry fills a leaf page. A branch page holds 123 keys of a revision's length, or very few long
@@ -283,7 +285,8 @@ proptest! {
         prop_assert!(database.bucket("none").unwrap().is_none());
     }
 
-    /// A file with a valid checksum can still have arbitrary contents.
+    /// Arbitrary corruption must cause an error or no harm, never a panic, because a checksum does not prove
+    /// that a file is well-formed.
     #[test]
     fn damage_is_told_or_harmless(changes in prop::collection::vec((0usize..45_056, any::<u8>()), 1..6), end: prop::sample::Index) {
         let mut bytes = fs::read(of_etcd("etcd-3.4.23.snapshot"))?;

@@ -181,7 +181,8 @@ impl JsonLayer {
         let Some(path) = api_path(request.uri().path()) else { return page(inner, request).await };
         let is_encrypted = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.encrypted);
         if request.version() == Version::HTTP_2 && !is_encrypted {
-            // Assume that a client that uses cleartext HTTP/2 intended to send gRPC.
+            // A client that uses cleartext HTTP/2 most likely meant to send gRPC, so reject the request
+            // instead of treating it as JSON.
             let message = "without TLS, HTTP/2 is for gRPC; JSON is served over HTTP/1.1";
             return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, Code::InvalidArgument));
         }
@@ -330,7 +331,7 @@ where
         let mut messages = Messages::new(body);
         let first = poll_fn(|cx| messages.poll(cx)).await;
         let message = first.unwrap_or_else(|| Err(Status::unknown("the call ended without a response")))?;
-        // Only the trailers tell whether the call succeeded.
+        // Read the response to its end, because the call's gRPC status arrives in the trailers.
         while let Some(more) = poll_fn(|cx| messages.poll(cx)).await {
             more?;
         }

@@ -126,14 +126,14 @@ fn check_ops(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
             Some(Request::RequestPut(r)) => check_put(r)?,
             Some(Request::RequestDeleteRange(r)) => check_delete_range(r)?,
             Some(Request::RequestTxn(r)) => check_ops(r, left)?,
-            // etcd returns this error for an empty operation.
+            // etcd returns "key not found" for a transaction operation that has no request.
             None => return Err(EtcdError::KeyNotFound),
         }
     }
     Ok(())
 }
 
-/// The keys that one branch writes.
+/// The keys that one branch of a transaction writes.
 #[derive(Default)]
 struct Written<'a> {
     puts: HashSet<&'a [u8]>,

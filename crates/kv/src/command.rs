@@ -277,7 +277,7 @@ pub(crate) fn of_caller(caller: &Caller, command: Bytes) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + 10 + name.len() + command.len());
     out.put_slice(&[FORMAT, KIND_OF_USER]);
     out.put_u64_le(*revision);
-    // User names are limited to far less than 64 KiB.
+    // The length always fits in 16 bits, because user names are limited to far less than 64 KiB.
     out.put_u16_le(u16::try_from(name.len()).unwrap_or(u16::MAX));
     out.put_slice(name.as_bytes());
     out.put_slice(&command);

@@ -218,7 +218,7 @@ impl Engine {
                 return Arc::clone(reason);
             }
             if failed.changed().await.is_err() {
-                // The sender lives as long as the engine.
+                // Unreachable in practice: the engine owns the watch channel's sender.
                 std::future::pending::<()>().await;
             }
         }

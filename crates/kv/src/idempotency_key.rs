@@ -30,7 +30,7 @@ impl IdempotencyKey {
     /// Parses 32 hexadecimal digits. Returns `None` for any other text.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
-        // `from_str_radix` would accept a sign.
+        // Check the digits here, because `from_str_radix` would also accept a leading `+`.
         if text.len() != 2 * WRITE_ID_BYTES || !text.iter().all(u8::is_ascii_hexdigit) {
             return None;
         }

@@ -358,7 +358,8 @@ mod tests {
         }
         extensions.insert(DialledHost("tenant.db.example:443".parse().unwrap()));
         assert_eq!(url(&metadata, &extensions), "https://tenant.db.example:2379");
-        // The port identifies a bound listener, and the corresponding ports of other stores are unknown.
+        // A listener that is bound to a keyspace keeps the dialled address, because the matching ports of
+        // other stores are unknown.
         extensions.insert(BoundKeyspace("bound".into()));
         assert_eq!(url(&metadata, &extensions), "https://tenant.db.example:443");
         // A client that names the keyspace in the metadata can use any address.

@@ -55,7 +55,7 @@ pub(crate) struct Leases {
 }
 
 fn after(now: Instant, ttl_seconds: i64) -> Instant {
-    // The longest TTL is 285 years, which may overflow the clock.
+    // Adding the longest allowed TTL, 285 years, may overflow `Instant`, so fall back to a time in the far future.
     let ttl = Duration::from_secs(u64::try_from(ttl_seconds).unwrap_or(0));
     now.checked_add(ttl).unwrap_or_else(|| now + Duration::from_secs(u32::MAX.into()))
 }
@@ -255,7 +255,8 @@ mod tests {
         assert_eq!(leases.take_expired(t + seconds(110), 9), [1], "the same leadership goes on");
         leases.follow();
         assert_eq!(leases.take_expired(t + seconds(200), 9), [0; 0]);
-        // Another store led in between, and may have renewed the leases.
+        // Leading again in a later term restarts the TTLs, because another leader may have renewed the leases
+        // in between.
         leases.lead(Term(5), t + seconds(200));
         assert_eq!(leases.take_expired(t + seconds(209), 9), [0; 0]);
         assert_eq!(leases.take_expired(t + seconds(220), 1), [1], "no more than asked for");
@@ -278,7 +279,8 @@ mod tests {
         assert_eq!(leases.take_expired(t + seconds(4), 9), [1]);
         assert_eq!(leases.take_expired(t + seconds(20), 9), [2], "never more than its TTL");
         assert_eq!(leases.take_expired(t + seconds(32), 9), [3]);
-        // A leader of a later term cannot know whether an earlier leader renewed the imported leases.
+        // A leader of a later term grants imported leases their full TTL, because an earlier leader may have
+        // renewed them.
         let mut leases = opened();
         leases.lead(Term(4), t + seconds(1));
         assert_eq!(leases.time_to_live(1, t + seconds(1)), Some((10, seconds(10))));

@@ -81,7 +81,7 @@ fn request_op(mut bytes: Bytes, levels_left: usize) -> Result<RequestOp, Undecod
             op.merge_field(field, wire_type, &mut bytes, DecodeContext::default())?;
             continue;
         }
-        // Protobuf merges repeated occurrences of a message field.
+        // If the nested transaction's field occurs more than once, merge the occurrences, as protobuf requires.
         let mut nested = match op.request.take() {
             Some(Request::RequestTxn(earlier)) => earlier,
             _ => TxnRequest::default(),

@@ -164,7 +164,8 @@ async fn a_late_renewal_waits_for_the_outcome_of_the_expiry() {
         assert!(answer.is_err(), "answered though nothing was decided: {answer:?}");
         renewals.push(answers);
     }
-    // Another leader may still renew the lease, so the client must retry there.
+    // Move the leadership to another store. The keep-alive streams must fail with a retriable error, because
+    // the new leader can still renew the lease.
     server.consensus.0.lock().unwrap().leader = Some(StoreId(9));
     refused(renewals[0].next().await.unwrap(), Code::Unavailable, "etcdserver: leader changed");
     refused(renewals[1].next().await.unwrap(), Code::Unavailable, "etcdserver: leader changed");
@@ -226,7 +227,7 @@ async fn hasleader_calls_fail_without_a_leader() {
     assert_eq!(kept.message().await.unwrap().unwrap().ttl, 600);
     server.consensus.0.lock().unwrap().leader = None;
     let no_leader = (Code::Unavailable, "etcdserver: no leader");
-    // Without a leader, a new call waits as long before it fails as an open stream does.
+    // Without a leader, a new call that requires one fails after the same delay as an open stream.
     let asked = Instant::now();
     let range = RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
     let status = client.kv.range(needs_leader(Request::new(range.clone()))).await.unwrap_err();

@@ -165,7 +165,7 @@ fn a_key_older_than_the_window_is_rejected() {
     let early = id(0, u64::MAX).name(&put("early", "v"));
     let first = apply(&mut machine, early.clone());
 
-    // The previous value in each response makes it large.
+    // Each response includes the key's previous value, which makes it large enough to fill a generation quickly.
     let per_generation = GENERATION_BYTES / 3600;
     let mut nonce = 0;
     let mut fill = |machine: &mut KeyspaceMachine, writes: u64| {

@@ -160,7 +160,7 @@ async fn a_transaction_is_validated_before_any_of_it_is_applied() {
     let r = kv.txn(r).await.unwrap().into_inner();
     assert!(r.succeeded);
     assert_eq!(r.header.unwrap().revision, 3);
-    // Transactions that only read.
+    // A read-only transaction does not raise the revision.
     let r = TxnRequest { success: vec![op(Op::RequestRange(get("b")))], ..Default::default() };
     let r = kv.txn(r).await.unwrap().into_inner();
     assert_eq!((r.responses.len(), r.header.unwrap().revision), (1, 3));
@@ -257,7 +257,7 @@ async fn cluster_and_maintenance() {
     let mut maintenance = MaintenanceClient::new(server.channel().await);
     let r = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((&r.version[..], r.leader, r.raft_term, r.raft_index), ("3.6.14", STORE.0, 3, 1));
-    // The fields that etcdctl 3.6 shows as columns.
+    // etcdctl 3.6 shows these fields as columns of `endpoint status`.
     assert_eq!((&r.storage_version[..], r.db_size_quota), ("3.6.0", 2 << 30));
     assert_eq!(r.downgrade_info, Some(DowngradeInfo { enabled: false, target_version: String::new() }));
     assert_eq!((r.raft_applied_index, r.errors.len(), r.is_learner), (1, 0, false));

@@ -86,7 +86,7 @@ impl ProposeError {
     #[must_use]
     pub fn status(&self) -> CommandStatus {
         match self {
-            // The caller can retry with the next leader.
+            // Both errors map to `NotLeader`, because the caller can retry with the next leader.
             Self::NotLeader { .. } | Self::Transferring { .. } => CommandStatus::NotLeader,
             Self::Overloaded { .. } => CommandStatus::Overloaded,
             Self::BadPrerequisite { .. } => CommandStatus::BadPrerequisite,

@@ -47,7 +47,7 @@ impl Raft {
             return false;
         }
         match &self.role {
-            // A leader has had contact with a quorum within the timeout, or it would have stepped down.
+            // A leader counts as live, because check-quorum would have made it step down otherwise.
             RoleState::Leader(_) => true,
             RoleState::Follower(f) => {
                 f.leader.is_some() && self.now < f.heard_at.saturating_add(self.election_timer_ms)

@@ -274,7 +274,7 @@ impl Raft {
         let id = self.id();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let stable = self.log.stable().0;
-        // Like a follower's entries, the leader's own count only once they are durable.
+        // The leader's own entries count towards the quorum only once they are durable, as a follower's do.
         let reached = joint::reached(self.log.configuration(), |voter| {
             if voter == id { stable } else { leader.followers.get(&voter).map_or(0, |p| p.counted_match().0) }
         });

@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn matches_the_reference_stream() {
-        // The published demo of pcg32 with seed 42, stream 54.
+        // The expected values are those of the pcg32 reference demo, with seed 42 and stream 54.
         let mut pcg = Pcg::new(42, 54);
         let first: Vec<u32> = (0..6).map(|_| pcg.next_u32()).collect();
         assert_eq!(first, [0xa15c_02b7, 0x7b47_f409, 0xba1d_3330, 0x83d2_f293, 0xbfa4_784b, 0xcbed_606e]);

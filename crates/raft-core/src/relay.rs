@@ -274,8 +274,8 @@ impl Ledger {
         }
         if number > self.last {
             if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= REJECTIONS_MAX {
-                // Only a faulty peer has this many missing or rejected forwarding attempts, and it gets no
-                // response.
+                // Only a faulty peer has this many missing or rejected forwarding attempts. Ignore it, to
+                // bound the ledger's memory.
                 return Verdict::Silent;
             }
             self.gaps.extend(self.last + 1..=number);

@@ -217,7 +217,7 @@ impl Raft {
         }
         self.append_own(EntryId::NONE, Payload::Configuration(new));
         let (now, last) = (self.now, self.log.last());
-        // A sole voter may already have committed the membership change and stepped down.
+        // If this replica was the only voter, the change may already be committed and have made it step down.
         let RoleState::Leader(leader) = &mut self.role else { return };
         if let Some(change) = leader.changes.get_mut(&replica) {
             match member {

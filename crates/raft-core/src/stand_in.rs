@@ -114,7 +114,8 @@ impl Raft {
         let votes = self.is_voter() && self.log.configuration().is_voter(from) && self.doubt.is_none();
         let RoleState::Follower(follower) = &mut self.role else { return };
         let Some(leader) = follower.leader.filter(|leader| *leader != from) else { return };
-        // This follower counts as reaching the leader even if the last heartbeat is slightly late.
+        // Allow a quarter of a heartbeat interval of delay before this follower considers its own contact
+        // with the leader lost.
         let hears = now <= follower.heard_at().saturating_add(heartbeat + heartbeat / 4);
         if !self.config.stand_in || !votes || !hears {
             return;

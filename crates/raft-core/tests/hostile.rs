@@ -47,7 +47,7 @@ fn entries() -> impl Strategy<Value = Entries> {
         payload,
     });
     prop_oneof![
-        // Contiguous entries, which pass validation more often.
+        // Also generate contiguous entries, because random ones rarely pass validation.
         (number(), number(), 0usize..4).prop_map(|(first, term, n)| Entries::Inline(
             (0..n as u64)
                 .map(|i| Entry {

@@ -451,7 +451,7 @@ impl Reconnect {
             LastReceive::Always => true,
             LastReceive::At(at) => at >= end,
         };
-        // At `u64::MAX` there is no later time, so there is no deadline.
+        // If `now` is `u64::MAX`, no later time exists, so return no deadline.
         if now < end || tried { Some(end) } else { now.checked_add(1) }
     }
 }

@@ -102,7 +102,7 @@ pub fn accept(
     accept_within(listener, tls, ConnectionLimit::new(usize::MAX))
 }
 
-/// Like [`accept`], but with at most as many open connections as the limit `limit` allows.
+/// Like [`accept`], but keeps the number of open connections within `limit`.
 pub fn accept_within(
     listener: TcpListener,
     tls: Option<ServerTls>,

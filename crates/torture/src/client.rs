@@ -88,7 +88,8 @@ pub(crate) fn classify(status: &Status) -> CallError {
 /// Whether the client library itself failed the request, because the connection accepts no new streams.
 fn is_unsent(status: &Status) -> bool {
     let mut cause = status.source();
-    // hyper cancels requests on a closing connection. A status from a store has no source error.
+    // hyper cancels unsent requests when a connection closes. Unlike a `Cancelled` from a store, that status
+    // has a source error.
     let closing = cause.is_some() && status.code() == Code::Cancelled;
     while let Some(error) = cause {
         // Streams opened after a GOAWAY are not processed (RFC 9113, section 6.8).

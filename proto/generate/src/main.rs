@@ -62,7 +62,7 @@ fn differences(a: &Path, b: &Path) -> io::Result<Vec<String>> {
 }
 
 fn main() -> Result<ExitCode, Error> {
-    // Read the variable at run time, so that a binary built in one checkout works in any other.
+    // Read the directory from the environment at run time, so that a binary built in one checkout works in any other.
     let here = env::var_os("CARGO_MANIFEST_DIR").ok_or("start it by `cargo run`")?;
     let root = Path::new(&here).parent().ok_or("this crate lies below proto")?;
     let (proto, kept) = (root.join("proto"), root.join("src/generated"));

@@ -2,20 +2,27 @@
 
 /// Returns `code` with its unary calls rewritten.
 pub fn shortened(code: &str) -> Result<String, String> {
-    let code = each(code, "            self.inner\n                .ready()", "(req, path, codec).await", |call| {
-        if !call.contains("self.inner.unary(") {
-            return Some(call.to_owned());
-        }
-        let path = between(call, "from_static(", ")")?.trim().trim_end_matches(',');
-        Some(format!("            crate::unary::ask(&mut self.inner, request.into_request(), {path}).await"))
-    })?;
-    each(&code, "                    #[allow(non_camel_case_types)]\n", "Box::pin(fut)\n                }\n", |arm| {
-        if !arm.contains("grpc.unary(") {
-            return Some(arm.to_owned());
-        }
-        let method = between(arm, "let fut = async move {\n", "(&inner, request)")?.trim();
-        Some(format!(
-            "                    let limits = crate::unary::Limits {{
+    let code =
+        each(code, "            self.inner\n                .ready()", "(req, path, codec).await", |call| {
+            if !call.contains("self.inner.unary(") {
+                return Some(call.to_owned());
+            }
+            let path = between(call, "from_static(", ")")?.trim().trim_end_matches(',');
+            Some(format!(
+                "            crate::unary::ask(&mut self.inner, request.into_request(), {path}).await"
+            ))
+        })?;
+    each(
+        &code,
+        "                    #[allow(non_camel_case_types)]\n",
+        "Box::pin(fut)\n                }\n",
+        |arm| {
+            if !arm.contains("grpc.unary(") {
+                return Some(arm.to_owned());
+            }
+            let method = between(arm, "let fut = async move {\n", "(&inner, request)")?.trim();
+            Some(format!(
+                "                    let limits = crate::unary::Limits {{
                         accepted: self.accept_compression_encodings,
                         sent: self.send_compression_encodings,
                         decoded_bytes_max: self.max_decoding_message_size,
@@ -26,8 +33,9 @@ pub fn shortened(code: &str) -> Result<String, String> {
                         {method}(&inner, request).await
                     }})
                 }}\n"
-        ))
-    })
+            ))
+        },
+    )
 }
 
 fn between<'a>(text: &'a str, begin: &str, end: &str) -> Option<&'a str> {

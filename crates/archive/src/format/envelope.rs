@@ -142,7 +142,7 @@ impl PieceReader {
         damaged(&self.bucket, &self.name, why)
     }
 
-    /// Buffers at least `bytes` bytes. Returns `false` if the object ends before.
+    /// Reads until the buffer holds at least `bytes` bytes. Returns `false` if the object ends first.
     async fn fill(&mut self, bytes: usize) -> Result<bool, BucketError> {
         while self.buffer.len() < bytes {
             let Some(more) = self.reading.next().await? else { return Ok(false) };

@@ -111,7 +111,7 @@ impl Etcd {
                 }
             };
             let mut etcd = Self { servers: servers.clone(), current, channel, token: None };
-            // A hung member still accepts connections.
+            // Probe the member with a request, because a hung member still accepts connections.
             let probed = async {
                 etcd.log_in().await?;
                 etcd.header().await

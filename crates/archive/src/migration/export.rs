@@ -315,7 +315,8 @@ impl Follower {
                 Err(status) if status.code() == Code::OutOfRange => continue,
                 Err(status) => return Err(self.etcd.refusal(&status)),
             };
-            // The etcd does not find a deleted key, so both the response and the change have default values.
+            // A read of a deleted key returns nothing, so compare against default values: revision 0, version
+            // 0 and no value.
             let mod_revision = if change.deleted { 0 } else { revision };
             if (found.mod_revision, found.version, &found.value)
                 != (mod_revision, change.version, &change.value)
@@ -329,7 +330,8 @@ impl Follower {
     /// Builds the etcd operations that reproduce a transaction's changes.
     async fn operations(&self, transaction: &[Change]) -> anyhow::Result<Vec<RequestOp>> {
         let one = |request| RequestOp { request: Some(request) };
-        // A range deletion may cover more keys than a transaction can have operations.
+        // Try to express a run of deletions as one range deletion, because it may have more keys than etcd
+        // allows operations in a transaction.
         if let [first, .., last] = transaction
             && transaction.iter().all(|change| change.deleted)
             && transaction.is_sorted_by(|a, b| a.key < b.key)

@@ -43,7 +43,7 @@ impl Watch {
             ..WatchCreateRequest::default()
         };
         requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) }).await?;
-        // A transaction arrives in one message, whatever its size.
+        // Lift the message size limit: all events of a transaction arrive in one message, however large.
         let mut client = WatchClient::new(etcd.channel()).max_decoding_message_size(usize::MAX);
         let responses = etcd.call(client.watch(etcd.request(ReceiverStream::new(stream))?)).await?;
         Ok(Self { responses, _requests: requests, from })

@@ -124,7 +124,7 @@ impl<W: Write> Joiner for JoinedLog<W> {
             let mut rest = &self.buffer[..];
             let length = match prost::decode_length_delimiter(&mut rest) {
                 Ok(length) if length <= ENTRY_BYTES_MAX => length,
-                // A varint has up to ten bytes.
+                // The length prefix may be incomplete, because a varint has up to ten bytes. Wait for more input.
                 Err(_) if self.buffer.len() < 10 => return Ok(()),
                 _ => return Err(invalid("an entry's length is out of bounds")),
             };
@@ -186,7 +186,8 @@ async fn feed_all(
 pub(crate) async fn check_batch(bucket: &Bucket, name: &str) -> Result<(), BucketError> {
     let mut reader = BatchReader::open(bucket, name).await?;
     while let Some(entry) = reader.next_entry().await? {
-        // The header does not say whether the group is a log, so the piece must decode as one of the two.
+        // The batch header does not say whether a backup belongs to a log or to a keyspace, so try to decode
+        // it as both.
         let (piece, mut log) = (entry.piece, JoinedLog::new(io::sink(), entry.piece.revision));
         let mut keyspace = Joined::new(io::sink(), piece.revision, piece.compact_revision);
         keyspace.begin_piece(&piece);

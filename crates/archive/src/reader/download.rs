@@ -27,7 +27,7 @@ const LATER_SPANS_KEPT: usize = 3;
 /// The full copies and spans (runs of incremental backups) of one group that a restore point may need.
 #[derive(Debug, Default)]
 struct Selection {
-    /// The newest full copy before the pruning cutoff. Anything before it may have gaps.
+    /// The newest full copy before the pruning cutoff. Older backups may already be partly deleted.
     floor: Option<Span>,
     /// The group's newest full copy at or before the restore point.
     base: Option<Span>,

@@ -196,12 +196,13 @@ async fn from_full_copies(
     let chain = stored.chain(full_copies).await?;
     let links = &chain.links;
     let precedes = |piece: &Piece| until.includes(piece);
-    // The fallback of 0 is valid: the caller chose a first full copy that precedes the requested point.
+    // Fall back to index 0: the caller has checked that the first full copy precedes the requested restore point.
     let n = links.iter().rposition(|link| link.is_reachable && precedes(&link.piece)).unwrap_or(0);
     let (base, mut point) = (links[n].piece, RestorePoint::end_of(chain.path(n)));
     let later = || (n + 1..links.len()).filter(|m| links[*m].piece.at > base.at);
     let next = later().find(|m| links[*m].is_reachable).map(|next| {
-        // An incremental piece has the versions that a full copy of the same position may have compacted away.
+        // If a full and an incremental backup end at the same position, prefer the incremental one. The full
+        // copy may lack key versions that were compacted.
         let mut same_moment = (next..links.len()).take_while(|m| links[*m].piece.at == links[next].piece.at);
         same_moment.find(|m| links[*m].piece.kind != Kind::Whole).unwrap_or(next)
     });
@@ -284,7 +285,8 @@ mod tests {
         let bucket = bucket();
         put(&bucket, piece(Whole, 0, 10), true, &[(0, 8), (9, 10)]).await;
         put(&bucket, piece(Changes, 10, 100), false, &[(19, 20), (49, 50), (99, 100)]).await;
-        // A new leader does not know when the changes of its predecessor were committed.
+        // A new leader uploads this backup without commit times, because it does not know when its
+        // predecessor's changes were committed.
         put(&bucket, piece(Complete, 100, 200), false, &[(0, 200)]).await;
         for (seconds, expected) in [
             (5, None),

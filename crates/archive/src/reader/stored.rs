@@ -31,7 +31,7 @@ pub(crate) enum Location {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locations(Arc<[(Piece, u64, Location)]>);
 
-/// The same pieces restore the same state, wherever they are stored.
+/// All locations compare equal, because the state that a backup restores does not depend on where it is stored.
 impl PartialEq for Locations {
     fn eq(&self, _: &Self) -> bool {
         true

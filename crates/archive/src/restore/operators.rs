@@ -59,7 +59,8 @@ impl OperatorRestore {
         Ok(Self { operators, own })
     }
 
-    /// Whether the caller becomes an admin by this restore.
+    /// Whether the caller's token belongs to an admin in the backup, so that restoring the operators makes
+    /// the caller an admin.
     pub(crate) fn has_admin(&self) -> bool {
         self.own.is_some()
     }

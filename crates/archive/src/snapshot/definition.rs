@@ -44,7 +44,7 @@ pub struct Overrides {
 pub struct KeyspaceSpec {
     /// The keyspace's name, access rules, limits and settings.
     pub definition: NewKeyspace,
-    /// The number of replicas comes from a backup, so it may exceed the number of stores.
+    /// Accept a replica count above the number of stores, as a backup from a larger cluster may have.
     pub allow_fewer_stores: bool,
 }
 

@@ -139,7 +139,7 @@ impl SnapshotStream {
         session: &Session,
     ) -> anyhow::Result<Self> {
         let store = session.connect().await?;
-        // The audit keyspace has no users, and rejects logins.
+        // Do not log in to the audit keyspace: it has no users, and rejects logins.
         let token = match user.filter(|_| name != AUDIT_NAME) {
             Some(user) => store.log_in(name, user).await?,
             None => None,

@@ -36,7 +36,7 @@ pub enum Source {
         path: PathBuf,
         /// The opened database.
         file: EtcdFile,
-        /// Whether users and roles are included.
+        /// Whether to include etcd's users and roles.
         users: bool,
         /// Only the keys with this prefix are taken.
         prefix: Bytes,
@@ -135,7 +135,7 @@ impl Source {
                 read_saved(path, *length, give).with_context(|| format!("cannot read {}", path.display()))
             }
             Self::Etcd { path, file, users, prefix, .. } => {
-                // A single value may be larger than a gRPC message.
+                // Split the data into chunks, because a single value may be larger than a gRPC message.
                 let mut split =
                     |bytes: Bytes| bytes.chunks(CHUNK_BYTES).all(|chunk| give(bytes.slice_ref(chunk)));
                 pontoon_kv::saved_from_etcd_prefix(file, prefix, *users, &mut split)
@@ -153,7 +153,8 @@ fn read_saved(path: &Path, length: u64, give: &mut dyn FnMut(Bytes) -> bool) -> 
         let got = read_up_to(&mut file, &mut data)?;
         data.truncate(got);
         left -= got as u64;
-        // If the file was truncated after it was verified, the store that receives the snapshot detects that.
+        // Stop at an early end of the file without an error. The store that receives the snapshot detects the
+        // truncation.
         if got == 0 || !give(data.into()) {
             break;
         }

@@ -214,7 +214,7 @@ impl<'a> PendingToken<'a> {
         if self.file.is_some() {
             return print_text(text);
         }
-        // Unlike `print_text`, this counts a closed pipe as a failure.
+        // Write directly, because `print_text` ignores a closed pipe and the token would then be lost.
         let mut out = std::io::stdout();
         let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) else { return Ok(()) };
         // If this command added the first admin, only the new token can authorize the undo.

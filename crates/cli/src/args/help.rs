@@ -72,7 +72,7 @@ pub(crate) fn grouped(pontoon: Command) -> Command {
     let template = format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{{before-help}}{header}Global options:{header:#}\n{{options}}{{after-help}}"
     );
-    // The list is not part of the template, because a summary may contain braces.
+    // Pass the command list as `before_help`, because clap would treat braces in a summary as template placeholders.
     pontoon.before_help(list.trim_end().to_owned()).help_template(template)
 }
 

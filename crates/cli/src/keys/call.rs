@@ -17,7 +17,7 @@ use super::KeyspaceArgs;
 use crate::Global;
 use crate::connect::{Attempt, Dialer, StoreChannel, Unanswered, failover, refusal};
 
-/// The client does not limit the size of responses; stores do.
+/// The client accepts responses of any size, because the stores enforce their own limit.
 const RESPONSE_BYTES_MAX: usize = usize::MAX;
 
 fn kv(channel: StoreChannel) -> KvClient<StoreChannel> {

@@ -24,7 +24,7 @@ impl OutputFormat {
         print_text(&self.text(json, table)?)
     }
 
-    /// Formats a result.
+    /// Formats a command's result as JSON or as a table.
     pub(crate) fn text<T: Serialize>(
         self,
         json: &T,

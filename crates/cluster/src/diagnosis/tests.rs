@@ -280,7 +280,8 @@ fn a_store_that_is_down_outranks_the_alarms_of_a_tenant() {
         ReplicaHealth { store: 1, alarms, corrupt_by_client: true, ..Default::default() };
     assert_eq!(names(&health), ["store-down", "alarm-raised"]);
     assert!(problems(&health)[1].next.contains("alarm disarm"));
-    // An alarm from a client that names no member is indistinguishable from one that the stores raised.
+    // If a client's alarm has no member id, it looks like one that the stores raised. The advice must still
+    // not be to remove a store.
     health.unwell[0].replicas[0].corrupt_by_client = false;
     assert!(!problems(&health)[0].next.contains("remove"));
 }

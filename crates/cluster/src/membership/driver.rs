@@ -353,7 +353,7 @@ impl Members {
     ) -> Option<Step> {
         match self.node.failures().around_async(step, work).await {
             Ok(_) => pace.stepped(),
-            // A refused change costs nothing, so it does not count against the throttle.
+            // Do not count a refused membership change against the move throttle, because it caused no load.
             Err(error) => tracing::debug!(group = group.name, %error, "a membership change is postponed"),
         }
         None
@@ -474,7 +474,8 @@ mod tests {
             next_number: 4,
             ..GroupRecord::default()
         };
-        // The third replica was removed. The fourth is unknown to this registry, and may be newer than it.
+        // Replica 3 was removed from the registry. Replica 4 is unknown to this copy of the registry, and may
+        // have been added since.
         let configuration = Configuration {
             voters: [replica(1, 1), replica(2, 2)].into(),
             learners: [replica(3, 3), replica(4, 4)].into(),

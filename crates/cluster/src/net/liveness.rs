@@ -69,7 +69,7 @@ mod tests {
         }
     }
 
-    /// The third store is suspended, and the connections that it dialled stay open.
+    /// Store 3 is suspended: the connections that it dialled stay open, but it no longer responds on ours.
     #[test]
     fn a_store_with_only_an_inbound_connection_is_unreachable() {
         let links = [

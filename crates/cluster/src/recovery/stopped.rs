@@ -98,7 +98,7 @@ fn registry(meta: &Path, records: &StoreRecords, all: bool) -> anyhow::Result<Re
             && entry.index > machine.applied()
             && (all || entry.index <= commit)
         {
-            // Only the original proposer needed the reply.
+            // Discard the reply, because no caller waits for a replayed command.
             let _ = registry.apply(command);
         }
     }

@@ -44,7 +44,7 @@ const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Leaves idle keyspaces dormant if the store has more than `open_max` replicas. It reads the disk, and must be called
 /// before the store serves peers.
 pub fn leave(node: &Node, engine: &Engine, open_max: usize, keep: Option<Retention>) {
-    // Do not count the registry's group.
+    // Subtract one for the meta group, which is not a keyspace.
     if node.log().groups().len().saturating_sub(1) <= open_max {
         return;
     }
@@ -186,7 +186,8 @@ impl Dormant for Positions {
         rpc::check_cluster(self.cluster, cluster)?;
         let mut behind = Vec::new();
         for (group, index) in groups.into_iter().map(GroupId).zip(indexes) {
-            // Read the dormant index first: a replica that is opened meanwhile then shows in `progress`.
+            // Check the dormant replicas before the open ones, so that a replica that is opened in between is
+            // not missed.
             let dormant = self.node.dormant_groups(group, 1).pop().filter(|(found, _)| *found == group);
             let own = dormant.map(|(_, last)| last).or_else(|| Some(self.node.progress(group)?.0));
             if own.is_some_and(|own| own.0 > index) {

@@ -105,7 +105,7 @@ pub async fn fetch_registry(node: &Node) {
 /// another copy, it marks the engine as failed, so that the store restarts and checks the engine. It deletes
 /// the quarantined files of a damaged engine once all groups have their states again.
 pub async fn monitor_engine(engine: Engine, node: Node) {
-    // Files are quarantined only at start-up, so once they are deleted this stays false.
+    // Files are quarantined only at start-up, so the loop stops checking for them once they are gone.
     let mut has_quarantined_files = true;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -71,7 +71,8 @@ fn matching(kv: &KeyValue, search: &str) -> Option<Record> {
 
 pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResult<Page> {
     let (caller, query) = (&req.caller, &req.query);
-    // A cluster without an admin has no audit log, and a keyspace with the log's name is an ordinary one.
+    // A cluster without an admin has no audit log. Return an empty page, even if an ordinary keyspace has the
+    // log's name.
     if site.is_open(caller).await {
         return Ok(Json(Page::default()));
     }
@@ -82,7 +83,7 @@ pub(super) async fn audit(State(site): State<Site>, req: ApiRequest) -> ApiResul
         _ => return Err(ApiError::bad("the class is empty, tenant-data, refused or unauthenticated")),
     };
     let search = query.text("search").trim().to_lowercase();
-    // Audit keys continue with the time in hex after the prefix, so `g` sorts after the newest record.
+    // An audit key is the prefix followed by a time in hex digits, so the prefix plus `g` sorts after every record.
     let newest = format!("{prefix}g");
     let mut end =
         Some(query.text("before")).filter(|key| !key.is_empty()).unwrap_or(&newest).min(&newest).to_owned();

@@ -262,7 +262,7 @@ pub(super) async fn login(State(site): State<Site>, req: ApiRequest, body: Bytes
 
 #[derive(Default, Serialize)]
 pub(super) struct Users {
-    /// The reason why the users are not shown.
+    /// The reason why the keyspace's users cannot be shown to the caller.
     closed: Option<String>,
     /// The keyspace has authentication enabled, and the caller has not logged in as one of its users.
     needs_login: bool,

@@ -213,7 +213,7 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
     let mut health = rpc::admin(site.service()).health(caller.admin(request)).await?.into_inner();
     let explained = diagnosis::explain(&health);
     let group = health.group.take().unwrap_or_default();
-    // Without a leader, ask any store whose replica reported.
+    // Query the leader's store, or without a leader any store that reported a replica.
     let knows = group.leader.or_else(|| group.replicas.first().map(|replica| replica.store));
     let source = health.stores.iter().find(|store| Some(store.store) == knows);
     let service = match source {
@@ -225,7 +225,7 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
         rpc::with_timeout(details(&service, caller, name)),
         keys::users_and_changes(&site, &req, name)
     );
-    // The local store knows the definition even without a replica.
+    // If the remote store failed, ask this one: its registry has the keyspace's definition even without a replica.
     let details = match details {
         Err(_) => rpc::with_timeout(self::details(site.service(), caller, name)).await,
         details => details,

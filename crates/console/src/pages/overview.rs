@@ -73,7 +73,7 @@ fn report(reported: &api::StoreHealth) -> Report {
     let p99 = |what: &str| {
         reported.latencies.iter().find(|latency| latency.what == what).map_or(0, |latency| latency.p99_us)
     };
-    // The first volume holds the log. A store without free space there leads no group.
+    // Show the first volume, because it holds the Raft log. A store whose log volume is full leads no group.
     let disk =
         reported.volumes.first().map(|volume| Disk { free: volume.free_bytes, total: volume.total_bytes });
     Report {

@@ -9,7 +9,8 @@ use super::{ApiRequest, ApiResult, Identified, Json, Shared, Site, id};
 
 #[derive(Default, Serialize)]
 pub(super) struct Session {
-    /// `none` if the cluster requires no login; otherwise `needed` or `given`.
+    /// The login state: `none` if the cluster requires no login, `needed` if the caller has not logged in, or
+    /// else `given`.
     login: &'static str,
     /// The caller's name, if it is logged in.
     operator: Option<String>,

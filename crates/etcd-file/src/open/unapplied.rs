@@ -172,7 +172,8 @@ impl State {
         let mut found = self.range(&compare.key, &compare.range_end).peekable();
         match found.peek() {
             Some(_) => found.all(holds_for),
-            // A missing key has zeros for its numbers, and fails every comparison of its value.
+            // As in etcd, a missing key compares as having version, revisions and lease 0, and fails every
+            // comparison of its value.
             None => compare.target() != CompareTarget::Value && holds_for(&KeyValue::default()),
         }
     }

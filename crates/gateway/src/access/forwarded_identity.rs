@@ -256,7 +256,7 @@ mod tests {
         let secret = |byte: &u8| VouchSecret { secret: vec![*byte; VOUCH_SECRET_BYTES] };
         let registry =
             Registry { vouch_secrets: secrets.iter().map(secret).collect(), ..Registry::default() };
-        // The receiver keeps the registry after its sender is dropped.
+        // Dropping the watch channel's sender is fine, because the receiver keeps the last value.
         IdentitySigner::new(watch::channel(Arc::new(registry)).1)
     }
 

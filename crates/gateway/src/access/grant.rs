@@ -43,7 +43,8 @@ pub(crate) struct Grant {
 /// The last successful authorization check holds while the registry is this version and the token has not
 /// expired.
 struct Confirmed {
-    /// Weak, so that an idle stream does not keep an old registry in memory.
+    /// The registry version against which the request was last authorized. It is weak, so that an idle stream
+    /// does not keep an old version in memory.
     registry: Weak<Registry>,
     until_ms: Option<u64>,
 }

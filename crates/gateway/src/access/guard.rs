@@ -70,7 +70,7 @@ struct Shared {
     lookups: KeyspaceLookup,
     /// The local registry has caught up at least once since this store started.
     is_current: AtomicBool,
-    /// `is_current` as a channel, for tasks that wait for the local registry to catch up.
+    /// A channel that mirrors `is_current`, for tasks that wait for the local registry to catch up.
     current: watch::Sender<bool>,
     /// The time at which the first request began to wait for the local registry to catch up.
     first_wait: OnceLock<Instant>,
@@ -386,7 +386,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The service that was polled ready handles the request, not its clone.
+        // tower requires that the instance that was polled ready handles the request, so move it out and keep
+        // the clone.
         let clone = self.inner.clone();
         let served = self.layer.clone().serve(std::mem::replace(&mut self.inner, clone), request);
         Box::pin(served.map(|served| Ok(served.unwrap_or_else(Status::into_http))))

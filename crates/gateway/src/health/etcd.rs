@@ -44,7 +44,8 @@ impl<'a> HealthQuery<'a> {
 pub(super) async fn unhealthy(node: &Node, engine: &Engine, query: &HealthQuery<'_>) -> Option<String> {
     let keyspace = engine.keyspace(DEFAULT_GROUP);
     let Some(keyspace) = keyspace else {
-        // The default keyspace is not on this store, so its requests are forwarded.
+        // This store has no replica of the default keyspace and forwards its requests, so it is healthy if it
+        // reaches any peer.
         let reaches_others = node.transport().links().iter().any(|link| link.connected);
         return (!reaches_others).then(|| "RAFT NO LEADER".to_owned());
     };

@@ -48,7 +48,7 @@ pub fn exercise(data: &[u8]) {
             assert!(path != TXN || TxnRequest::decode(&wire[..]).is_ok());
         }
     }
-    // Responses of other stores are printed too, so the printer must not panic on any bytes.
+    // The printer must not panic on any input, because it also prints responses that come from other stores.
     let _ = printed(call.answer, input);
     if input.len() <= BYTES_MAX {
         assert_eq!(

@@ -21,7 +21,8 @@ use super::schema::{Call, SCHEMA};
 use crate::admission::receiving::{ReceiveTimeout, chargeable, too_long};
 use crate::admission::{Charge, SMALL_BYTES};
 
-/// The reason why the client's JSON was rejected. The service sees a different error, or none.
+/// The error for malformed JSON from the client. It replaces the error that the gRPC service returns for the
+/// aborted request body.
 pub(super) type Refusal = Arc<OnceLock<Status>>;
 
 pub(super) struct Requests {
@@ -154,7 +155,8 @@ impl Requests {
     /// Frees the translated text and the white space between requests. It runs once per chunk, because
     /// running it once per request would take quadratic time.
     fn compact(&mut self) {
-        // `ObjectEnd::find` has scanned all of the text, so its offset includes this white space.
+        // Consume the white space before the next request, and subtract it from the scanner's offset, which
+        // already includes it.
         let blank = self.text[self.consumed..].iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         self.consumed += blank;
         self.end.seen -= blank;
@@ -211,7 +213,6 @@ impl http_body::Body for Requests {
                 }
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => data,
-                    // Ignore trailers.
                     Err(_) => continue,
                 },
             };

@@ -95,7 +95,8 @@ impl http_body::Body for Expiring {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // Check the deadline before polling the body, because a busy stream is never pending.
+        // Check the deadline first. A stream that always has data never returns `Pending`, so it would
+        // otherwise never time out.
         if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             *self = Self { body: Body::default(), timer: None };
             let mut trailers = HeaderMap::new();

@@ -83,7 +83,8 @@ impl Inflated {
         let &[flag, length @ ..] = self.buffer.first_chunk::<PREFIX_BYTES>()?;
         let end = PREFIX_BYTES + u32::from_be_bytes(length) as usize;
         let message = (self.buffer.len() >= end).then(|| self.buffer.split_to(end))?;
-        // Each message says for itself whether it is compressed. The service rejects other flags.
+        // A gRPC message's flag is 1 if it is compressed. Pass other messages through; the service rejects
+        // invalid flags.
         Some(if flag == 1 { inflate(&message[PREFIX_BYTES..], self.bytes_max) } else { Ok(message.freeze()) })
     }
 }
@@ -136,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    /// `a` 1,000 times, compressed by zlib, with a file name in the header.
+    /// A gzip member from zlib that holds 1,000 `a` bytes, with a file name in its header.
     const MEMBER: &[u8] =
         b"\x1f\x8b\x08\x08\x00\x00\x00\x00\x02\xff\x66\x00\x4b\x4c\x1c\x05\xa3\x60\x14\x0c\x77\x00\x00\x03\xda\x38\x9a\xe8\x03\x00\x00";
 

@@ -171,7 +171,7 @@ impl Traces {
         if parent.is_some_and(|parent| !parent.sampled) {
             return;
         }
-        // The increment is odd, so ids do not repeat within a process.
+        // Adding an odd constant cycles through all 64-bit values, so ids do not repeat within a process.
         let number = || self.0.next.fetch_add(0x9e37_79b9_7f4a_7c15, Relaxed).max(1);
         let trace =
             parent.map_or_else(|| u128::from(number()) << 64 | u128::from(number()), |parent| parent.trace);

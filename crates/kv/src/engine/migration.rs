@@ -51,12 +51,12 @@ pub(crate) fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Re
 fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), StoreError> {
     let began = Instant::now();
     tracing::info!(dir = %dir.display(), "migrating the key-value engine to format 2; this is safe to interrupt");
-    // Without workers, fjall neither flushes nor merges, and so needs no space.
+    // Open fjall without worker threads, so that it neither flushes nor compacts, and needs no additional disk space.
     let builder = fjall::Database::builder(dir).worker_threads_unchecked(0).cache_size(8 << 20);
     let old = builder.max_cached_files(Some(limits.open_files_max.max(10))).open()?;
     let mut tables = Vec::new();
     for table in Table::ALL {
-        // Opening a missing table would create it empty.
+        // Check that the table exists, because fjall would otherwise silently create an empty one.
         if !old.keyspace_exists(table.name()) {
             return Err(StoreError::damaged(format!("its table {} is missing", table.name())));
         }

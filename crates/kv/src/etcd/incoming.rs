@@ -140,7 +140,8 @@ fn versions(file: &EtcdFile, prefix: &[u8], chunks: &mut Chunks<'_>) -> Result<L
     let mut record = Vec::new();
     for change in file.changes()? {
         let pontoon_etcd_file::Change { revision, deleted, kv } = change?;
-        // A change without a key only raises the revision, after `etcdutl snapshot restore --bump-revision`.
+        // Also skip changes without a key. `etcdutl snapshot restore --bump-revision` writes one just to
+        // raise the revision.
         if kv.key.is_empty() || !kv.key.starts_with(prefix) {
             continue;
         }

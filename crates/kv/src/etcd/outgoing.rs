@@ -87,7 +87,8 @@ impl<W: Write> Buckets<W> {
                 self.writer.put(&etcd_revision.to_bytes(), &self.value)
             }
             TAG_LEASE => {
-                // etcd derives the lease attachments from the keys at startup.
+                // Skip the records that attach keys to leases, because etcd rebuilds the attachments from the
+                // keys at startup.
                 let Some((id, ttl)) = lease_of_record(key, value) else { return Ok(()) };
                 Lease { id, ttl, remaining_ttl: 0 }.encode(&mut self.value)?;
                 self.writer.put(&id.to_be_bytes(), &self.value)

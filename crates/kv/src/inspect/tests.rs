@@ -194,7 +194,7 @@ fn a_large_keyspace_is_estimated_within_the_stated_margin() {
         }
     }
     world.flush();
-    // Sample pages on disk, not only dirty ones.
+    // Write a checkpoint, so that the sample reads pages from disk and not only from memory.
     world.machine.sync().unwrap();
     let small = Budget { scan_records: 100, draws: 1024, bytes: 1 << 30 };
     let budgets = Budgets { keys: small, versions: small, writes: small, counted_keys: 500 };

@@ -269,7 +269,7 @@ impl ResponsePools {
         }
         let taken = self.0.reads.acquire(meter.holder, units(bytes));
         match tokio::time::timeout(self.0.wait_max, taken).await {
-            // `None` would mean that the pool was closed, which never happens.
+            // `acquire` returns `None` only if the pool is closed, which never happens.
             Ok(Some(permit)) => meter.charge = Some(Charge { permit }),
             Ok(None) | Err(_) => return Err(ResponseError::Full { wanted: bytes }),
         }

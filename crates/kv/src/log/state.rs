@@ -116,7 +116,8 @@ impl LogState {
 
     fn unguarded_read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         let tables = self.engine.tables();
-        // A replica is closed before it is destroyed, so its missing state is not damage.
+        // If the replica was closed, report missing state as a removal and not as damage: a replica is closed
+        // before it is destroyed.
         ReadSnapshot::of_group(tables, tables.snapshot(), self.group)
             .map_err(|error| if *self.ended.borrow() { StoreError::removed() } else { error })
     }

@@ -95,7 +95,7 @@ impl CompactionProgress {
         }
         self.awaited.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.awaited);
-        // Cannot fail: `self` holds the sender.
+        // The wait cannot fail, because `self` holds the watch channel's sender.
         let _ = self.done.subscribe().wait_for(|done| *done >= revision).await;
     }
 }

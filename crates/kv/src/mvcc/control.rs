@@ -65,7 +65,7 @@ impl Restore {
         out.extend_from_slice(&self.revision.to_le_bytes());
         out.extend_from_slice(&self.compact_revision.to_le_bytes());
         out.extend_from_slice(&self.attempt.to_le_bytes());
-        // The `follows` bit is set only in clusters where all stores support it.
+        // Earlier releases cannot decode the `follows` bit, so it is set only if all stores of the cluster support it.
         out.push(u8::from(self.given_up) | u8::from(self.follows) << 1);
         out
     }

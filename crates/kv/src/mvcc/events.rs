@@ -153,7 +153,8 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
             }
         });
         if handed_out.await.is_err() {
-            // The watchers' streams will hit the same error, and report it to their clients.
+            // The read failed. Hand the watchers back to their streams, which will hit the same error and
+            // report it to their clients.
             keyspace.hub.drop_all_watchers(from);
         }
     }

@@ -197,7 +197,7 @@ pub(crate) fn bad(what: impl std::fmt::Display) -> io::Error {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
     pub(crate) tag: u8,
-    /// Tag, lengths, key and value as they are in the stream.
+    /// The record's raw bytes: its tag, lengths, key and value.
     pub(crate) bytes: Bytes,
     key_at: usize,
     value_at: usize,
@@ -219,7 +219,7 @@ pub(crate) fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     let Some(&tag) = buffer.first() else { return Ok(None) };
     let mut rest = &buffer[1..];
     let (Some(key_len), Some(value_len)) = (take_varint(&mut rest), take_varint(&mut rest)) else {
-        // Two varints take 20 bytes at most.
+        // The tag and two varints take at most 21 bytes, so a shorter buffer may just be incomplete.
         return if buffer.len() > 21 { Err(bad("a record length is malformed")) } else { Ok(None) };
     };
     if key_len > FRAME_BYTES_MAX || value_len > FRAME_BYTES_MAX {

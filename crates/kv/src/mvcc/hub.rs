@@ -326,7 +326,7 @@ impl State {
 
     fn drop_watchers(&mut self, from: i64) {
         for follower in self.interests.drain() {
-            // A watcher whose start revision is after `from` has no events to read before its start.
+            // Let the watcher catch up from `from`, or from its own start revision if that is later.
             follower.mailbox.mark_lagging(follower.serial, follower.from.max(from));
         }
         (self.followers, self.with_prev) = (0, 0);

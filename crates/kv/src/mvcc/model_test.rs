@@ -423,7 +423,7 @@ struct Store {
 }
 
 fn options() -> EngineOptions {
-    // Small steps with long pauses, so that physical removal often lags.
+    // Slow down the background removal of compacted versions, so that reads often run while it is incomplete.
     EngineOptions { background_step_records: 3, background_pause_ms: 20, ..EngineOptions::default() }
 }
 
@@ -599,7 +599,7 @@ fn long_chains_of_versions_are_read_at_every_revision() {
     for n in 0..120 {
         let mut batch = vec![put(b"ab", n)];
         match n {
-            // Adjacent keys, one of which has few versions.
+            // Also write the neighbouring keys `a` and `b`. The key `b` gets few versions.
             _ if n % 3 == 0 => batch.push(put(b"a", n)),
             _ if n % 50 == 1 => batch.push(put(b"b", n)),
             // Delete the key just after an indexed version, and just before the next one.

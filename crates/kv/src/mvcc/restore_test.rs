@@ -176,7 +176,7 @@ fn a_half_restored_keyspace_serves_no_client() {
             assert_eq!(apply(&mut new, &put("a", "b", 0)), Err(EtcdError::Restoring));
             assert!(new.keyspace().control().restore().is_some());
         }
-        // A caller that does not know the outcome retries the step.
+        // Apply two of the steps twice, as a caller does that has lost the response.
         if n == 0 || n == 3 {
             apply(&mut new, &Command::Restore(step.clone())).unwrap();
         }

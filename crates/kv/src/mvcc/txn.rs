@@ -157,7 +157,7 @@ fn range_response(Ranged { kvs, more, count }: Ranged, revision: i64) -> RangeRe
     RangeResponse { header: header(revision), kvs, more, count }
 }
 
-/// As in etcd, a nested transaction's response has an empty header.
+/// Builds the response of a nested transaction. As in etcd, its header is empty.
 fn nested_response(plan: &Plan<'_>, responses: Vec<ResponseOp>) -> TxnResponse {
     TxnResponse { header: Some(ResponseHeader::default()), succeeded: plan.succeeded, responses }
 }

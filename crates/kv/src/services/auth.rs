@@ -224,7 +224,7 @@ impl<C: Consensus> EtcdServices<C> {
                 None => {}
             }
         }
-        // No session is opened, because a stale token must not prevent a new login.
+        // Do not authenticate the request, because a stale token must not prevent a new login.
         let keyspace = self.keyspace(&request)?;
         self.read_barrier(&keyspace).await?;
         let control = keyspace.control();

@@ -41,7 +41,7 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
             let _ = tokio::time::timeout(READ_BARRIER_TIMEOUT, up_to_date).await;
         }
         let members = self.member_infos(&keyspace, dialled.as_deref()).await;
-        // etcd leaves the revision out of this header.
+        // As in etcd, the header of `MemberList` has revision 0.
         Ok(Response::new(MemberListResponse { header: self.header(&keyspace, 0), members }))
     }
 

@@ -101,7 +101,7 @@ impl<C: Consensus> EtcdServices<C> {
             self.check_quota(keyspace, id, r.encoded_len()).await?;
         }
         list_limit::check_txn_response_size(keyspace, &r).await?;
-        // Encoded in its own statement, so that the request is freed before the proposal waits.
+        // Encode in a separate statement, so that the request's memory is freed before the proposal is awaited.
         let command = Command::Txn(r).encode();
         let TxnReply(mut response) = self.propose(keyspace, id, command).await?;
         self.complete(keyspace, &mut response.header);

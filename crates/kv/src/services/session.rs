@@ -55,7 +55,7 @@ impl Credentials {
         match self {
             Self::Nothing => {}
             Self::Token(token) => {
-                // Cannot fail: the token came from a metadata value.
+                // The conversion cannot fail, because the token came from a gRPC metadata value.
                 if let Ok(token) = MetadataValue::try_from(token.as_str()) {
                     request.metadata_mut().insert(TOKEN_METADATA[0], token);
                 }
@@ -248,7 +248,7 @@ impl<C: Consensus> EtcdServices<C> {
                 let name = control.auth.check_token(token, now_seconds());
                 name.ok_or(EtcdError::InvalidAuthToken)?.into()
             }
-            // The certificate's user may not exist. The later permission checks find that out.
+            // Do not check here that the certificate's user exists. The later permission checks reject an unknown user.
             Credentials::Certificate(CertificateUser(name)) => Arc::clone(name),
         };
         Ok(Caller::User { name, revision: control.auth.revision() })

@@ -174,7 +174,8 @@ impl<C: Consensus> EtcdServices<C> {
     /// Waits until an entry is at the front of its lock's or election's queue. Returns false if it was
     /// deleted, by a client or with its lease.
     ///
-    /// Local reads suffice while waiting, because no entry is ever inserted ahead of an existing one.
+    /// Waits until the entry is first in its queue. Local reads suffice, because no entry is ever inserted
+    /// ahead of an existing one.
     pub(super) async fn wait_until_first(
         &self,
         keyspace: &Session,

@@ -381,7 +381,7 @@ impl<C: Consensus> Stream<C> {
             let concerns = |kv: &KeyValue| kv.mod_revision >= watcher.next && range.contains(&kv.key);
             let concerning = page.events.iter().filter(|event| event.kv.as_ref().is_some_and(concerns));
             let events: Vec<Event> = concerning.filter_map(|event| interest.share(event)).collect();
-            // A watcher that starts after this page keeps its start revision.
+            // Take the maximum, because a watcher's start revision may be later than this page of events.
             watcher.next = watcher.next.max(page.next);
             if !events.is_empty() {
                 watcher.busy = true;

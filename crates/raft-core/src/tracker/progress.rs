@@ -179,7 +179,7 @@ impl Progress {
         self.state = SendState::Probe { sent_at: None, retry: false, paced: false };
         self.next_index = next_index.max(self.match_index.next());
         self.inflights.clear();
-        // The appends that carried the commit index may have been lost too.
+        // Resend the commit index too, because the appends that carried it may have been lost.
         self.sent_commit = self.sent_commit.min(self.match_index);
     }
 

@@ -106,7 +106,7 @@ impl Interpreter {
                     asked.attempt.forwarded(term);
                     asked.number = 0;
                 }
-                // Keep the command for the next leader.
+                // The replica is not the leader, so keep the command pending and retry with the next leader.
                 Err(error) if error.status() == CommandStatus::NotLeader => {}
                 Err(error) => ends.push((*id, error.status())),
             }

@@ -1,4 +1,4 @@
-//! etcd's command line, and the limits that its deployments raise.
+//! Tests that a store accepts etcd's flags, including those with which deployments raise etcd's limits.
 
 use std::process::{Child, Command, Stdio};
 

@@ -128,7 +128,8 @@ impl Writer {
                     self.last = id;
                     return;
                 }
-                // The chain has one writer, so its prerequisite always holds, even on a retry.
+                // This task is the log's only writer, so its prerequisite (the previous entry's id) must
+                // always hold, even on a retry.
                 Err(status) if status.code() == Code::FailedPrecondition => panic!("{status}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }

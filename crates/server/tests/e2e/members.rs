@@ -517,7 +517,7 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     etcdctl(&cluster, 0, &["member", "update", &id, &format!("--peer-urls={url}")]);
     cluster.spawn_existing(3);
     cluster.wait_ready(3);
-    // etcdctl omits leading zeros.
+    // Strip leading zeros from the store id, because etcdctl prints member ids without them.
     assert_eq!(text(&json(&cluster, 3, &["sid"])["store"]).trim_start_matches('0'), id);
     assert_eq!(etcdctl(&cluster, 3, &["get", "w/a", "--print-value-only"]), "1\n", "a learner passes it on");
     assert_eq!(voters(&cluster, 0, "meta"), names(1..=3));

@@ -128,7 +128,7 @@ async fn a_running_etcd_is_followed_until_the_cut_over() {
     follows(56).await;
     killed.kill().expect("kills");
     killed.wait().expect("ends");
-    // Changes while no import is running.
+    // Change the source etcd while no import is running.
     leases.lease_revoke(LeaseRevokeRequest { id: 7 }).await.expect("ended");
     etcd.put(0, "k9", "last").await;
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", "/dev/null"]);

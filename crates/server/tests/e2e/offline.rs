@@ -91,7 +91,7 @@ async fn a_stopped_cluster_is_inspected_and_checked() {
     assert_eq!(twice.status.code(), Some(2));
     assert!(error(&twice).contains("each store is compared once"));
 
-    // Store 3 claims a term that another store led.
+    // Forge a log in which the third store claims a term that another store led. The check must report it.
     let term = led_term(dirs[0], dirs[1]);
     says_that_it_leads(dirs[2], term);
     let violated = pontoon(&[&all[..], &["--output", "json"]].concat());

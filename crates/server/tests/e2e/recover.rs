@@ -113,7 +113,7 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     }
     cluster.put(2, "after", "2").await;
 
-    // New stores replace the old ones.
+    // Add two new stores to replace the lost ones.
     for i in 3..5 {
         cluster.add(i);
         cluster.spawn_joining(i, &[2]);

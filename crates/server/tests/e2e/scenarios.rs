@@ -341,7 +341,7 @@ async fn disruptive_server_with_the_old_term_and_outdated_log() {
     for i in [0, 1] {
         cluster.kill(i);
     }
-    // Only the lagging store may campaign without a delay.
+    // Delay the elections of the up-to-date stores, so that the lagging store campaigns first.
     cluster.extra_mut().extend(["--failure-test", "delay-election"].map(str::to_owned));
     for i in [0, 1] {
         cluster.spawn(i);

@@ -103,7 +103,7 @@ async fn a_closed_keyspace_serves_only_its_own_tenant() {
     let get = || RangeRequest { key: "k".into(), ..RangeRequest::default() };
     for i in 0..3 {
         let mut kv = KvClient::new(cluster.channel(i).await);
-        // Either the login selects the keyspace, or an authorized caller names it.
+        // Test both ways to select a keyspace: by an owner's login alone, and by naming it explicitly.
         retry("a put", || {
             let mut kv = kv.clone();
             let (request, b) = (with(put("a"), "", &a), with(put("b"), "tenant-b", &b));

@@ -11,7 +11,7 @@
 //! - `hide=FIELD,FIELD`: fields that are nondeterministic.
 //! - `differs`: the recorded response is Pontoon's, for the reason in the comment above the request.
 //!
-//! Ids and terms in response headers are always omitted.
+//! The cluster id, member id and Raft term are omitted from all recorded response headers.
 
 use serde_json::{Map, Value};
 

@@ -291,7 +291,7 @@ impl Disk {
         });
     }
 
-    /// A node and its ancestors, without the root.
+    /// Returns the inode numbers of `node` and its ancestors, except the root.
     fn up(&self, node: u64) -> HashSet<u64> {
         let steps = std::iter::successors(Some(node), |at| self.above.get(at).copied());
         steps.take_while(|at| *at != ROOT).collect()
@@ -398,7 +398,8 @@ impl Disk {
             survived += usize::from(survives);
             match change {
                 Change::Naming(naming) => {
-                    // A change that depends on a lost one is lost too. ext4 commits all entry changes in order.
+                    // A directory change is lost if it depends on an earlier one that was lost. On ext4, each
+                    // depends on all earlier ones.
                     let slots = naming.links.iter().map(|link| (link.directory, link.name.clone()));
                     let mut about: Vec<_> = slots.collect();
                     about.extend(naming.nodes.iter().map(|node| (*node, OsString::new())));
@@ -414,7 +415,7 @@ impl Disk {
                     let size = sizes.entry(file).or_insert(kept.bytes);
                     let grows = end > *size;
                     *size = (*size).max(end);
-                    // ext4 never persists a new size before the data below it.
+                    // ext4 persists a file's new size only after the data up to that size.
                     let with_size = grows && survives && self.rules == Rules::Ext4;
                     for (number, page) in pages {
                         if with_size || random.below(2) == 0 {

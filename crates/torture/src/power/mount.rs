@@ -99,7 +99,7 @@ impl State {
         self.entry(node)
     }
 
-    /// Takes from the free space what a file needs to grow to `bytes`.
+    /// Reserves the free space that the file needs to grow to `bytes`. Fails with `ENOSPC` if there is too little.
     fn reserve(&mut self, file: u64, bytes: u64) -> Result<(), Errno> {
         let growth = bytes.saturating_sub(self.disk.content(file)?.bytes);
         if let Some(free) = &mut self.free_bytes {
@@ -263,7 +263,7 @@ impl Mount {
             free_bytes: None,
         }));
         let served = Arc::clone(&state);
-        // The kernel takes the device from `mount`, which gets it as its standard input.
+        // `mount` gets the open FUSE device as its standard input, hence `fd=0`.
         let options = "fd=0,rootmode=40000,user_id=0,group_id=0";
         let mounted = Command::new("mount")
             .args(["-i", "-t", "fuse", "-o", options, "pontoon-torture"])

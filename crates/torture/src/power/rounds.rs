@@ -73,7 +73,8 @@ async fn play(arguments: &PowerArguments, round: Round) -> anyhow::Result<bool> 
         let disk = cluster.dir().join(format!("disk-{}", cluster.stores[store].name));
         std::fs::create_dir(&disk)?;
         disks.push(Mount::new(&disk, round.rules).with_context(|| format!("mounting {}", disk.display()))?);
-        // The store creates this directory itself.
+        // Use a subdirectory of the mount point, so that the test also covers the store's creation of its
+        // data directory.
         cluster.stores[store].data_dir = Some(disk.join("data"));
     }
     let outcome = cuts(arguments, round, &mut cluster, &disks).await;

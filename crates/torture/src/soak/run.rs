@@ -35,7 +35,7 @@ const STORE_FLAGS: [&str; 4] = [
 
 #[derive(Debug, Args)]
 pub(crate) struct SoakArguments {
-    /// Start faults and operator actions for this long, such as 90s or 2h. The final checks come on top.
+    /// How long to inject faults and run operator actions, such as 90s or 2h. The final checks take additional time.
     #[arg(long, value_name = "D", default_value = "90s", value_parser = humantime::parse_duration)]
     duration: Duration,
     /// Determines the order of faults and actions, and the clients' choices; default: from the clock.

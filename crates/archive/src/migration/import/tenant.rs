@@ -37,7 +37,7 @@ impl Tenant {
     /// `must_exist`, fails if there is no such key.
     pub(super) async fn scan(etcd: &Etcd, prefix: &str, must_exist: bool) -> anyhow::Result<Self> {
         let mut range_end = prefix.as_bytes().to_vec();
-        // The prefix is UTF-8, so its last byte is below 255.
+        // Incrementing the last byte cannot overflow, because UTF-8 never contains the byte 255.
         range_end.last_mut().into_iter().for_each(|last| *last += 1);
         let (key, range_end) = (Bytes::from(prefix.to_owned()), range_end.into());
         let mut range =

@@ -159,7 +159,7 @@ async fn call_each(
                 Code::FailedPrecondition | Code::AlreadyExists | Code::NotFound | Code::Aborted => {
                     status.message().to_owned()
                 }
-                // The remaining calls would fail in the same way.
+                // Abort on any other error, because the remaining calls would fail in the same way.
                 _ => bail!("{name}: {}; run the command again to resume", status.message()),
             },
         };

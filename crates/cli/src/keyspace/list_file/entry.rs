@@ -80,7 +80,7 @@ impl Entry {
         // Spreadsheets and data frames save whole numbers as `3.0`.
         let number = value.strip_suffix(".0").or_else(|| value.strip_suffix(".00")).unwrap_or(value);
         let word = value.to_ascii_lowercase();
-        // 0 means no limit, as in the admin API.
+        // Accept a limit of 0, which means "no limit" as in the admin API.
         let limit = |parse: fn(&str) -> Result<u64, String>| match number {
             "0" => Ok(Some(0)),
             text => parse(text).map(Some),
@@ -116,7 +116,7 @@ impl Entry {
                 self.settings.aliases.extend(hosts.map(str::to_owned));
             }
             "auto_compaction" => self.settings.auto_compaction = retention(value)?.0,
-            // Nothing to do for the setting `name`: the constructor `named` has set it.
+            // The remaining setting is `name`, which `Entry::named` has already set.
             _ => {}
         }
         Ok(())

@@ -28,7 +28,8 @@ fn entry(value: &Value) -> Result<Entry, String> {
 fn set_all(entry: &mut Entry, fields: &Map<String, Value>) -> Result<(), String> {
     for (field, value) in fields {
         match (setting(field), value) {
-            // In `--output json`, `replicas` is the array of stores that hold replicas, not a count to apply.
+            // Ignore `replicas` if it is an array. The output of `--output json` lists the replicas' stores
+            // there, and may be used as input.
             (_, Value::Null) | (Some("replicas"), Value::Array(_)) => {}
             (Some("id"), Value::Number(_)) => {
                 return Err(format!("the id {value} is ambiguous; write it as a string of hex digits"));

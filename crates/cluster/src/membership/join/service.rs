@@ -31,7 +31,8 @@ use crate::registry::change_registry;
 
 /// The version of the peer protocol.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
-/// The metadata with a join token. It is not in the message, which the audit log records.
+/// The gRPC metadata key of the join token. The token is not part of the request message, because the audit
+/// log records that.
 pub(super) const TOKEN_METADATA: &str = "authorization";
 /// The metadata with the joining store's feature bits, in decimal. Earlier releases do not send it.
 pub(super) const FEATURES_METADATA: &str = "pontoon-features";

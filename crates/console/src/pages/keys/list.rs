@@ -53,7 +53,8 @@ pub(crate) async fn list(State(site): State<Site>, req: ApiRequest) -> ApiResult
     let (name, query) = (site.keys_of(&req).await?, &req.query);
     let (prefix, folds) = (query.bytes("prefix")?, !query.text("folders").is_empty());
     let limit = query.number("limit", 100_usize)?.clamp(1, ENTRIES_MAX);
-    // `from` is inclusive and `after` exclusive. The smallest key is `\0`.
+    // Start at the greatest of `from` (inclusive), the successor of `after`, and the prefix. With none of
+    // them, that is `\0`, the smallest key.
     let mut cursor = query.bytes("from")?.max([query.bytes("after")?, vec![0]].concat()).max(prefix.clone());
     let mut list = List { more: true, ..List::default() };
     let mut revision = 0;

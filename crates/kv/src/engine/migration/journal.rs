@@ -53,13 +53,14 @@ pub(super) fn prepare(dir: &Path) -> io::Result<Option<u64>> {
     // Create fjall's lock file if it is missing. It holds no data, so its absence is not damage.
     let lock = File::options().write(true).create(true).truncate(false).open(dir.join("lock"))?;
     if lock.try_lock().is_err() {
-        // Another process has the database open; fjall reports that.
+        // Another process has the database open. Skip the repair; fjall reports the error when it opens the database.
         return Ok(None);
     }
     let file = File::options().read(true).write(true).open(&path)?;
     let (end, last) = whole_batches(&file)?;
     let mut next = [0];
-    // Zeros are preallocated space, which fjall skips.
+    // Only non-zero bytes after the last complete batch are a torn write. Zeros are preallocated space, which
+    // fjall skips.
     if file.read_at(&mut next, end)? == 1 && next != [0] {
         let bytes = file.metadata()?.len() - end;
         tracing::warn!(
@@ -74,7 +75,7 @@ pub(super) fn prepare(dir: &Path) -> io::Result<Option<u64>> {
 
 fn leave_memory(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
-    // The kernel evicts only clean pages.
+    // Sync first, because the kernel evicts only clean pages from its cache.
     file.sync_all()?;
     Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }

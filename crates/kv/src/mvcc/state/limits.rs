@@ -311,7 +311,7 @@ impl Keyspace {
         match (&self.pace(), at_a_time) {
             (None, None) => return,
             (Some(pace), Some(at_a_time)) => return pace.set(at_a_time),
-            // When the limit is removed, raise it so high that the waiting requests proceed at once.
+            // When the concurrency limit is removed, first raise it so high that all waiting requests proceed at once.
             (Some(pace), None) => pace.set(1e6),
             (None, Some(_)) => {}
         }

@@ -13,7 +13,7 @@ pub(super) enum Meaning {
     /// `pontoon serve` has a flag of the same name that needs a unit. etcd takes a bare number, which is in
     /// this unit.
     Unit(&'static str),
-    /// `flag` is the equivalent, and `words` maps the values that it spells differently.
+    /// `flag` is the equivalent flag of `pontoon serve`, and `words` maps etcd's values to Pontoon's where they differ.
     Words {
         flag: &'static str,
         words: &'static [(&'static str, &'static str)],

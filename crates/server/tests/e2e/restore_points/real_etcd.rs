@@ -48,7 +48,7 @@ async fn etcd_compacts_a_saved_keyspace_with_124_leaves() {
     for n in 1..=124 {
         cluster.put(0, &format!("k{n:03}"), &"x".repeat(3000)).await;
     }
-    // The compaction then empties most of the last leaf, which makes etcd rebalance it.
+    // A small last key lets the compaction empty most of the last leaf page, which makes etcd rebalance the tree.
     cluster.put(0, "k124", "small").await;
     let (file, mut etcd) = (cluster.beside("saved"), Member::single(&cluster.beside("etcd")));
     Cli::at(&cluster, 0).done(&["keyspace", "save", "default", "--format=etcd", "--to", text(&file)]);

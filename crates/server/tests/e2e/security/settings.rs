@@ -31,7 +31,7 @@ async fn serve_warns_about_keys_that_it_ignores() {
     }
     for (key, hint) in [
         ("tls_crt", "did you mean `tls_cert`?"),
-        // etcd's spelling is a valid key, so only the value is wrong.
+        // `client-cert-auth` is etcd's flag name and a valid key, so the error must be about the value.
         ("client-cert-auth", "--client-cert-auth is x; give true or false"),
     ] {
         std::fs::write(&file, format!("{key} = 'x'")).expect("written");

@@ -156,7 +156,7 @@ fn all_shapes() -> Vec<Shape> {
     shapes.extend(boundaries(Shape::small_keys, 1..=4));
     shapes.extend(boundaries(Shape::large_values, 1..=10));
     shapes.push(Shape::large_values(1536 << 10));
-    // In bbolt's bucket of leases, a branch page has room for 170 leaves.
+    // In bbolt's lease bucket, a branch page has room for 170 leaves, so test the sizes around that boundary.
     shapes.extend([1..=4, 170..=173].into_iter().flat_map(|pages| boundaries(Shape::leases, pages)));
     // Long role names give trees with up to three branch levels, and branch pages that need overflow pages
     // themselves.
