@@ -1,4 +1,12 @@
-//! The HTTP client: hyper, with rustls and ring for TLS, as in the rest of Pontoon.
+//! The HTTP client: hyper, with rustls and ring for TLS, as in the rest of Pontoon. It does not use HTTP proxies and
+//! does not follow redirects.
+//!
+//! `object_store` 0.14 has its own client, built on reqwest 0.13, which is not used for three reasons:
+//!
+//! - Its timeouts do not depend on the request's size, and run during the upload. A timeout that detects a hung
+//!   server would abort large uploads on slow links.
+//! - To use ring, it needs a process-wide default crypto provider, which a library should not install.
+//! - It adds six crates to the binary, among them a second version of `tower-http`.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Parsers for durations (`1000ms`, `2s`, `1m30s`), sizes (`512`, `64KiB`, `1.5GB`) and rates.
 //!
-//! humantime parses the durations. Sizes do not use bytesize, which accepts mistakes that [`size`] rejects: it turns an
+//! humantime parses the durations. Sizes do not use bytesize 2.7, which accepts mistakes that [`size`] rejects: it turns an
 //! overflow into `u64::MAX`, and `1.5B` into one byte. It also rejects `1023 bytes`, which the commands print.
 
 use std::time::Duration;

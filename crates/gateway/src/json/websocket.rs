@@ -7,7 +7,7 @@
 //! Messages are not assembled here. Their payload goes to `requests.rs` in small chunks, where it is charged and timed like
 //! the body of a POST.
 //!
-//! That is the reason for not using tungstenite: it reserves a frame's declared length as soon as it has the header, and
+//! That is the reason for not using tungstenite 0.30: it reserves a frame's declared length as soon as it has the header, and
 //! returns only complete messages. A partial message would then hold memory outside admission control, with no timeout.
 
 use std::error::Error;
