@@ -1,6 +1,6 @@
 # Shortcuts. Each recipe is a plain command that also works when typed; `just` is not needed to build, test or run.
 
-# What is there.
+# Lists the recipes.
 default:
     @just --list
 
@@ -15,7 +15,7 @@ verify:
     @if cargo deny --version >/dev/null 2>&1; then cargo deny --locked check; \
      else echo "cargo-deny is not installed: licences, advisories and sources are not checked"; fi
 
-# Changes files until the formatter and clippy have nothing left that they can do themselves.
+# Applies the fixes of rustfmt and clippy.
 fix:
     cargo clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged
     cargo fmt --all
@@ -61,7 +61,7 @@ kubelet:
     cargo build --locked --manifest-path operator/Cargo.toml
     crates/server/tests/foreign/kubelet.sh target/debug/pontoon operator/target/debug/pontoon-operator
 
-# The alerts and the dashboard, by a real Prometheus at real stores that get into trouble.
+# Tests the alerts and the dashboard with a real Prometheus, against stores with injected faults.
 alerts:
     cargo build -p pontoon-server --bin pontoon
     deploy/prometheus/try
@@ -82,7 +82,7 @@ power *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture power --pontoon target/release/pontoon {{flags}}
 
-# What slow links, slow stores and floods cost the others: calm, slow-follower, control, giant-entries, classes, overhead.
+# The impact of slow links, slow stores and overload on other clients: calm, slow-follower, control, giant-entries, classes, overhead.
 weather test *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture weather {{test}} {{flags}}
@@ -92,7 +92,7 @@ grow *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture grow {{flags}}
 
-# What thousands of keyspaces cost: a table with a column for each number of them.
+# The cost of thousands of keyspaces: a table with a column for each keyspace count.
 scale *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture scale {{flags}}
@@ -106,7 +106,7 @@ zones *flags:
 mixed commit *flags:
     deploy/mixed-build {{commit}} {{flags}}
 
-# What programs use of the library crates is still there: a comparison with each released commit.
+# Checks that no public item of the library crates was removed since any released commit.
 api:
     .ci/check-api
 
@@ -114,7 +114,7 @@ api:
 package *arguments:
     deploy/package {{arguments}}
 
-# The same in containers on a network of their own: stores are cut off, paused, killed, replaced, added and removed.
+# Fault injection in containers on a private network: stores are partitioned, paused, killed, replaced, added and removed.
 containers:
     deploy/local-image pontoon:local
     cargo build --release --locked -p pontoon-server -p pontoon-torture
@@ -128,7 +128,7 @@ bench endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" duration="10s":
             --endpoints {{endpoints}} || exit 1; \
     done
 
-# Pontoon beside etcd and beside a server that does nothing, in turn: what each reaches and costs. Minutes; see `--help`.
+# Compares the performance and resource use of Pontoon, etcd and a no-op server. Minutes; see `--help`.
 bench-pair *arguments:
     cargo build --profile dist --locked -p pontoon-server
     benches/beside-etcd/pair.py --etcd "$(command -v etcd)" {{arguments}}
@@ -143,7 +143,7 @@ bench-inspection *arguments:
     cargo build --release --locked -p pontoon-server
     benches/beside-etcd/inspection.py {{arguments}}
 
-# Every schedule of small groups of the real consensus core, each model for so many seconds at most.
+# Model-checks small groups of the real consensus core, with a time limit in seconds for each model.
 explore seconds="120" *models:
     cargo build --release --locked -p pontoon-sim --bin pontoon-explore
     target/release/pontoon-explore --seconds-max {{seconds}} {{models}}
@@ -153,7 +153,7 @@ mutants *mutations:
     cargo build --release --locked -p pontoon-sim --bin pontoon-mutants
     target/release/pontoon-mutants {{mutations}}
 
-# Seeds of the simulation for so many seconds, from another place each day; ends at the first that breaks a property.
+# Runs simulation seeds for the given time, from a different first seed each day; stops at the first violation.
 soak seconds="600" first=`date +%j0000000`:
     cargo build --release --locked -p pontoon-sim --bin pontoon-seeds
     target/release/pontoon-seeds --first $(expr {{first}} + 0) --seconds {{seconds}}
@@ -175,7 +175,7 @@ leader-moves endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" seconds=
 all-down seconds="60":
     cargo run --release --locked -p pontoon-client --example figures -- down {{seconds}}
 
-# The torture again and again with another seed each time, until it fails; the seed is in the last line it prints.
+# Repeats the torture test with a new seed until it fails; the last line of output has the seed.
 soak-torture rounds="100" seconds="60":
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     for seed in $(seq 1 {{rounds}}); do \
@@ -183,11 +183,11 @@ soak-torture rounds="100" seconds="60":
         target/release/pontoon-torture --pontoon target/release/pontoon --seconds {{seconds}} --seed $seed || exit 1; \
     done
 
-# 500 kills of a writing process, most of them in the midst of checkpoints, changes of the segment and rewrites of sled.
+# 500 kills of a writing process, most of them during checkpoints, segment rollovers and rewrites of sled.
 kill-storage rounds="500":
     PONTOON_CRASH_ROUNDS={{rounds}} cargo test --release --locked -p pontoon-storage --test all crash:: -- --nocapture
 
-# 1,000 flipped bits in each kind of file (images of keyspaces too), and power cuts over many seeds. A debug build: overflows are checked as well.
+# 1,000 flipped bits in each kind of file (keyspace snapshots too), and power cuts over many seeds. A debug build: overflows are checked as well.
 damage-storage flips="1000" seeds="40":
     PONTOON_FLIPS={{flips}} cargo test --locked -p pontoon-storage --test all a_flipped_bit -- --nocapture
     PONTOON_FLIPS={{flips}} cargo test --locked -p pontoon-kv --test all a_damaged_or_unfinished -- --nocapture
@@ -222,15 +222,15 @@ small-disk:
 fuzz-storage seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run open -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 
-# Fuzzes the gate for what peers send, likewise.
+# Fuzzes the decoder of peer frames, with the same requirements and limits.
 fuzz-transport seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run gate -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 
-# Fuzzes a parser of client input, likewise: http2, hpack or json.
+# Fuzzes a parser of client input, with the same requirements and limits: http2, hpack or json.
 fuzz target seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run {{target}} -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 
-# The Raft core in memory; beside raft-rs and openraft in one run (a crate outside the workspace, which compiles for minutes).
+# Benchmarks the Raft core in memory against raft-rs and openraft (a crate outside the workspace, which compiles for minutes).
 bench-raft:
     cargo bench --locked -p pontoon-raft-core
     cargo run --release --locked --manifest-path benches/raft-compare/Cargo.toml

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_namespace_cannot_take_all_places() {
+    async fn one_namespace_cannot_take_all_job_slots() {
         let jobs = Jobs::default();
         let started = ["1", "2", "3", "4", "5"].map(|uid| start(&jobs, uid, "busy", "read line"));
         assert_eq!(started, [true, true, true, true, false]);

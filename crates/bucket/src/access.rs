@@ -299,7 +299,7 @@ mod tests {
     /// Without configured credentials, the client must not query the cloud's metadata service for the
     /// machine's identity.
     #[test]
-    fn nobody_is_asked_for_credentials_but_whom_the_environment_names() {
+    fn credentials_come_only_from_sources_that_the_environment_names() {
         let here = "?endpoint=http://127.0.0.1:1";
         for (place, hint) in
             [("s3://b", "AWS_ACCESS_KEY_ID"), ("gs://b", "GOOGLE_APPLICATION"), ("az://b", "AZURE_STORAGE")]

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_read_as_people_write_them() {
+    fn common_url_forms_are_parsed() {
         let shown = |text: &str| text.parse::<BucketUrl>().map(|place| place.to_string());
         assert_eq!(shown("s3://b"), Ok("s3://b".into()));
         assert_eq!(shown(" S3://b/a/c/ "), Ok("s3://b/a/c".into()));

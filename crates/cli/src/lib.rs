@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_errors_are_one_line_with_a_way_on() {
+    fn usage_errors_are_one_line_with_a_hint() {
         assert_eq!(
             usage("serve", &[]),
             "the following required arguments were not provided: --data-dir <DIR>; see `pontoon serve --help`"

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_is_served_and_what_it_names_is_there() {
+    fn every_file_is_served_and_its_references_exist() {
         let mut found = BTreeSet::new();
         files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("assets"), "", &mut found);
         let served: BTreeSet<_> = ASSETS.iter().map(|asset| asset.name.to_owned()).collect();

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_has_just_started_tells_what_there_is() {
+    fn a_store_that_has_just_started_reports_the_samples_so_far() {
         let ring = Ring::default();
         assert!(ring.trends(0).leaders.is_empty() && ring.trends(5).leaders.is_empty());
         ring.push(Point { write_p99: Duration::from_millis(3), ..Point::default() });

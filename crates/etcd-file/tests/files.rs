@@ -87,7 +87,7 @@ fn snapshots_of_real_versions_are_read() {
 }
 
 #[test]
-fn what_a_killed_member_had_not_written_yet_is_missed() {
+fn unapplied_writes_of_a_killed_member_are_detected() {
     let dir = tempfile::tempdir().expect("a directory");
     let member = dir.path().join("member");
     for (name, from) in
@@ -121,7 +121,7 @@ fn member(database: &[u8], wal: &[u8]) -> tempfile::TempDir {
 /// etcd acknowledges a write before it syncs the commit index that covers it, so entries above the WAL's
 /// commit index count too.
 #[test]
-fn a_write_beyond_the_commit_index_of_the_log_is_missed() {
+fn a_write_beyond_the_commit_index_of_the_log_is_detected() {
     let record = |kind: u8, data: &[u8]| {
         let record = [&[0x08, kind, 0x1a, data.len() as u8], data].concat();
         [&(record.len() as u64).to_le_bytes()[..], &record].concat()
@@ -171,7 +171,7 @@ fn mutated_files_never_panic() {
 }
 
 #[test]
-fn files_that_are_none_say_so() {
+fn files_of_other_formats_are_rejected() {
     let whole = fs::read(of_etcd("etcd-3.5.30.snapshot")).expect("a snapshot");
     assert!(matches!(refused(b""), FileError::Empty));
     assert!(matches!(refused(b"short"), FileError::Foreign));
@@ -288,7 +288,7 @@ proptest! {
     /// Arbitrary corruption must cause an error or no harm, never a panic, because a checksum does not prove
     /// that a file is well-formed.
     #[test]
-    fn damage_is_told_or_harmless(changes in prop::collection::vec((0usize..45_056, any::<u8>()), 1..6), end: prop::sample::Index) {
+    fn damage_is_reported_or_harmless(changes in prop::collection::vec((0usize..45_056, any::<u8>()), 1..6), end: prop::sample::Index) {
         let mut bytes = fs::read(of_etcd("etcd-3.4.23.snapshot"))?;
         bytes.truncate(45_056);
         for (at, byte) in changes {

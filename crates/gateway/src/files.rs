@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_leave_enough_for_the_rest() {
+    fn clients_leave_enough_descriptors_for_the_store() {
         for limit in [LIMIT_MIN, 256, 1024, 65_536, 1 << 30, usize::MAX / 2] {
             let files = Files::divide(limit);
             let listeners: usize = files.places().iter().map(|(_, places)| places.max()).sum();

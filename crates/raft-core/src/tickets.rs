@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_voids_what_older_tickets_prove() {
+    fn a_truncation_invalidates_older_writes_in_flight() {
         let mut tickets = Tickets::default();
         let first = tickets.issue(Some(LogIndex(10)), false);
         tickets.truncated(LogIndex(5));

@@ -173,7 +173,7 @@ fn corner_cases() {
 
 /// Output must be flushed before the next read, not buffered until the end of the input.
 #[test]
-fn answers_before_it_asks_for_more() {
+fn output_is_flushed_before_the_next_read() {
     struct Dialogue<'a>(std::slice::Iter<'a, &'a str>, &'a std::cell::RefCell<Vec<u8>>, usize);
     impl Read for Dialogue<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

@@ -95,7 +95,7 @@ fn assert_same(restored: &KeyspaceMachine, shipped: &KeyspaceMachine) {
 }
 
 #[test]
-fn pieces_make_the_state_that_was_shipped_last() {
+fn joined_backups_restore_the_last_uploaded_state() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     let grant = |id| Command::LeaseGrant(LeaseGrantRequest { ttl: 600, id });
@@ -152,7 +152,7 @@ fn pieces_make_the_state_that_was_shipped_last() {
 }
 
 #[test]
-fn a_past_that_is_compacted_away_is_shipped_anew() {
+fn compacted_history_forces_a_new_full_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     (0..40).for_each(|n| apply(&mut machine, &put(n, 0)));
@@ -236,7 +236,7 @@ fn a_piece_has_only_the_leases_and_users_that_changed() {
 }
 
 #[test]
-fn no_piece_is_cut_during_a_restore() {
+fn no_backup_is_taken_during_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let (_engine, mut machine) = open(dir.path());
     let first = ship(&machine, None).unwrap();

@@ -99,7 +99,7 @@ async fn a_leader_that_dies_around_its_append_requests_and_its_answers_loses_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_dies_around_its_requests_and_what_it_receives_loses_nothing() {
+async fn a_follower_that_crashes_while_forwarding_or_receiving_loses_nothing() {
     crash_points(&[
         ("crash-before-sending-execute-command-request", false),
         ("crash-after-sending-execute-command-request", false),

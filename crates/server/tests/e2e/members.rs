@@ -375,7 +375,7 @@ async fn leaving_the_cluster_with_some_servers_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leave_goes_on_after_a_restart_of_the_store_that_leaves() {
+async fn a_leave_resumes_after_a_restart_of_the_leaving_store() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     cluster.put(0, "w/a", "1").await;
     assert_eq!(json(&cluster, 2, &["leave", "--detach"])["state"], "leaving");

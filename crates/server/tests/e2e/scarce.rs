@@ -400,7 +400,7 @@ fn unprivileged(home: &Path, data: &Path) -> Alone {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_can_start_no_thread_goes_on() {
+async fn a_store_that_cannot_start_threads_keeps_serving() {
     let home = tempfile::tempdir().expect("a directory");
     let mut store = unprivileged(home.path(), &home.path().join("data"));
     let kv = store.kv().await;

@@ -194,7 +194,7 @@ async fn json_is_served_over_tls_and_its_users_log_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_logs_its_owner_in_where_users_are_asked_for() {
+async fn a_certificate_logs_its_owner_in_when_authentication_is_enabled() {
     if !etcdctl::available() {
         return;
     }
@@ -407,7 +407,7 @@ async fn certificates_are_renewed_at_run_time_and_an_unknown_peer_cannot_connect
 /// Membership changes with mutual TLS everywhere. One store joins with `join-cluster`, one with flags, one is kicked and one
 /// leaves. A joiner without a valid certificate gets an error, and can continue once it has one.
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_join_leave_and_are_kicked_where_everything_asks_for_certificates() {
+async fn stores_join_leave_and_are_kicked_with_mutual_tls_everywhere() {
     let authority = Authority::new("ours");
     let files = Files::new(&authority);
     let mut cluster = files.start();
