@@ -3,7 +3,7 @@
 # `--target server` leaves the controller out. The Helm chart needs it for Keyspace resources and to scale down.
 # or, with a binary that was built on this machine and no network: deploy/local-image
 
-# What both images have in common; no shell, no libraries, nothing that is not needed.
+# The base of both images. It has no shell and no shared libraries.
 FROM scratch AS base
 USER 65532:65532
 # Inside a container the loopback address would be of no use. Flags of `docker run` win over these.

@@ -1,4 +1,4 @@
-# Names of the single stores. Addresses that are not ready are told too: stores have to meet before they are.
+# DNS names of the individual stores. They resolve before a pod is ready, because readiness needs the peer handshake.
 apiVersion: v1
 kind: Service
 metadata:

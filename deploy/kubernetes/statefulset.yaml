@@ -6,7 +6,7 @@ metadata:
 spec:
   serviceName: pontoon-peers
   replicas: 3
-  # The first start needs all stores at once: one after the other, each waiting for the one before, never gets there.
+  # Start all pods in parallel: no store becomes ready without a quorum, so an ordered start would deadlock.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app.kubernetes.io/name: pontoon }
@@ -77,12 +77,12 @@ spec:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: metrics, containerPort: 2381 }
-          # A new cluster needs some time until its stores have found each other; nothing is restarted before.
+          # Gives the stores of a new cluster time to connect to each other before the liveness probe applies.
           startupProbe:
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 2
             failureThreshold: 60
-          # Not alive: the disk has failed, which only a restart (or another disk) mends.
+          # Fails after a fatal error such as a disk failure, which needs a restart or a new disk.
           livenessProbe:
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 10

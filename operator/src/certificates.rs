@@ -38,7 +38,8 @@ impl Schedule {
         if lifetime < LIFETIME_MIN {
             return Err(Failure::invalid("credentials.lifetime: the minimum is 30s"));
         }
-        // Cluster API copies the certificate to each machine once, so a replaced one is in use until the next rollout.
+        // For Cluster API, keep a replaced certificate valid until it expires: each machine gets a copy once, and uses
+        // it until the next rollout.
         let until_expiry = (spec.layout == Layout::ClusterApi).then_some(pontoon_tls::issue::LIFETIME_MAX);
         let overlap = parse("credentials.overlap", &spec.overlap)?.or(until_expiry);
         Ok(Self { lifetime, overlap: overlap.map(|overlap| overlap.as_secs() as i64) })

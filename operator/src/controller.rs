@@ -70,7 +70,8 @@ async fn on_event(resource: Arc<Watched>, context: Arc<Context>) -> Result<Actio
         Err(failure) => {
             tracing::warn!("{failure}");
             let backoff = BACKOFF_MIN * (1 << failures.min(10));
-            // A failing source would otherwise be copied again and again, because a pass that starts a job succeeds.
+            // Use the maximum back-off after a failed import or restore. The failure count does not grow, because
+            // the reconciliation that starts the next attempt succeeds.
             let backoff = if failure.reason == "SourceFailed" { BACKOFF_MAX } else { backoff };
             (backoff.min(BACKOFF_MAX).min(context.shared.config.resync), failures.saturating_add(1))
         }

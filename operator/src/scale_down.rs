@@ -59,14 +59,16 @@ pub async fn run(kube: kube::Client, args: Args) -> anyhow::Result<()> {
         let size = sets.get_opt(name).await?.and_then(|set| set.spec?.replicas).unwrap_or(0);
         surplus.extend((*wanted..size).map(|ordinal| (ordinal, format!("{name}-{ordinal}"))));
     }
-    // The reverse of the order in which the chart deals stores out to zones, so that the zones stay balanced.
+    // Remove the highest ordinals first. That reverses the order in which the chart assigns stores to zones,
+    // so the zones stay balanced.
     surplus.sort_by_key(|(ordinal, _)| *ordinal);
     for (_, pod) in surplus.iter().rev() {
         remove_store(&*connector.get()?, pod)
             .await
             .with_context(|| format!("cannot remove the store {pod}"))?;
     }
-    // Claims go last: a pod that was recreated with an empty volume would join again. Kubernetes keeps each until its pod is gone.
+    // Delete the volume claims last, because a pod that was recreated with an empty volume would join again. Kubernetes
+    // keeps each claim until its pod is gone.
     for (_, pod) in &surplus {
         claims.delete_opt(&format!("data-{pod}"), &Default::default()).await?;
         tracing::info!(store = pod, "removed the store and its volume claim");

@@ -134,7 +134,8 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
         let message = format!("the resource {} has the keyspace {}", holder.name(), pass.keyspace);
         return Err(Failure::new("InUse", message));
     }
-    // The list covers only this namespace. A granted keyspace may have a resource in another, which then owns the Service.
+    // The list above covers only this namespace. If a resource in another namespace has the keyspace, it owns the
+    // keyspace's Service, and this lookup fails.
     Owned::service(&pass.shared.kube, &pass.resource, &pass.shared.config.store_namespace).get().await?;
     pass.resource.status.keyspace_id = Some(described.id());
     if let Err(failure) = pass.save_status().await {
@@ -237,7 +238,8 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
              namespace to the chart's operator.importWithoutCertificate",
         ));
     }
-    // Clients get their credentials only when the command has ended, so watching for late writes would prolong their outage.
+    // Do not watch the etcd for late writes: clients get their credentials only when the import has ended, so that
+    // would prolong their outage.
     let args = ["keyspace", "import", &pass.keyspace, "--closed", "--watch-for=0s"].map(str::to_owned).into();
     let mut invocation = Invocation { args, ..Invocation::default() };
     let args = &mut invocation.args;

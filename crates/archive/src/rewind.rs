@@ -148,7 +148,8 @@ async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Res
     let (keyspace, _) =
         session.with_failover(async |store| Keyspace::log_in(store, name, user).await).await?;
     let (to_revision, mut old) = old_state(args, prefix, &keyspace).await?;
-    // The download may have outlasted the token. The connection is reused, because a second one could exceed the keyspace's limit.
+    // Log in again, because the auth token may have expired during the download. Reuse the connection, because a second
+    // one could exceed the keyspace's connection limit.
     let (keyspace, current_revision) = Keyspace::log_in(keyspace.store, name, user).await?;
     let from_revision = args.from_revision.unwrap_or(current_revision);
     let (mut edits, mut leased) = (Vec::new(), Vec::new());

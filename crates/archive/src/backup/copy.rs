@@ -103,7 +103,8 @@ async fn save_keyspace(
         while let Some((bytes, _)) = snapshot.next().await? {
             writer.write(copy.feed(&bytes)?).await?;
         }
-        // The snapshot was requested by name, and must not be saved under the definition of a deleted keyspace of that name.
+        // The snapshot was requested by name. Check its id, because the keyspace may have been deleted and its name
+        // reused meanwhile.
         if !snapshot.has_id(group.id).await? {
             bail!("the keyspace was deleted during the backup");
         }

@@ -71,8 +71,8 @@ pub(crate) async fn prune(
     let mut pass = Pass { bucket, cutoff_ms, bases: BTreeMap::new(), gone: BTreeMap::new(), stored };
     let segments =
         segment::list(bucket).await?.into_iter().filter(|(segment, _)| segment.start_ms <= cutoff_ms);
-    // Older data is deleted only in favour of a full copy that really exists, so check each index against a
-    // listing.
+    // Check each index against a listing of the bucket, because older data may be deleted only if a newer
+    // full copy really exists.
     let old: Vec<_> =
         segments.map(|(segment, has_index)| (segment, Method::CheckedIndex.if_indexed(has_index))).collect();
 

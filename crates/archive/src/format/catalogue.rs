@@ -166,8 +166,8 @@ impl Catalogue {
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (body, sum) = bytes.split_at(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
-        // Older catalogues have no checksum. Either marker shows that this one does, and one damaged byte
-        // cannot remove both.
+        // Catalogues of earlier releases have no checksum. A newer one has a marker at each end, so one
+        // damaged byte cannot make it look like an older one.
         let has_checksum = bytes.starts_with(OPENING) || body.ends_with(CLOSING);
         if has_checksum && digest(&SHA256, body).as_ref() != sum {
             return None;

@@ -217,8 +217,8 @@ impl Follower {
         self.leases = self.etcd.leases(&BTreeMap::new()).await?;
         self.renew().await?;
         self.session.note(&format!("the etcd is at revision {}, the keyspace at {target}", self.revision));
-        // Start at the last common revision, to check that it matches. No event arrives if that revision's deletions were
-        // compacted.
+        // Watch from the last revision that both sides have, to check that its changes match. The wait has a timeout,
+        // because that revision yields no event if it only had deletions and was compacted.
         let mut watch = Watch::open(&self.keyspace, self.revision.max(2)).await?;
         if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, watch.next()).await {
             self.replay_all(&changes?).await?;
@@ -303,7 +303,8 @@ impl Follower {
 
     /// Checks that the etcd made the same changes at this transaction's revision. Checks only the first keys of a large transaction.
     async fn compare(&self, transaction: &[Change]) -> anyhow::Result<()> {
-        // Only a key's last change is visible. The cut-over of `import --prefix` puts and deletes a key in one transaction.
+        // Compare only each key's last change in the transaction, because a read cannot see earlier ones. The cut-over
+        // of `import --prefix`, for example, puts and deletes one key in a single transaction.
         let last_changes: BTreeMap<_, _> = transaction.iter().map(|change| (&change.key, change)).collect();
         for change in last_changes.into_values().take(TXN_OPS_DEFAULT) {
             let revision = position(change).revision;

@@ -309,8 +309,8 @@ async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) ->
     let mut changes = match etcd.in_time(Watch::open(etcd, revision).await?.next()).await {
         Ok(Ok(changes)) => changes,
         Ok(Err(error)) if !error.is::<Compacted>() => return Err(error),
-        // If the etcd was compacted to exactly that revision, the revision's deletions are gone, and the
-        // watch may deliver no event.
+        // Accept the etcd without a comparison. If it was compacted to exactly that revision, the revision's
+        // deletions are gone, and the watch may deliver no event.
         _ => return Ok(true),
     };
     changes.retain(|change| position(change).revision == revision);

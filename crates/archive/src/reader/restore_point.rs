@@ -209,7 +209,8 @@ async fn from_full_copies(
     let gap = PlanError::Gap { last: format_time(base.at_ms) };
     match until {
         Until::Revision(revision) if revision == base.revision => {
-            // Later pieces of this revision changed only leases or users. The first is closest to the revision's commit.
+            // Several backups can end at this revision if only leases or users changed in between. Take the first,
+            // which is closest to the revision's commit.
             let first = links.iter().position(|link| link.is_reachable && link.piece.revision == revision);
             Ok(RestorePoint::end_of(chain.path(first.unwrap_or(n))))
         }

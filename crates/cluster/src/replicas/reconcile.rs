@@ -196,8 +196,8 @@ impl Reconciler {
         } else if !self.directory.is_swept() {
             match self.forget_orphans(registry).await {
                 SweepResult::All => self.directory.set_swept(true),
-                // Some states belong to groups that the local registry does not have yet. Learning of them
-                // changes the registry, which triggers another sweep.
+                // Some states belong to groups that the local registry does not list yet. The sweep runs
+                // again when the registry catches up.
                 SweepResult::TooNew => {}
                 SweepResult::Failed => return false,
             }

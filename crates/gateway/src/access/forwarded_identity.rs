@@ -196,8 +196,8 @@ impl IdentitySigner {
 /// other store creates one after a grace period.
 pub async fn keep_secret(node: Node, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
-        // Wait until the local registry lacks a signing secret. One that it has is committed, so all stores
-        // get it.
+        // Wait until the local registry lacks a signing secret. A secret in the local registry is committed,
+        // so there is nothing to do while it has one.
         if registry.wait_for(|r| r.is_founded() && r.vouch_secrets.is_empty()).await.is_err() {
             return;
         }

@@ -114,8 +114,8 @@ fn recent_writes(
     budget: Budget,
 ) -> Result<Weighted<Option<Bytes>>, StoreError> {
     let ReadSnapshot { snapshot, slot, meta, .. } = read_snapshot;
-    // A compaction within the window has removed overwritten versions, which are mostly those of hot keys. The revisions from
-    // the compacted one on are complete, and are extrapolated to the window.
+    // If a compaction fell within the time window, it has removed overwritten versions, mostly those of hot keys. So
+    // sample only from the compacted revision on, and extrapolate to the whole window.
     let first = (window.revision + 1).max(meta.compact_revision);
     let (revisions, retained) = (meta.revision - window.revision, meta.revision - first + 1);
     if retained <= 0 {

@@ -51,8 +51,8 @@ impl Watched {
         if now < until {
             return false;
         }
-        // The time is up, but check that the compaction really happened: the keyspace may have had no leader,
-        // or one that could not write.
+        // The retention period has passed, but check that the compaction really happened: the keyspace may
+        // have had no leader, or one that could not write.
         self.until = None;
         keyspace.compact_revision().is_ok_and(|compacted| keep.is_settled(keyspace.revision(), compacted))
     }

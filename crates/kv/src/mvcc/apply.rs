@@ -521,8 +521,8 @@ impl StateMachine for KeyspaceMachine {
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
         if let Err(e) = self.activate_image(index) {
-            // Only this state machine is broken. A missing snapshot does not mean that the engine's files are
-            // damaged.
+            // Mark only this state machine as broken, not the engine: a missing snapshot does not mean that
+            // the engine's files are damaged.
             self.broken = true;
             return Err(machine_error(self.writer.meta.group, e));
         }

@@ -58,7 +58,7 @@ start() {
     pids[$1]=$!
 }
 
-# What a member says of itself: leader, replica, or nothing.
+# A member's role as it reports it: leader, replica, or nothing.
 role() {
     curl -s --max-time 2 "http://127.0.0.1:${api[$1]}/patroni" | grep -o '"role": *"[a-z_]*"' | cut -d'"' -f4 |
         sed 's/master\|primary/leader/' || true

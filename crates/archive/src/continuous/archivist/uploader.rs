@@ -207,8 +207,8 @@ impl<'a> Uploader<'a> {
                 self.pending.remove(&id);
                 continue;
             };
-            // Check this before reading the group's state. No notification follows when the remaining
-            // committed entries are applied.
+            // Check whether all committed entries are applied before reading the group's state. If not, the
+            // group must be sampled again, because applying them triggers no notification.
             let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
             let Some(source) = self.source(id) else { continue };
             if self.groups.get(&id).is_none_or(|group| group.term != term) {

@@ -174,7 +174,8 @@ impl Follower<'_> {
                     }
                 }
                 (Err(_elapsed), None) => {
-                    // The watch may lag, so read on up to the source's revision. An etcd that was shut down takes no more writes.
+                    // The watch may lag, so keep reading up to the source's current revision. If the source does not
+                    // respond, assume that it was shut down and gets no more writes.
                     last = Some(self.source_revision().await.unwrap_or_else(|error| {
                         self.session.note(&format!(
                             "warning: cannot check the etcd for late writes any more: {error:#}"
