@@ -65,7 +65,5 @@ pub use startup::{data_dir, identity, privacy, states};
 pub use supervision::{fatal_errors, restart, shutdown};
 
 /// Former name of [`fatal_errors`].
-#[deprecated(note = "renamed to `fatal_errors`")]
-pub mod vitals {
-    pub use crate::supervision::fatal_errors::*;
-}
+#[doc(hidden)]
+pub use supervision::fatal_errors as vitals;

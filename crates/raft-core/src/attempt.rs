@@ -29,6 +29,9 @@ pub enum AttemptOutcome {
     End(CommandStatus),
 }
 
+/// Former name of [`AttemptOutcome`].
+pub type Heard = AttemptOutcome;
+
 /// The forwarding state of one command: the term of the leader to which it is currently being forwarded, if
 /// any.
 ///

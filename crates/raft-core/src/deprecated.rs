@@ -1,5 +1,6 @@
 //! Former names of public items, kept so that existing programs still compile.
 
+pub use crate::attempt::Heard;
 use crate::attempt::{Attempt, AttemptOutcome};
 use crate::command_status::CommandStatus;
 use crate::group::Group;
@@ -88,6 +89,3 @@ impl<L: LogView> Group<L> {
         self.are_elections_suspended()
     }
 }
-
-/// Former name of [`AttemptOutcome`].
-pub type Heard = AttemptOutcome;

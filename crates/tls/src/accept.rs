@@ -360,7 +360,7 @@ impl ClientStream {
     }
 
     /// Returns the handle with which the server can exempt this connection from eviction, if its listener
-    /// [evicts](Places::evicting) connections when it is full.
+    /// [evicts](ConnectionLimit::evicting) connections when it is full.
     #[must_use]
     pub fn eviction_handle(&self) -> Option<Arc<EvictionHandle>> {
         self.slot.eviction_handle()

@@ -27,7 +27,7 @@ use tonic::Status;
 
 use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::listener::server::InternalKv;
-use format::{CallState, Class};
+use format::{Class, Stage};
 
 mod first_admin;
 mod format;
@@ -102,7 +102,7 @@ impl Auditor for AuditLog {
                 return Ok(());
             }
             record.is_begun = true;
-            let lines = format::lines(record, CallState::Pending, &self.log.store, 0);
+            let lines = format::lines(record, Stage::Pending, &self.log.store, 0);
             self.log.store(Class::Change, record, &lines, BEGIN_TIMEOUT).await.map_err(|cause| {
                 let status = Status::unavailable(format!(
                     "pontoon: nothing was changed, because the audit log cannot be written: {}; try again, or make the change \
@@ -273,7 +273,7 @@ impl Log {
 
     /// Writes a finished record to the `--audit-log` destination and to the audit keyspace.
     async fn write(&self, class: Class, record: &Record) {
-        let lines = format::lines(record, CallState::Done, &self.store, self.lost.swap(0, Ordering::Relaxed));
+        let lines = format::lines(record, Stage::Done, &self.store, self.lost.swap(0, Ordering::Relaxed));
         if let Some(collector) = self.lines.clone() {
             let (lines, stdout) = (lines.clone(), self.stdout);
             let write = move || lines.iter().for_each(|line| collector.write(line, stdout));

@@ -44,7 +44,7 @@ impl Class {
 
 /// Whether the outcome of a call is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CallState {
+pub(super) enum Stage {
     Pending,
     Done,
 }
@@ -74,14 +74,14 @@ fn parts(mut text: &str) -> Vec<&str> {
 }
 
 /// The JSON lines of a record, one per part. `lost` is the number of records that were dropped before it.
-pub(super) fn lines(record: &Record, stage: CallState, store: &str, lost: u64) -> Vec<String> {
+pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Vec<String> {
     let audited = &record.audited;
     let bounded = |text: &str| text.chars().take(FIELD_CHARS_MAX).collect::<String>();
     let (outcome, why) = match (stage, &audited.outcome) {
-        (CallState::Pending, _) => ("Pending".to_owned(), None),
-        (CallState::Done, Ok(())) if record.keyspace.is_some() => ("Allowed".to_owned(), None),
-        (CallState::Done, Ok(())) => ("Ok".to_owned(), None),
-        (CallState::Done, Err((code, why))) => (format!("{code:?}"), Some(bounded(why))),
+        (Stage::Pending, _) => ("Pending".to_owned(), None),
+        (Stage::Done, Ok(())) if record.keyspace.is_some() => ("Allowed".to_owned(), None),
+        (Stage::Done, Ok(())) => ("Ok".to_owned(), None),
+        (Stage::Done, Err((code, why))) => (format!("{code:?}"), Some(bounded(why))),
     };
     let request = match &record.keyspace {
         Some(keyspace) => Some(format!("keyspace:\"{}\"", bounded(keyspace).escape_default())),
@@ -130,7 +130,7 @@ mod tests {
         let message = RetireManyRequest { names: names.clone(), grace_ms: None }.encode_to_vec();
         let record =
             Record::from(Audited::new(None, None, "/pontoon.v1.Keyspaces/RetireMany", message.into()));
-        let lines = lines(&record, CallState::Done, "n1", 0);
+        let lines = lines(&record, Stage::Done, "n1", 0);
         assert_eq!(lines.len(), 3);
         let mut recorded = Vec::new();
         for line in lines {
