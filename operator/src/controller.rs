@@ -28,7 +28,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const PASS_TIMEOUT: Duration = Duration::from_secs(120);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Only metadata is watched, so that one resource that cannot be decoded does not stop the watch for all.
+/// The watched form of a `Keyspace` resource. It has only metadata, so that one resource that cannot be
+/// decoded does not stop the watch for all.
 type Watched = PartialObjectMeta<Keyspace>;
 
 /// The generation, the annotations, and whether the resource is being deleted. A write of the status changes none of them.

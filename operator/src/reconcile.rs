@@ -111,7 +111,8 @@ async fn configure(pass: &mut Pass<'_>, described: &Described) -> Result<bool> {
     Ok(changed)
 }
 
-/// Kamaji separates the control planes of one `DataStore` by etcd's users, but does not enable authentication itself.
+/// Enables authentication in the keyspace, and creates its Kamaji `DataStore`. Kamaji separates the control planes of
+/// one `DataStore` by etcd users, but does not enable authentication itself.
 async fn publish_data_store(pass: &mut Pass<'_>) -> Result<()> {
     let name = layout::data_store_name(&pass.resource);
     if name.len() > DATA_STORE_NAME_BYTES_MAX {

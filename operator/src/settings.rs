@@ -60,7 +60,7 @@ fn limits(spec: &Spec, now: &KeyspaceLimits) -> Result<Option<Change>> {
     Ok((change != KeyspaceLimits::default()).then_some(Change::Limits(change)))
 }
 
-/// Each setting is a change of its own, so that an invalid one does not hold up the others.
+/// Returns one change for each setting that differs, so that an invalid setting does not block the others.
 pub fn changes(spec: &Spec, described: &Described) -> Vec<Result<Change>> {
     let keyspace = &described.keyspace;
     let settings = keyspace.settings.clone().unwrap_or_default();

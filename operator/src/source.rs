@@ -197,7 +197,8 @@ async fn clone(pass: &Pass<'_>, reference: &Reference) -> Result<Invocation> {
     Ok(Invocation { args, ..Invocation::default() })
 }
 
-/// Only the cluster's own backup is accepted: a backup holds aliases and revocations, which affect other tenants.
+/// Builds the restore command. Only the cluster's own backup is accepted, because a backup holds aliases and
+/// revocations, which affect other tenants.
 async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
     let config = &pass.shared.config;
     let (original, _) = resolve(pass, &backup.of).await?;

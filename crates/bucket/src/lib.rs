@@ -4,11 +4,11 @@
 //! with the operator's key.
 //!
 //! ```no_run
-//! use pontoon_bucket::{Bucket, Place};
+//! use pontoon_bucket::{Bucket, BucketUrl};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let place: Place = "s3://backups/east?endpoint=http://127.0.0.1:9000".parse()?;
-//! let bucket = Bucket::open(&place, None, &|name| std::env::var(name).ok())?;
+//! let url: BucketUrl = "s3://backups/east?endpoint=http://127.0.0.1:9000".parse()?;
+//! let bucket = Bucket::open(&url, None, &|name| std::env::var(name).ok())?;
 //! bucket.put("hello", "world".into()).await?;
 //! assert_eq!(bucket.get("hello").await?.as_deref(), Some(&b"world"[..]));
 //! # Ok(())

@@ -557,7 +557,7 @@ fn online<'a>(command: impl Future<Output = anyhow::Result<()>> + 'a) -> anyhow:
 
 /// Runs an async command that returns its own exit code, on a single-threaded runtime.
 fn answering<'a>(command: impl Future<Output = anyhow::Result<ExitCode>> + 'a) -> anyhow::Result<ExitCode> {
-    /// Not generic, so that the runtime's code is compiled only once.
+    /// Runs the future of a command to completion. It is not generic, so that the runtime's code is compiled only once.
     fn block_on(command: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
     }

@@ -75,8 +75,8 @@ pub(crate) struct JsonLayer {
 }
 
 impl JsonLayer {
-    /// Request bodies are charged against the memory pool of `receiving`, and each request has at most
-    /// `bytes_max` bytes of JSON.
+    /// Creates the layer. Request bodies are charged against the memory pool of `receiving`, and each request
+    /// has at most `bytes_max` bytes of JSON.
     pub(crate) fn new(receiving: ReceivingLayer, bytes_max: usize) -> Self {
         Self { receiving, bytes_max, browsers: Arc::default() }
     }

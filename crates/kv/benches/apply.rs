@@ -43,7 +43,7 @@ fn puts(machine: &KeyspaceMachine, next: &mut u64, count: usize) -> Vec<Committe
         .collect()
 }
 
-/// Guarded updates: compare the revision, then put, or else read.
+/// Generates guarded updates, as Kubernetes sends them: compare the key's revision, then put, or else read.
 fn guarded_updates(machine: &KeyspaceMachine, next: &mut u64, count: usize) -> Vec<Committed> {
     let mut entries = puts(machine, next, count);
     for (n, entry) in (0..).zip(&mut entries) {

@@ -2,7 +2,7 @@
 //!
 //! A listener cannot know at `accept` whether a connection is a health probe, an administrator or one of many
 //! that a client leaves idle. So a full listener accepts the new connection and closes one that the server
-//! has not [protected](Tenure::protect).
+//! has not [protected](EvictionHandle::protect).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -84,7 +84,7 @@ impl Candidates {
     }
 }
 
-/// The handle by which a server keeps one connection of an [evicting](crate::Places::evicting) listener from being evicted.
+/// The handle by which a server keeps one connection of an [evicting](crate::ConnectionLimit::evicting) listener from being evicted.
 #[derive(Debug)]
 pub struct EvictionHandle {
     candidates: Arc<Candidates>,

@@ -458,7 +458,7 @@ pub(crate) fn tail(log: &Path) -> String {
     format!("the end of {}:\n  {last}", log.display())
 }
 
-/// Free ports below the ephemeral range, so that a store's port is still free when it restarts.
+/// Returns free ports below the ephemeral range, so that a store's port is still free when it restarts.
 pub(crate) fn free_ports(first: Option<u16>, count: usize) -> anyhow::Result<Vec<u16>> {
     let first = first.map_or_else(|| 15_000 + (std::process::id() % 1_500) * 10, u32::from);
     let ports: Vec<u16> = (first..32_000)

@@ -283,7 +283,7 @@ async fn quiet_p99(address: &str, length: Duration) -> anyhow::Result<Duration> 
     latencies.get(latencies.len() * 99 / 100).copied().context("no writes to the quiet keyspace")
 }
 
-/// Closed-loop clients that saturate one keyspace. Dropping the set stops them.
+/// Starts closed-loop clients that saturate one keyspace. Dropping the returned set stops them.
 fn flood(address: &str) -> JoinSet<()> {
     let mut clients = JoinSet::new();
     let number = Arc::new(AtomicUsize::new(0));

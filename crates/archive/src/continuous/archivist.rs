@@ -149,8 +149,8 @@ impl Archivist {
         hot_since_ms.is_some_and(|ms| now_ms().saturating_sub(ms) > millis(self.keep.min(REBASE_PERIOD_MAX)))
     }
 
-    /// How far back, with a margin, a store must read the hot segments (runs of uploads that include
-    /// incremental changes). A group that needs an older one is due for a full copy.
+    /// Returns the age, with a margin, up to which a store reads hot segments (runs of uploads that include
+    /// incremental changes). A group that needs an older segment is due for a full copy.
     fn window_ms(&self) -> u64 {
         millis(self.keep.min(REBASE_PERIOD_MAX) + 3 * self.check_period())
     }

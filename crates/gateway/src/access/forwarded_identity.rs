@@ -301,8 +301,8 @@ mod tests {
         assert_eq!(ours.sign_user_at("tenant-a", &long, 1000), None);
     }
 
-    /// Waiting for the signing secret each time would add half a second to every call between stores in a
-    /// cluster without operators.
+    /// A store waits for a missing signing secret only once. Otherwise every call between stores would take
+    /// half a second longer in a cluster without operators.
     #[tokio::test(start_paused = true)]
     async fn a_missing_secret_is_awaited_only_once() {
         let (_registry, known) = watch::channel(Arc::default());

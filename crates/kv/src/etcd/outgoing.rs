@@ -98,8 +98,8 @@ impl<W: Write> Buckets<W> {
         }
     }
 
-    /// etcd's revision is that of its last change or compaction. If the keyspace's is higher, because a restore bumped it, a
-    /// tombstone with an empty key records it.
+    /// Finishes the key history. etcd derives its revision from its last change or compaction, so if a restore has
+    /// bumped the keyspace's revision beyond that, a tombstone with an empty key records it.
     fn end_versions(&mut self, revision: i64, compact_revision: i64) -> io::Result<()> {
         if revision > self.last.max(compact_revision) {
             self.writer.put(&schema::Revision { main: revision, sub: 0 }.to_deletion(), &[])?;

@@ -214,8 +214,8 @@ mod tests {
         assert!(pause > PAUSE_MAX / 2 && pause < PAUSE_MAX * 2, "{pause:?}");
     }
 
-    /// Without shorter pauses, 64 clients at the lowest limit would get eight permits per second, and time
-    /// out.
+    /// The throttle shortens its pauses when many requests wait. Otherwise 64 clients at the lowest limit
+    /// would get eight permits per second, and time out.
     #[tokio::test]
     async fn pauses_shrink_for_a_long_queue_down_to_a_minimum() {
         for clients in [64, 10_000] {

@@ -328,7 +328,7 @@ impl Keyspace {
     }
 
     /// Finds the key versions that a range request returns, without reading their values. The request must be
-    /// [eligible](list::suits) for streaming.
+    /// [eligible](list::is_streamable) for streaming.
     pub(crate) fn find_list(&self, r: &RangeRequest, meter: &mut Meter) -> Result<List, Fault> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         let mut found = || {

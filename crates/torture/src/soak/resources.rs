@@ -122,7 +122,7 @@ fn median(points: &[(f64, f64)], seconds: std::ops::Range<f64>) -> Option<f64> {
 
 /// Compares the last third of a run with the middle third. The first third is the warm-up.
 ///
-/// For the metrics of stores it compares the largest store of each third, because a replaced store begins at zero again.
+/// For a per-store metric it compares the largest value among the stores, because a replaced store starts at zero again.
 pub(super) fn check_level_off(samples: &Samples, duration: Duration, outcomes: &mut Outcomes) {
     let third = duration.as_secs_f64() / 3.0;
     for (metric, series) in samples {
