@@ -4,10 +4,10 @@ pub struct HttpRule {
     /// The path of a POST request.
     #[prost(string, tag = "4")]
     pub post: ::prost::alloc::string::String,
-    /// The part of the message that the request's body holds; "\*": all of it.
+    /// The field of the request message that the HTTP body holds; "\*" means the whole message.
     #[prost(string, tag = "7")]
     pub body: ::prost::alloc::string::String,
-    /// Further paths of the same call.
+    /// Additional HTTP paths of the same call.
     #[prost(message, repeated, tag = "11")]
     pub additional_bindings: ::prost::alloc::vec::Vec<HttpRule>,
 }

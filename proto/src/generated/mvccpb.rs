@@ -11,10 +11,10 @@ pub struct KeyValue {
     /// The revision of this version.
     #[prost(int64, tag = "3")]
     pub mod_revision: i64,
-    /// How many times the key was written since it was created; a deletion starts again at 0.
+    /// The number of writes to the key since it was created. A deletion resets it.
     #[prost(int64, tag = "4")]
     pub version: i64,
-    /// What it holds.
+    /// The key's value.
     #[prost(bytes = "bytes", tag = "5")]
     pub value: ::prost::bytes::Bytes,
     /// The lease the key is attached to, or 0.
@@ -26,10 +26,10 @@ pub struct KeyValue {
 pub struct Event {
     #[prost(enumeration = "event::EventType", tag = "1")]
     pub r#type: i32,
-    /// For a put the new version; for a deletion the key and the revision of the deletion.
+    /// For a put, the new version. For a deletion, the key and the revision of the deletion.
     #[prost(message, optional, tag = "2")]
     pub kv: ::core::option::Option<KeyValue>,
-    /// The version before, where it was asked for and is not compacted.
+    /// The key's previous version, if the watcher requested it and it is not compacted.
     #[prost(message, optional, tag = "3")]
     pub prev_kv: ::core::option::Option<KeyValue>,
 }
@@ -50,7 +50,7 @@ pub mod event {
     pub enum EventType {
         /// The key was written.
         Put = 0,
-        /// The key was deleted, or its lease ended.
+        /// The key was deleted, or its lease expired or was revoked.
         Delete = 1,
     }
     impl EventType {

@@ -44,7 +44,7 @@ pub struct UsageResponse {
 /// The extent of a sample. Figures derived from it are exact if the two numbers are equal.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Sample {
-    /// The number of draws.
+    /// The number of records that were sampled.
     #[prost(uint64, tag = "1")]
     pub size: u64,
     /// The number of records in the whole keyspace that they represent.

@@ -503,7 +503,7 @@ pub struct Piece {
     /// The offset of this fragment in the encoded message.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
-    /// At least one byte.
+    /// The fragment's bytes; never empty.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
     /// First fragment only: the total size of the encoded message.
@@ -520,7 +520,7 @@ pub struct Piece {
 /// `RaftMessage` with body `heartbeat`, `heartbeat_reply` or `append_accepted`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Beats {
-    /// The number of the frame's `messages` that precede these.
+    /// The position of these heartbeats in the frame: the number of the frame's `messages` that precede them.
     #[prost(uint32, tag = "1")]
     pub after: u32,
     #[prost(uint64, repeated, tag = "2")]
@@ -637,7 +637,7 @@ pub mod raft_message {
         HeartbeatReply(u64),
         #[prost(message, tag = "14")]
         InstallSnapshot(super::SnapshotMeta),
-        /// Always true.
+        /// A TimeoutNow message, which tells the receiver to campaign at once. The value is always true.
         #[prost(bool, tag = "15")]
         TimeoutNow(bool),
         /// The requester's context, which the reply echoes.
@@ -647,7 +647,7 @@ pub mod raft_message {
         ReadIndexReply(super::ReadIndexReply),
         #[prost(message, tag = "19")]
         DoubtCheck(super::DoubtCheck),
-        /// The id of the doubt that has been settled.
+        /// The id of a follower's recovery from a possibly lost log tail (`RaftMessage.doubt`), which it has now completed.
         #[prost(fixed64, tag = "20")]
         DoubtSettled(u64),
     }
@@ -691,13 +691,13 @@ pub struct Entry {
     pub id_high: u64,
     #[prost(fixed64, tag = "3")]
     pub id_low: u64,
-    /// Exactly one.
+    /// The entry's payload. Exactly one field is set.
     #[prost(oneof = "entry::Payload", tags = "4, 5, 6, 7")]
     pub payload: ::core::option::Option<entry::Payload>,
 }
 /// Nested message and enum types in `Entry`.
 pub mod entry {
-    /// Exactly one.
+    /// The entry's payload. Exactly one field is set.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Payload {
         /// Always true.
@@ -707,7 +707,7 @@ pub mod entry {
         Command(::prost::bytes::Bytes),
         #[prost(message, tag = "6")]
         Configuration(super::Configuration),
-        /// Milliseconds.
+        /// The new election timeout, in milliseconds.
         #[prost(uint64, tag = "7")]
         ElectionTimer(u64),
     }
@@ -764,7 +764,7 @@ pub struct SnapshotMeta {
 pub struct ReadIndexReply {
     #[prost(uint64, tag = "1")]
     pub context: u64,
-    /// If absent, the requester must retry.
+    /// The read index. If absent, the requester must retry.
     #[prost(uint64, optional, tag = "2")]
     pub index: ::core::option::Option<u64>,
 }
@@ -880,10 +880,10 @@ pub mod snapshot_frame {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotHeader {
-    /// With lane LANE_KIND_SNAPSHOT.
+    /// The handshake, whose lane must be LANE_KIND_SNAPSHOT.
     #[prost(message, optional, tag = "1")]
     pub hello: ::core::option::Option<Hello>,
-    /// With body install_snapshot.
+    /// The Raft message that announces the snapshot. Its body must be `install_snapshot`.
     #[prost(message, optional, tag = "2")]
     pub message: ::core::option::Option<RaftMessage>,
     /// A random id that all calls of one snapshot share. If a call fails, the receiver keeps its data for a while, and a

@@ -109,13 +109,13 @@ pub struct FillRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FillResponse {
-    /// The revision that the keyspace has now.
+    /// The keyspace's revision after the restore.
     #[prost(int64, tag = "1")]
     pub revision: i64,
     /// The number of bytes restored.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The number of log entries that they took.
+    /// The number of Raft log entries that the restore took.
     #[prost(uint64, tag = "3")]
     pub pieces: u64,
 }
@@ -183,8 +183,8 @@ pub struct FollowResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenRequest {
-    /// The count that `Restore.Follow` or `Restore.Look` returned. If it has changed since, the
-    /// keyspace is not opened.
+    /// The count that `Restore.Follow` or `Restore.Look` last returned. The keyspace is not opened if the count
+    /// has changed since.
     #[prost(uint64, tag = "1")]
     pub pieces: u64,
 }
@@ -1053,7 +1053,7 @@ pub struct KickStoreResponse {
     /// The store that is removed.
     #[prost(fixed64, tag = "1")]
     pub store: u64,
-    /// Its name; empty if the entry only reserved a place for a store.
+    /// The store's name; empty if it was only announced and has never joined.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     /// The store was already removed, so there is nothing to wait for.
@@ -1884,7 +1884,7 @@ pub struct ReplicaHealth {
     /// Leader only: the last index of its log.
     #[prost(uint64, tag = "18")]
     pub last: u64,
-    /// A client raised CORRUPT, not the stores.
+    /// Whether a client, and not the stores, raised the CORRUPT alarm.
     #[prost(bool, tag = "19")]
     pub corrupt_by_client: bool,
 }
@@ -1910,7 +1910,7 @@ pub struct FollowerHealth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum GroupKind {
-    /// Not known.
+    /// The group's kind is not known.
     Unspecified = 0,
     /// The meta group: the registry of stores, groups and replica placement.
     Meta = 1,
@@ -4495,7 +4495,8 @@ pub struct AddCertificatesRequest {
     /// The certificates.
     #[prost(message, repeated, tag = "2")]
     pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
-    /// They come from a backup: another keyspace may accept them too, and a revocation in this cluster stays in force.
+    /// The certificates come from a backup. Another keyspace may then accept them too, and a revocation in this
+    /// cluster stays in force.
     #[prost(bool, tag = "3")]
     pub from_backup: bool,
 }
@@ -4958,7 +4959,7 @@ pub struct GetWaitsRequest {
     #[prost(bool, tag = "1")]
     pub beside_large: bool,
 }
-/// All fields but the first are totals since the store started.
+/// The request counts and latencies are totals since the store started.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetWaitsResponse {
     /// The number of light tenants.
@@ -6561,7 +6562,7 @@ pub struct CheckStopResponse {
     /// The store's replicas, not counting the registry's.
     #[prost(uint64, tag = "4")]
     pub replicas: u64,
-    /// Of those, the ones that are moving or that a drain can still move.
+    /// The number of those replicas that are moving, or that a drain can still move.
     #[prost(uint64, tag = "5")]
     pub movable_replicas: u64,
     /// The groups that the store leads.
