@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// What the watcher task has observed of the client's connection during the leadership transfers.
+/// The watcher task's observations of the client's connection during the leadership transfers.
 #[derive(Default)]
 struct Seen {
     /// The leader after the last transfer, and the time at which the cluster confirmed it.

@@ -46,7 +46,7 @@ pub(crate) struct Caller {
     pub(crate) response_bytes_max: usize,
 }
 
-/// What the error of one attempt of a call says about its effect, and whether a retry is safe.
+/// The effect of a failed attempt as derived from its error, which decides whether a retry is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// The attempt had no effect, and a retry may succeed.

@@ -16,7 +16,7 @@
 use crate::command_status::CommandStatus;
 use crate::types::Term;
 
-/// What to do with a forwarded command after a response to one of its forwarding attempts has arrived.
+/// The next action for a forwarded command, after a response to one of its forwarding attempts has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttemptOutcome {
     /// Ignore the response: it belongs to an earlier forwarding attempt.

@@ -41,7 +41,7 @@ const NO_STORE: usize = usize::MAX;
 /// restarts the TTL.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// What the lease holders observed during one leader failure.
+/// The observations of the lease holders during one leader failure.
 #[derive(Debug, Default)]
 struct Seen {
     /// The leases that expired.

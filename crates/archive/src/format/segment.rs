@@ -148,7 +148,7 @@ impl Summary {
     }
 }
 
-/// Where the [`Summary`] of a segment's backups is read from: the segment's index object, or the headers of
+/// The source of the [`Summary`] of a segment's backups: the segment's index object, or the headers of
 /// its batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {

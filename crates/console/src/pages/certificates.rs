@@ -115,7 +115,7 @@ pub(super) async fn issue(State(site): State<Site>, req: ApiRequest, body: Bytes
     }
     site.describe_same(&req.caller, &name, &id).await?;
     // Do everything that can fail before the certificate is added to the keyspace. Otherwise an error would
-    // leave a certificate whose private key nobody has.
+    // leave a certificate whose private key is lost.
     let ca = site.ca_certificates().await?;
     let mut stores = site.stores(&req.caller).await?;
     stores.retain(|store| store.state() == api::StoreState::Member && !store.client.is_empty());
