@@ -28,7 +28,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const PASS_TIMEOUT: Duration = Duration::from_secs(120);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Only metadata is watched, so that one resource that cannot be decoded does not stop the watch for all.
+/// The watched form of a `Keyspace` resource. It has only metadata, so that one resource that cannot be
+/// decoded does not stop the watch for all.
 type Watched = PartialObjectMeta<Keyspace>;
 
 /// The generation, the annotations, and whether the resource is being deleted. A write of the status changes none of them.
@@ -70,7 +71,8 @@ async fn on_event(resource: Arc<Watched>, context: Arc<Context>) -> Result<Actio
         Err(failure) => {
             tracing::warn!("{failure}");
             let backoff = BACKOFF_MIN * (1 << failures.min(10));
-            // A failing source would otherwise be copied again and again, because a pass that starts a job succeeds.
+            // Use the maximum back-off after a failed import or restore. The failure count does not grow, because
+            // the reconciliation that starts the next attempt succeeds.
             let backoff = if failure.reason == "SourceFailed" { BACKOFF_MAX } else { backoff };
             (backoff.min(BACKOFF_MAX).min(context.shared.config.resync), failures.saturating_add(1))
         }

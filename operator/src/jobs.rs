@@ -54,7 +54,7 @@ async fn supervise(mut child: Child, enter: oneshot::Receiver<()>) -> std::resul
     };
     let press_enter = async {
         if enter.await.is_ok() {
-            // If the child has ended, its exit status reports why.
+            // Ignore a write error: it means that the child has exited, and its exit status reports why.
             let _ = stdin.write_all(b"\n").await;
         }
         std::future::pending().await
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_namespace_cannot_take_all_places() {
+    async fn one_namespace_cannot_take_all_job_slots() {
         let jobs = Jobs::default();
         let started = ["1", "2", "3", "4", "5"].map(|uid| start(&jobs, uid, "busy", "read line"));
         assert_eq!(started, [true, true, true, true, false]);

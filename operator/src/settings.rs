@@ -9,7 +9,8 @@ use crate::failure::{Failure, Result};
 use crate::resource::{Access, Class, Layout, Spec};
 use crate::units::{self, Size};
 
-/// Kamaji turns the API server's own compaction off. This is the API server's default interval.
+/// The default history retention for Kamaji, which turns off the API server's own compaction. It equals the
+/// API server's default compaction interval.
 const KAMAJI_RETENTION: Duration = Duration::from_secs(300);
 
 fn compaction(spec: &Spec) -> Result<Option<AutoCompaction>> {
@@ -59,7 +60,7 @@ fn limits(spec: &Spec, now: &KeyspaceLimits) -> Result<Option<Change>> {
     Ok((change != KeyspaceLimits::default()).then_some(Change::Limits(change)))
 }
 
-/// Each setting is a change of its own, so that an invalid one does not hold up the others.
+/// Returns one change for each setting that differs, so that an invalid setting does not block the others.
 pub fn changes(spec: &Spec, described: &Described) -> Vec<Result<Change>> {
     let keyspace = &described.keyspace;
     let settings = keyspace.settings.clone().unwrap_or_default();

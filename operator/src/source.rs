@@ -46,7 +46,7 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
             return complete(existing(pass).await?);
         }
         State::Ended(Err(error)) => {
-            // The command may have failed its final check. The next pass must not take that data as complete.
+            // Delete the keyspace even if it looks complete: the command may have failed only its final verification.
             if let Some(filled) = filled(pass).await? {
                 pass.cluster.delete(&filled.keyspace, Some(0)).await?;
             }
@@ -58,7 +58,8 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
         return complete(filled);
     }
     let invocation = invocation(pass, &source).await?;
-    // The commands fill an empty keyspace, and keep it private whatever the source was.
+    // Create the private keyspace first. The command then fills it, and leaves it private even if the source
+    // was public.
     ensure_exists(pass).await?;
     if !jobs.start(uid, pass.resource.namespace(), &pass.shared.config.pontoon, invocation)? {
         return Ok(Progress::Pending("Queued", "too many clones, restores and imports are running"));
@@ -86,7 +87,7 @@ async fn ensure_exists(pass: &Pass<'_>) -> Result<Described> {
     existing(pass).await
 }
 
-/// The keyspace, if it has data and no unfinished restore.
+/// Returns the keyspace if it has data and no unfinished restore.
 async fn filled(pass: &Pass<'_>) -> Result<Option<Described>> {
     let Some(described) = pass.cluster.describe(&pass.keyspace).await? else { return Ok(None) };
     let progress = pass.cluster.progress(&pass.keyspace).await?;
@@ -94,7 +95,7 @@ async fn filled(pass: &Pass<'_>) -> Result<Option<Described>> {
     Ok(is_filled.then_some(described))
 }
 
-/// Passes changes of the spec on to a running job.
+/// Applies changes of the resource's spec, such as a requested cut-over, to a running import.
 async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
     let Source::Etcd(etcd) = source else { return Ok(COPYING) };
     let (jobs, uid) = (&pass.shared.jobs, pass.resource.uid());
@@ -103,7 +104,7 @@ async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
         jobs.stop(uid).await;
         return Ok(COPYING);
     }
-    // A restarted command deletes an unfinished keyspace before it creates the next.
+    // Ignore errors: the keyspace is briefly missing while a restarted import deletes and recreates it.
     let restore = pass.cluster.progress(&pass.keyspace).await.ok().and_then(|progress| progress.restore);
     if etcd.cut_over {
         jobs.press_enter(uid);
@@ -133,11 +134,12 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
         let message = format!("the resource {} has the keyspace {}", holder.name(), pass.keyspace);
         return Err(Failure::new("InUse", message));
     }
-    // The list covers only this namespace. A granted keyspace may have a resource in another, which then owns the Service.
+    // The list above covers only this namespace. If a resource in another namespace has the keyspace, it owns the
+    // keyspace's Service, and this lookup fails.
     Owned::service(&pass.shared.kube, &pass.resource, &pass.shared.config.store_namespace).get().await?;
     pass.resource.status.keyspace_id = Some(described.id());
     if let Err(failure) = pass.save_status().await {
-        // The claim must not be written later, without the lock.
+        // Undo the claim in memory, so that a later status update cannot write it without holding the adoption lock.
         pass.resource.status.keyspace_id = None;
         return Err(failure);
     }
@@ -195,7 +197,8 @@ async fn clone(pass: &Pass<'_>, reference: &Reference) -> Result<Invocation> {
     Ok(Invocation { args, ..Invocation::default() })
 }
 
-/// Only the cluster's own backup is accepted: a backup holds aliases and revocations, which affect other tenants.
+/// Builds the restore command. Only the cluster's own backup is accepted, because a backup holds aliases and
+/// revocations, which affect other tenants.
 async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
     let config = &pass.shared.config;
     let (original, _) = resolve(pass, &backup.of).await?;
@@ -236,7 +239,8 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
              namespace to the chart's operator.importWithoutCertificate",
         ));
     }
-    // Clients get their credentials only when the command has ended, so watching for late writes would prolong their outage.
+    // Do not watch the etcd for late writes: clients get their credentials only when the import has ended, so that
+    // would prolong their outage.
     let args = ["keyspace", "import", &pass.keyspace, "--closed", "--watch-for=0s"].map(str::to_owned).into();
     let mut invocation = Invocation { args, ..Invocation::default() };
     let args = &mut invocation.args;

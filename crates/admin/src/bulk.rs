@@ -16,7 +16,7 @@ use pontoon_transport::{FEATURE_OPERATORS, FEATURE_PLACEMENT};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::groups::{REPLICAS_DEFAULT, noun};
-use super::{AdminService, PATIENCE};
+use super::{AdminService, LEADER_TIMEOUT};
 
 /// The most keyspaces in one request.
 const NAMES_MAX: usize = 10_000;
@@ -26,7 +26,7 @@ const CHANGES_IN_FLIGHT_MAX: usize = 1_000;
 /// The most requests in flight on one stream of bulk keyspace changes: the next request commits while the
 /// previous one's replicas are opened.
 const REQUESTS_IN_FLIGHT_MAX: usize = 2;
-/// Keyspaces that one response describes.
+/// The maximum number of keyspaces that one response describes.
 const PAGE: usize = 1_000;
 
 /// A stream of responses.
@@ -155,7 +155,7 @@ impl AdminService {
         let differs = if there.kind() != GroupKind::Kv {
             Some(format!("is a {}", noun(there.kind())))
         } else if new.replicas != 0 && new.replicas != self.replicas_wanted(there) {
-            Some(format!("is to have {} replicas, not {}", self.replicas_wanted(there), new.replicas))
+            Some(format!("has a target of {} replicas, not {}", self.replicas_wanted(there), new.replicas))
         } else if new.limits.is_some_and(|limits| there.limits != kept_limits(&limits)) {
             Some("has other limits (`pontoon keyspace limit` changes them)".to_owned())
         } else if new.closed && !self.registry().is_closed(there.id()) {
@@ -180,7 +180,7 @@ impl AdminService {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let _ = tokio::time::timeout(PATIENCE, known).await;
+        let _ = tokio::time::timeout(LEADER_TIMEOUT, known).await;
     }
 
     pub(super) async fn retire_each(

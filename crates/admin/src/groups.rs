@@ -8,7 +8,7 @@ use pontoon_raft_core::types::GroupId;
 use pontoon_transport::FEATURE_OPERATORS;
 use tonic::{Extensions, Status};
 
-use super::{AdminService, PATIENCE};
+use super::{AdminService, LEADER_TIMEOUT};
 
 /// The timeout for catching up with the registry: long enough for an election, and shorter than a client's timeout.
 const CATCH_UP_MAX: Duration = Duration::from_secs(3);
@@ -49,7 +49,8 @@ impl AdminService {
         change: impl FnOnce(meta_command::CreateGroup) -> meta_command::Change,
     ) -> Result<GroupRecord, Status> {
         check_group_name(&name).map_err(Status::invalid_argument)?;
-        // By default a new group aims at three replicas, which it reaches once there are enough stores.
+        // Without an explicit count, the group's target is three replicas. It gets them once the cluster has
+        // enough stores.
         let create = meta_command::CreateGroup {
             name: name.clone(),
             kind: kind as i32,
@@ -65,7 +66,7 @@ impl AdminService {
         }
         self.wait_until_it_serves(&name, GroupId(reply.group)).await?;
         let record = self.registry().groups.get(&reply.group).cloned();
-        record.ok_or_else(|| Status::aborted("it was deleted again in the same moment"))
+        record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))
     }
 
     /// Fails if `name` belongs to a group of another kind (a log instead of a keyspace, or the reverse). If
@@ -77,7 +78,7 @@ impl AdminService {
         let Some(other) = found.filter(|g| g.kind() != kind) else { return Ok(()) };
         let (is, meant) = (noun(other.kind()), noun(kind));
         Err(Status::failed_precondition(format!(
-            "{name:?} is a {is} and no {meant}; delete it by `pontoon {is} delete`"
+            "{name:?} is a {is}, not a {meant}; delete it with `pontoon {is} delete`"
         )))
     }
 
@@ -149,7 +150,7 @@ impl AdminService {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, serves).await.map_err(|_| {
+        tokio::time::timeout(LEADER_TIMEOUT, serves).await.map_err(|_| {
             Status::deadline_exceeded(
                 "it is created, but does not serve yet: a quorum of its stores must be up",
             )

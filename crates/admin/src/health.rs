@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use pontoon_cluster::{dormant, reached, restart, vitals};
+use pontoon_cluster::{dormant, fatal_errors, reached, restart};
 use pontoon_gateway::health::resident_bytes;
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
@@ -18,7 +18,7 @@ use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
-use pontoon_tls::Places;
+use pontoon_tls::ConnectionLimit;
 use tonic::{Code, Extensions, Status};
 
 use super::{AdminService, owners, status};
@@ -105,7 +105,7 @@ impl AdminService {
     ) -> Result<api::StoreHealth, api::SilentStore> {
         let silent = |reason: String, older| api::SilentStore { store: other.store, reason, older };
         if other.client_address.is_empty() {
-            return Err(silent("it has not said where it is reached".to_owned(), false));
+            return Err(silent("it has not announced its address".to_owned(), false));
         }
         let channel = self.dialer.channel(&other.client_address);
         let mut client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
@@ -114,7 +114,7 @@ impl AdminService {
         match tokio::time::timeout(REPORT_TIMEOUT, client.health(query)).await {
             Err(_) => Err(silent(format!("no answer within {REPORT_TIMEOUT:?}"), false)),
             Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
-                Err(silent("its version does not know this question".to_owned(), true))
+                Err(silent("its version does not support health reports".to_owned(), true))
             }
             Ok(Err(refused)) => Err(silent(cause(&refused), false)),
             Ok(Ok(answer)) => {
@@ -140,7 +140,7 @@ impl AdminService {
         without_leader.extend(groups.iter().filter(|group| node.lacks_leader(**group)));
         without_leader.sort_unstable();
         let (unwell, unwell_total) = self.unwell(&registry);
-        let past = restart::past();
+        let history = restart::history();
         let name_of = |group: GroupId| registry.group(group).map_or_else(String::new, |g| g.name.clone());
         let lags = node.lags().await.into_iter().map(|(store, lag)| api::Lag {
             store: store.0,
@@ -176,9 +176,9 @@ impl AdminService {
             leaders: node.groups_led() as u64,
             replicas: (groups.len() + node.dormant_count()) as u64,
             resident_bytes: resident_bytes(),
-            restarts: past.restarts,
-            restart_reason: past.reason.clone(),
-            failure: vitals::failure(node, &self.engine).unwrap_or_default(),
+            restarts: history.restarts,
+            restart_reason: history.reason.clone(),
+            failure: fatal_errors::failure(node, &self.engine).unwrap_or_default(),
             without_leader: without_leader.into_iter().map(|group| group.0).collect(),
             unwell,
             unwell_total,
@@ -215,7 +215,7 @@ impl AdminService {
     }
 
     fn usages(&self) -> Vec<api::Usage> {
-        let places = |(listener, places): (&str, &Places)| api::Usage {
+        let places = |(listener, places): (&str, &ConnectionLimit)| api::Usage {
             what: format!("{listener} connections"),
             used: places.open() as u64,
             max: places.max() as u64,
@@ -264,7 +264,7 @@ impl AdminService {
         let stopped = node.stopped_replicas().borrow().contains(&group);
         let failure = match stopped {
             true => {
-                "its state machine has failed; it is opened again from time to time, and the log says why"
+                "its state machine has failed; the replica is reopened with back-off, and the log has the cause"
                     .to_owned()
             }
             false => node.diverged_groups().remove(&group).unwrap_or_default(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pontoon_cluster::{leads, reached, restart, vitals};
+use pontoon_cluster::{fatal_errors, leads, reached, restart};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::ServerPhase;
@@ -91,13 +91,13 @@ impl AdminService {
     /// Returns this store's health warnings.
     fn troubles(&self, registry: &Registry) -> Vec<String> {
         let mut troubles = Vec::new();
-        if let Some(reason) = vitals::failure(&self.node, &self.engine) {
-            troubles.push(format!("this store cannot go on and is about to start anew: {reason}"));
+        if let Some(reason) = fatal_errors::failure(&self.node, &self.engine) {
+            troubles.push(format!("this store has hit a fatal error and is about to restart: {reason}"));
         }
         for group in &*self.node.stopped_replicas().borrow() {
             let name = registry.group(*group).map_or_else(|| group.to_string(), |group| group.name.clone());
             troubles.push(format!(
-                "the state machine of the replica of {name} here has failed; it is opened again from time to time; the log \
+                "the state machine of the replica of {name} here has failed; it is reopened with back-off; the log \
                  says why"
             ));
         }
@@ -105,11 +105,11 @@ impl AdminService {
         troubles.extend(self.node.log().no_space().map(|no_space| no_space.to_string()));
         troubles.extend(self.files.warnings());
         troubles.extend(self.exposure.warnings());
-        let past = restart::past();
-        if past.restarts > 0 {
+        let history = restart::history();
+        if history.restarts > 0 {
             troubles.push(format!(
-                "this store has started itself anew {} times, the last time because: {}",
-                past.restarts, past.reason
+                "this store has restarted itself {} times; the last cause was: {}",
+                history.restarts, history.reason
             ));
         }
         troubles

@@ -16,7 +16,7 @@ use crate::Env;
 use crate::directory::Directory;
 use crate::error::BucketError;
 use crate::http::Connector;
-use crate::place::{Addressing, Place, Service, endpoint_url};
+use crate::place::{Addressing, BucketUrl, Service, endpoint_url};
 use crate::profile::Profile;
 
 /// The retry timeout of a request. Temporary credentials must be valid for at least this long.
@@ -64,7 +64,7 @@ impl Clients {
 }
 
 /// Creates the clients for a location.
-pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError> {
+pub(crate) fn open(place: &BucketUrl, env: &Env<'_>) -> Result<Clients, BucketError> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     let client = |timeout| match place.service {
         Service::S3 => s3(place, &env, retries(timeout)),
@@ -79,7 +79,7 @@ pub(crate) fn open(place: &Place, env: &Env<'_>) -> Result<Clients, BucketError>
     })
 }
 
-fn s3(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let profile = Profile::load(env);
     let setting = |names: &[&str], setting: &str| {
         names.iter().find_map(|name| env(name)).or_else(|| profile.get(setting).map(str::to_owned))
@@ -93,7 +93,8 @@ fn s3(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn Obje
             .transpose()
             .map_err(|error| BucketError::new(place, error))?,
     };
-    // A certificate for `*.HOST` does not cover a bucket name that contains a dot.
+    // By default, avoid virtual-hosted URLs for a bucket name with a dot, because the server's `*.HOST`
+    // certificate would not match.
     let by_host = match place.addressing {
         Addressing::Auto => endpoint.is_none() && !place.bucket.contains('.'),
         Addressing::Path => false,
@@ -118,7 +119,7 @@ fn s3(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn Obje
 /// endpoint, and, only if requested, the instance metadata service.
 fn s3_credentials(
     mut builder: AmazonS3Builder,
-    place: &Place,
+    place: &BucketUrl,
     profile: &Profile,
     env: &Env<'_>,
 ) -> Result<AmazonS3Builder, BucketError> {
@@ -207,7 +208,11 @@ impl CredentialProvider for FromFiles {
     }
 }
 
-fn google(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn google(
+    place: &BucketUrl,
+    env: &Env<'_>,
+    retries: RetryConfig,
+) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(&place.bucket)
         .with_http_connector(Connector::new(env))
@@ -236,7 +241,11 @@ fn google(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn 
     builder.build().map(|gs| Arc::new(gs) as _).map_err(|error| BucketError::new(place, error.to_string()))
 }
 
-fn azure(place: &Place, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn azure(
+    place: &BucketUrl,
+    env: &Env<'_>,
+    retries: RetryConfig,
+) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
         .with_http_connector(Connector::new(env))
@@ -287,9 +296,10 @@ mod tests {
         open(&place, &env).err().map(|error| error.to_string())
     }
 
-    /// Without configured credentials, the client must not fall back to those of the machine.
+    /// Without configured credentials, the client must not query the cloud's metadata service for the
+    /// machine's identity.
     #[test]
-    fn nobody_is_asked_for_credentials_but_whom_the_environment_names() {
+    fn credentials_come_only_from_sources_that_the_environment_names() {
         let here = "?endpoint=http://127.0.0.1:1";
         for (place, hint) in
             [("s3://b", "AWS_ACCESS_KEY_ID"), ("gs://b", "GOOGLE_APPLICATION"), ("az://b", "AZURE_STORAGE")]

@@ -1,14 +1,14 @@
 //! Object storage for backups: S3 and compatible servers, Google Cloud Storage, and Azure.
 //!
-//! A [`Place`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can encrypt its objects
+//! A [`BucketUrl`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can encrypt its objects
 //! with the operator's key.
 //!
 //! ```no_run
-//! use pontoon_bucket::{Bucket, Place};
+//! use pontoon_bucket::{Bucket, BucketUrl};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let place: Place = "s3://backups/east?endpoint=http://127.0.0.1:9000".parse()?;
-//! let bucket = Bucket::open(&place, None, &|name| std::env::var(name).ok())?;
+//! let url: BucketUrl = "s3://backups/east?endpoint=http://127.0.0.1:9000".parse()?;
+//! let bucket = Bucket::open(&url, None, &|name| std::env::var(name).ok())?;
 //! bucket.put("hello", "world".into()).await?;
 //! assert_eq!(bucket.get("hello").await?.as_deref(), Some(&b"world"[..]));
 //! # Ok(())
@@ -40,8 +40,12 @@ pub mod testing;
 
 pub use bucket::{Bucket, Listed, Reading, Upload};
 pub use error::BucketError;
-pub use place::Place;
+pub use place::BucketUrl;
 pub use seal::{Key, KeyError};
 
 /// Looks up an environment variable.
 pub type Env<'a> = dyn Fn(&str) -> Option<String> + 'a;
+
+/// Former name of [`BucketUrl`].
+#[deprecated(note = "renamed to `BucketUrl`")]
+pub type Place = BucketUrl;

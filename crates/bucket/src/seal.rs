@@ -95,7 +95,7 @@ impl Key {
     /// A fingerprint that identifies the key without revealing it.
     #[must_use]
     pub fn id(&self) -> String {
-        hex(&self.id_bytes())
+        hex::encode(self.id_bytes())
     }
 
     fn id_bytes(&self) -> [u8; ID_BYTES] {
@@ -109,13 +109,9 @@ impl Key {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(&self.0);
         let purpose = [&b"pontoon object"[..]];
         let derived = secret.expand(&purpose, &AES_256_GCM);
-        // Cannot fail: HKDF can derive up to 255 times this length.
+        // Cannot fail: HKDF can derive keys of up to 255 hash lengths, and this key needs one.
         LessSafeKey::new(UnboundKey::from(derived.expect("32 bytes can be derived")))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// The reason why an object cannot be decrypted.
@@ -135,9 +131,9 @@ pub(crate) enum SealError {
 
 /// Generates nonces from the chunk counter.
 #[derive(Default)]
-struct Numbers(u64);
+struct ChunkNonces(u64);
 
-impl Numbers {
+impl ChunkNonces {
     fn next(&mut self, is_last: bool) -> Nonce {
         let mut nonce = [0; NONCE_LEN];
         nonce[..8].copy_from_slice(&self.0.to_be_bytes());
@@ -151,7 +147,7 @@ impl Numbers {
 pub(crate) struct Sealer {
     key: LessSafeKey,
     name: String,
-    numbers: Numbers,
+    numbers: ChunkNonces,
     plain: BytesMut,
     sealed: BytesMut,
 }
@@ -159,7 +155,7 @@ pub(crate) struct Sealer {
 impl Sealer {
     pub(crate) fn new(key: &Key, name: &str) -> Self {
         let mut salt = [0; SALT_BYTES];
-        // A system without a working random number generator cannot run Pontoon at all.
+        // Panicking is acceptable: Pontoon cannot run at all without the system's random number generator.
         SystemRandom::new().fill(&mut salt).expect("the system has random numbers");
         let mut sealed = BytesMut::from(&MAGIC[..]);
         sealed.extend_from_slice(&key.id_bytes());
@@ -167,7 +163,7 @@ impl Sealer {
         Self {
             key: key.of_object(&salt),
             name: name.to_owned(),
-            numbers: Numbers::default(),
+            numbers: ChunkNonces::default(),
             plain: BytesMut::new(),
             sealed,
         }
@@ -179,7 +175,7 @@ impl Sealer {
         let nonce = self.numbers.next(is_last);
         let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(self.name.as_bytes()), &mut chunk);
         self.sealed.extend_from_slice(&chunk);
-        // Sealing fails only for more than 64 GiB in one call.
+        // Encryption fails only for more than 64 GiB of input, and a chunk is far smaller.
         self.sealed.extend_from_slice(tag.expect("a chunk is short").as_ref());
     }
 
@@ -204,7 +200,7 @@ impl Sealer {
 pub(crate) struct Opener {
     key: LessSafeKey,
     name: String,
-    numbers: Numbers,
+    numbers: ChunkNonces,
     sealed: BytesMut,
 }
 
@@ -215,7 +211,7 @@ impl Opener {
             return if key.is_some() { Err(SealError::NotSealed) } else { Ok(None) };
         };
         let (id, salt) = rest.split_at(ID_BYTES);
-        let with = || hex(id);
+        let with = || hex::encode(id);
         let key = key.ok_or_else(|| SealError::NeedsKey(with()))?;
         if key.id_bytes() != id {
             return Err(SealError::OtherKey { with: with(), given: key.id() });
@@ -223,7 +219,7 @@ impl Opener {
         Ok(Some(Self {
             key: key.of_object(&salt[..SALT_BYTES]),
             name: name.to_owned(),
-            numbers: Numbers::default(),
+            numbers: ChunkNonces::default(),
             sealed: BytesMut::new(),
         }))
     }

@@ -171,7 +171,7 @@ pub struct Global {
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) token_file: Option<std::path::PathBuf>,
 
-    /// From the environment or the configuration file; [`parse`] refuses it on the command line.
+    /// The operator token, from the environment or the configuration file. [`parse`] refuses it on the command line.
     #[arg(long, global = true, value_name = "TOKEN", hide = true)]
     pub(crate) token: Option<String>,
 
@@ -421,7 +421,8 @@ pub fn parse_translated<S: Args, B: Subcommand>(
         let serve = S::augment_args(clap::Command::new("serve"));
         cli.warnings = args::config::unused_by_serve(&serve, &origins, &typed);
     } else if typed.contains(&"cert") && cli.global.cacert.is_none() {
-        // Not clap's `requires`, which does not count a value from the file or the environment.
+        // Checked here, because clap's `requires` would ignore a `--cacert` from the configuration file or
+        // the environment.
         return Err(Stop::Usage("--cert is given without --cacert, which turns TLS on; give both".into()));
     }
     Ok(cli)
@@ -556,7 +557,7 @@ fn online<'a>(command: impl Future<Output = anyhow::Result<()>> + 'a) -> anyhow:
 
 /// Runs an async command that returns its own exit code, on a single-threaded runtime.
 fn answering<'a>(command: impl Future<Output = anyhow::Result<ExitCode>> + 'a) -> anyhow::Result<ExitCode> {
-    /// Not generic, so that the runtime's code is compiled only once.
+    /// Runs the future of a command to completion. It is not generic, so that the runtime's code is compiled only once.
     fn block_on(command: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
     }
@@ -589,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_errors_are_one_line_with_a_way_on() {
+    fn usage_errors_are_one_line_with_a_hint() {
         assert_eq!(
             usage("serve", &[]),
             "the following required arguments were not provided: --data-dir <DIR>; see `pontoon serve --help`"

@@ -76,8 +76,8 @@ pub(crate) struct JsonLayer {
 }
 
 impl JsonLayer {
-    /// Request bodies are charged against the memory pool of `receiving`, and each request has at most
-    /// `bytes_max` bytes of JSON.
+    /// Creates the layer. Request bodies are charged against the memory pool of `receiving`, and each request
+    /// has at most `bytes_max` bytes of JSON.
     pub(crate) fn new(receiving: ReceivingLayer, bytes_max: usize) -> Self {
         Self { receiving, bytes_max, browsers: Arc::default() }
     }
@@ -182,7 +182,8 @@ impl JsonLayer {
         let Some(path) = api_path(request.uri().path()) else { return page(inner, request).await };
         let is_encrypted = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.encrypted);
         if request.version() == Version::HTTP_2 && !is_encrypted {
-            // Assume that a client that uses cleartext HTTP/2 intended to send gRPC.
+            // A client that uses cleartext HTTP/2 most likely meant to send gRPC, so reject the request
+            // instead of treating it as JSON.
             let message = "without TLS, HTTP/2 is for gRPC; JSON is served over HTTP/1.1";
             return Ok(refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, message, Code::InvalidArgument));
         }
@@ -231,7 +232,9 @@ fn metadata(parts: &http::request::Parts) -> Result<HeaderMap, Status> {
     for (name, value) in &parts.headers {
         if let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX) {
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| {
-                Status::invalid_argument(format!("the header {METADATA_PREFIX}{name} names no metadata"))
+                Status::invalid_argument(format!(
+                    "the header {METADATA_PREFIX}{name} does not have a valid metadata key"
+                ))
             })?;
             metadata.append(name, value.clone());
         } else if *name == header::AUTHORIZATION || name == "grpc-timeout" {
@@ -329,7 +332,7 @@ where
         let mut messages = Messages::new(body);
         let first = poll_fn(|cx| messages.poll(cx)).await;
         let message = first.unwrap_or_else(|| Err(Status::unknown("the call ended without a response")))?;
-        // Only the trailers tell whether the call succeeded.
+        // Read the response to its end, because the call's gRPC status arrives in the trailers.
         while let Some(more) = poll_fn(|cx| messages.poll(cx)).await {
             more?;
         }

@@ -93,17 +93,17 @@ pub use limits::responses::{ChargedStream, ResponseCharge};
 pub use limits::shares::{WatcherShare, on_connection};
 pub use limits::slow_watcher::StreamAbort;
 pub use limits::stats::{PoolUsage, pool_usage};
-pub use limits::throttle::{Served, Turn};
+pub use limits::throttle::{Served, ThrottlePermit};
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
 pub use maintenance::task::{MaintenanceStats, run_maintenance};
 pub use mvcc::apply::KeyspaceMachine;
 pub use mvcc::author::ClientIdentity;
 pub use mvcc::compare::StateHash;
-pub use mvcc::frames::saved_revision;
+pub use mvcc::frames::{MAGIC as SNAPSHOT_MAGIC, saved_revision};
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
-pub use mvcc::state::{Keyspace, KvHash, Limited, ReadFailure, Taken};
+pub use mvcc::state::{Keyspace, KvHash, Limited, QuotaPermit, ReadFailure};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
 pub use services::{
-    Answered, CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, Lists, SmallCall, Streams,
+    CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, FastPathResponse, Lists, SmallCall, Streams,
 };

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use pontoon_measure::Times;
+use pontoon_measure::log_limit::LogLimit;
 use pontoon_platform::hash::RandomState;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::message::{Body, Message};
@@ -25,7 +26,6 @@ use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::ReceiveBudget;
 use crate::inbound::service::PeerService;
-use crate::log_limit::LogLimit;
 use crate::outbound::lane::OutboundLane;
 use crate::outbound::lane_task;
 use crate::send_queue::{Item, QueueLimits};

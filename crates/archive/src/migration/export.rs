@@ -217,8 +217,8 @@ impl Follower {
         self.leases = self.etcd.leases(&BTreeMap::new()).await?;
         self.renew().await?;
         self.session.note(&format!("the etcd is at revision {}, the keyspace at {target}", self.revision));
-        // Start at the last common revision, to check that it matches. No event arrives if that revision's deletions were
-        // compacted.
+        // Watch from the last revision that both sides have, to check that its changes match. The wait has a timeout,
+        // because that revision yields no event if it only had deletions and was compacted.
         let mut watch = Watch::open(&self.keyspace, self.revision.max(2)).await?;
         if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, watch.next()).await {
             self.replay_all(&changes?).await?;
@@ -303,7 +303,8 @@ impl Follower {
 
     /// Checks that the etcd made the same changes at this transaction's revision. Checks only the first keys of a large transaction.
     async fn compare(&self, transaction: &[Change]) -> anyhow::Result<()> {
-        // Only a key's last change is visible. The cut-over of `import --prefix` puts and deletes a key in one transaction.
+        // Compare only each key's last change in the transaction, because a read cannot see earlier ones. The cut-over
+        // of `import --prefix`, for example, puts and deletes one key in a single transaction.
         let last_changes: BTreeMap<_, _> = transaction.iter().map(|change| (&change.key, change)).collect();
         for change in last_changes.into_values().take(TXN_OPS_DEFAULT) {
             let revision = position(change).revision;
@@ -315,7 +316,8 @@ impl Follower {
                 Err(status) if status.code() == Code::OutOfRange => continue,
                 Err(status) => return Err(self.etcd.refusal(&status)),
             };
-            // The etcd does not find a deleted key, so both the response and the change have default values.
+            // A read of a deleted key returns nothing, so compare against default values: revision 0, version
+            // 0 and no value.
             let mod_revision = if change.deleted { 0 } else { revision };
             if (found.mod_revision, found.version, &found.value)
                 != (mod_revision, change.version, &change.value)
@@ -329,7 +331,8 @@ impl Follower {
     /// Builds the etcd operations that reproduce a transaction's changes.
     async fn operations(&self, transaction: &[Change]) -> anyhow::Result<Vec<RequestOp>> {
         let one = |request| RequestOp { request: Some(request) };
-        // A range deletion may cover more keys than a transaction can have operations.
+        // Try to express a run of deletions as one range deletion, because it may have more keys than etcd
+        // allows operations in a transaction.
         if let [first, .., last] = transaction
             && transaction.iter().all(|change| change.deleted)
             && transaction.is_sorted_by(|a, b| a.key < b.key)

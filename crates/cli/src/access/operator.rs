@@ -214,7 +214,7 @@ impl<'a> PendingToken<'a> {
         if self.file.is_some() {
             return print_text(text);
         }
-        // Unlike `print_text`, this counts a closed pipe as a failure.
+        // Write directly, because `print_text` ignores a closed pipe and the token would then be lost.
         let mut out = std::io::stdout();
         let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) else { return Ok(()) };
         // If this command added the first admin, only the new token can authorize the undo.
@@ -444,7 +444,7 @@ async fn remove(name: String, open_to_all: bool, global: &Global) -> anyhow::Res
 
 async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::Result<()> {
     #[derive(Serialize)]
-    struct Made {
+    struct IssuedToken {
         operator: String,
         #[serde(flatten)]
         token: NewTokenRow,
@@ -455,7 +455,7 @@ async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::R
         OperatorsClient::new(channel).add_token(request.clone()).await
     });
     done.await.map_err(|error| pending.failed(error))?;
-    let made = Made { operator: request.operator, token: pending.row() };
+    let made = IssuedToken { operator: request.operator, token: pending.row() };
     let text =
         global.output.text(&made, |made| format!("{} has a new token; {}", made.operator, made.token))?;
     pending.print_or_revoke(&text, global).await

@@ -12,8 +12,8 @@ use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
 use pontoon_storage::{Batch, LogStore, Options};
 
 use super::plan::{Plan, usage_error};
-use crate::data_dir::wrong_state;
 use crate::random::random_entry_id;
+use crate::startup::data_dir::wrong_state;
 
 /// The file in a surviving store's data directory that lists the applied recovery plans, one JSON summary per
 /// line.
@@ -64,7 +64,7 @@ fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow:
     };
     if code != confirm {
         return Err(usage_error(format!(
-            "--confirm {confirm} is not of this plan; run `pontoon recover plan` with the same directories, which \
+            "--confirm {confirm} does not match this plan; run `pontoon recover plan` with the same directories, which \
              prints the current plan and its confirmation code"
         )));
     }

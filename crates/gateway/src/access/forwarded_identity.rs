@@ -196,8 +196,8 @@ impl IdentitySigner {
 /// other store creates one after a grace period.
 pub async fn keep_secret(node: Node, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
-        // Wait until the local registry lacks a signing secret. One that it has is committed, so all stores
-        // get it.
+        // Wait until the local registry lacks a signing secret. A secret in the local registry is committed,
+        // so there is nothing to do while it has one.
         if registry.wait_for(|r| r.is_founded() && r.vouch_secrets.is_empty()).await.is_err() {
             return;
         }
@@ -256,7 +256,7 @@ mod tests {
         let secret = |byte: &u8| VouchSecret { secret: vec![*byte; VOUCH_SECRET_BYTES] };
         let registry =
             Registry { vouch_secrets: secrets.iter().map(secret).collect(), ..Registry::default() };
-        // The receiver keeps the registry after its sender is dropped.
+        // Dropping the watch channel's sender is fine, because the receiver keeps the last value.
         IdentitySigner::new(watch::channel(Arc::new(registry)).1)
     }
 
@@ -301,8 +301,8 @@ mod tests {
         assert_eq!(ours.sign_user_at("tenant-a", &long, 1000), None);
     }
 
-    /// Waiting for the signing secret each time would add half a second to every call between stores in a
-    /// cluster without operators.
+    /// A store waits for a missing signing secret only once. Otherwise every call between stores would take
+    /// half a second longer in a cluster without operators.
     #[tokio::test(start_paused = true)]
     async fn a_missing_secret_is_awaited_only_once() {
         let (_registry, known) = watch::channel(Arc::default());

@@ -51,8 +51,8 @@ impl Watched {
         if now < until {
             return false;
         }
-        // The time is up, but check that the compaction really happened: the keyspace may have had no leader,
-        // or one that could not write.
+        // The retention period has passed, but check that the compaction really happened: the keyspace may
+        // have had no leader, or one that could not write.
         self.until = None;
         keyspace.compact_revision().is_ok_and(|compacted| keep.is_settled(keyspace.revision(), compacted))
     }
@@ -90,7 +90,7 @@ pub async fn run_maintenance<C: Consensus>(
         let mut due = Vec::new();
         watched.retain(|group, watched| {
             // Stop tracking a soft-deleted keyspace. Undeleting reopens it, and tracking then resumes.
-            let Some(keyspace) = watched.keyspace.upgrade().filter(|keyspace| !keyspace.rests()) else {
+            let Some(keyspace) = watched.keyspace.upgrade().filter(|keyspace| !keyspace.is_frozen()) else {
                 return false;
             };
             let (control, keep) = (keyspace.control(), consensus.retention(*group, keep));

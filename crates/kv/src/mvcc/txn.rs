@@ -50,9 +50,9 @@ fn plan<'a>(view: &impl View, r: &'a TxnRequest) -> Result<Plan<'a>, StoreError>
     Ok(Plan { succeeded, ops, nested })
 }
 
-/// Validates every operation that the transaction will execute by calling `judge`, and stops at the first
+/// Validates every operation that the transaction will execute by calling `validate`, and stops at the first
 /// error.
-fn validate_all<E>(plan: &Plan<'_>, judge: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
+fn validate_all<E>(plan: &Plan<'_>, validate: &mut impl FnMut(&Request) -> Result<(), E>) -> Result<(), E>
 where
     E: From<EtcdError>,
 {
@@ -61,10 +61,10 @@ where
         match &op.request {
             Some(Request::RequestTxn(_)) => {
                 if let Some(plan) = nested.next() {
-                    validate_all(plan, judge)?;
+                    validate_all(plan, validate)?;
                 }
             }
-            Some(request) => judge(request)?,
+            Some(request) => validate(request)?,
             None => return Err(EtcdError::KeyNotFound.into()),
         }
     }
@@ -157,7 +157,7 @@ fn range_response(Ranged { kvs, more, count }: Ranged, revision: i64) -> RangeRe
     RangeResponse { header: header(revision), kvs, more, count }
 }
 
-/// As in etcd, a nested transaction's response has an empty header.
+/// Builds the response of a nested transaction. As in etcd, its header is empty.
 fn nested_response(plan: &Plan<'_>, responses: Vec<ResponseOp>) -> TxnResponse {
     TxnResponse { header: Some(ResponseHeader::default()), succeeded: plan.succeeded, responses }
 }

@@ -21,7 +21,7 @@ mod streams;
 mod wait_queue;
 mod watch;
 
-pub use fast_path::{Answered, FastPathKv, SmallCall};
+pub use fast_path::{FastPathKv, FastPathResponse, SmallCall};
 pub use lists::Lists;
 pub use session::CertificateUser;
 pub use streams::Streams;

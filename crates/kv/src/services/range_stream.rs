@@ -7,7 +7,7 @@ use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use tonic::{Request, Response, Status};
 
-use super::list_limit::Left;
+use super::list_limit::ResponseBudget;
 use super::session::Session;
 use super::{EtcdServices, gather, streams};
 use crate::auth::Access;
@@ -64,7 +64,7 @@ impl<C: Consensus> EtcdServices<C> {
         session.permit(Access::Read, &r.key, &r.range_end)?;
         let charge = session.answers().stream().take(CHARGED_BYTES);
         let bytes_max = if charge.is_some() { PART_BYTES } else { SMALL_PART_BYTES };
-        let left = Left::of(&session);
+        let left = ResponseBudget::of(&session);
         let state = Some((self.clone(), session, Parts::new(r), left));
         let parts = stream::unfold(state, move |state| async move {
             let (services, session, parts, mut left) = state?;
@@ -87,7 +87,7 @@ impl<C: Consensus> EtcdServices<C> {
         session: &Session,
         parts: Parts,
         bytes_max: usize,
-        left: &mut Left,
+        left: &mut ResponseBudget,
     ) -> Result<(RangeStreamResponse, Option<Parts>), Status> {
         let read = move |keyspace: &Arc<Keyspace>, meter: &mut Meter| {
             let mut parts = parts.clone();

@@ -162,7 +162,9 @@ impl<C: Consensus> EtcdServices<C> {
                 Some(Done::ResponseRange(r)) => r.kvs.into_iter().next(),
                 _ => None,
             };
-            let kv = found.ok_or_else(|| Status::internal("pontoon: a place was neither made nor found"))?;
+            let kv = found.ok_or_else(|| {
+                Status::internal("pontoon: the caller's key in the wait queue was neither created nor found")
+            })?;
             (place.since, place.has_value) = (kv.create_revision, kv.value == value);
         }
         let key = place.is_new.then(|| place.key.clone());
@@ -172,7 +174,8 @@ impl<C: Consensus> EtcdServices<C> {
     /// Waits until an entry is at the front of its lock's or election's queue. Returns false if it was
     /// deleted, by a client or with its lease.
     ///
-    /// Local reads suffice while waiting, because no entry is ever inserted ahead of an existing one.
+    /// Waits until the entry is first in its queue. Local reads suffice, because no entry is ever inserted
+    /// ahead of an existing one.
     pub(super) async fn wait_until_first(
         &self,
         keyspace: &Session,

@@ -138,8 +138,8 @@ impl Progress {
     /// Records that the follower acknowledged the entries up to `index`. Returns whether `match_index`
     /// advanced.
     pub(crate) fn accepted(&mut self, index: LogIndex, now: u64) -> bool {
-        let news = index > self.match_index;
-        if news {
+        let has_advanced = index > self.match_index;
+        if has_advanced {
             self.match_index = index;
             self.awaited_since = now;
         }
@@ -166,7 +166,7 @@ impl Progress {
                 }
             }
         }
-        news
+        has_advanced
     }
 
     pub(crate) fn become_replicate(&mut self) {
@@ -179,7 +179,7 @@ impl Progress {
         self.state = SendState::Probe { sent_at: None, retry: false, paced: false };
         self.next_index = next_index.max(self.match_index.next());
         self.inflights.clear();
-        // The appends that carried the commit index may have been lost too.
+        // Resend the commit index too, because the appends that carried it may have been lost.
         self.sent_commit = self.sent_commit.min(self.match_index);
     }
 

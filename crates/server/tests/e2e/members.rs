@@ -375,7 +375,7 @@ async fn leaving_the_cluster_with_some_servers_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leave_goes_on_after_a_restart_of_the_store_that_leaves() {
+async fn a_leave_resumes_after_a_restart_of_the_leaving_store() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     cluster.put(0, "w/a", "1").await;
     assert_eq!(json(&cluster, 2, &["leave", "--detach"])["state"], "leaving");
@@ -517,7 +517,7 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     etcdctl(&cluster, 0, &["member", "update", &id, &format!("--peer-urls={url}")]);
     cluster.spawn_existing(3);
     cluster.wait_ready(3);
-    // etcdctl omits leading zeros.
+    // Strip leading zeros from the store id, because etcdctl prints member ids without them.
     assert_eq!(text(&json(&cluster, 3, &["sid"])["store"]).trim_start_matches('0'), id);
     assert_eq!(etcdctl(&cluster, 3, &["get", "w/a", "--print-value-only"]), "1\n", "a learner passes it on");
     assert_eq!(voters(&cluster, 0, "meta"), names(1..=3));

@@ -1,0 +1,92 @@
+//! The peer service for replica comparison: returns state hashes, and replaces a state that the leader has found to be
+//! wrong.
+
+use std::sync::Arc;
+
+use pontoon_kv::{Engine, STATE_HASH_VERSION};
+use pontoon_node::{Need, Node};
+use pontoon_proto::peer::v1::replicas_server::Replicas;
+use pontoon_proto::peer::v1::{
+    ReplaceReply, ReplaceRequest, StateHashOutcome, StateHashReply, StateHashRequest,
+};
+use pontoon_raft_core::types::{GroupId, LogIndex};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use super::{HashMiss, hashed, own_hash};
+use crate::net::rpc::check_cluster;
+
+/// The most concurrent requests to hash a replica's state. Each holds a read snapshot and uses part of a CPU
+/// core.
+const HASH_REQUESTS_MAX: usize = 16;
+
+/// The `Replicas` gRPC service of the peer listener.
+#[derive(Debug)]
+pub struct ReplicasService {
+    node: Node,
+    engine: Engine,
+    cluster: u64,
+    hashing: Arc<Semaphore>,
+}
+
+impl ReplicasService {
+    /// Creates the service. It rejects requests from clusters other than `cluster`.
+    pub fn new(node: Node, engine: Engine, cluster: u64) -> Self {
+        Self { node, engine, cluster, hashing: Arc::new(Semaphore::new(HASH_REQUESTS_MAX)) }
+    }
+}
+
+#[tonic::async_trait]
+impl Replicas for ReplicasService {
+    async fn state_hash(
+        &self,
+        request: Request<StateHashRequest>,
+    ) -> Result<Response<StateHashReply>, Status> {
+        let StateHashRequest { cluster, group, index, hash_version } = request.into_inner();
+        check_cluster(self.cluster, cluster)?;
+        let _place = self
+            .hashing
+            .try_acquire()
+            .map_err(|_| Status::resource_exhausted("too many hash requests are in flight"))?;
+        let (group, index) = (GroupId(group), LogIndex(index));
+        let hash = match self.engine.keyspace(group) {
+            _ if hash_version != STATE_HASH_VERSION => Ok(None),
+            Some(keyspace) => own_hash(&keyspace, index).await,
+            None => self
+                .engine
+                .dormant_hash(group, index)
+                .await
+                .transpose()
+                .map_or(Ok(None), |hash| hashed(group, hash)),
+        };
+        let outcome = match hash {
+            Ok(Some(_)) => StateHashOutcome::Done,
+            Ok(None) => StateHashOutcome::None,
+            Err(HashMiss::Passed) => StateHashOutcome::Passed,
+            Err(HashMiss::Behind) => StateHashOutcome::Behind,
+        };
+        let hash = hash.ok().flatten().unwrap_or_default();
+        Ok(Response::new(StateHashReply { outcome: outcome.into(), hash, hash_version: STATE_HASH_VERSION }))
+    }
+
+    async fn replace(&self, request: Request<ReplaceRequest>) -> Result<Response<ReplaceReply>, Status> {
+        let ReplaceRequest { cluster, group, replica_number, index } = request.into_inner();
+        check_cluster(self.cluster, cluster)?;
+        let group = GroupId(group);
+        let here = self.node.log().replica(group).map(|replica| replica.number);
+        if here != Some(replica_number) {
+            return Err(Status::not_found(format!(
+                "replica {replica_number} of group {group} is not on this store"
+            )));
+        }
+        let reason = format!("it differs from the majority's state after entry {index}");
+        tracing::error!(%group, index, "the state of a local replica has diverged: {reason}");
+        if self.node.wake(group, Need::Now) {
+            // The leader repeats this request to replace the state when it next compares the group's
+            // replicas.
+            return Err(Status::unavailable("the replica is being opened"));
+        }
+        self.node.replace_state(group, reason).await.map_err(Status::failed_precondition)?;
+        Ok(Response::new(ReplaceReply {}))
+    }
+}

@@ -1,0 +1,152 @@
+//! Opens the state-machine data in the `kv` and `meta` directories, and recovers lost data from other stores. Votes and
+//! entries are in `log`, so losing this data is not fatal.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use pontoon_kv::{Engine, EngineOptions};
+use pontoon_node::Node;
+use pontoon_node::meta::META_GROUP;
+use pontoon_raft_core::types::{GroupId, Payload};
+use pontoon_storage::LogStore;
+
+use crate::error::UsageError;
+
+/// The polling interval of the key-value engine's background maintenance.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Polling interval while the store waits for its registry, without which it cannot start.
+const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The most bytes of Raft log entries that are read from the log store at once.
+const PAGE_BYTES: u64 = 1 << 20;
+
+/// Opens the key-value engine. A damaged or incomplete engine is quarantined and replaced by an empty one, if all
+/// states can be rebuilt from other replicas or from the log.
+///
+/// # Errors
+/// The engine cannot be opened, or it is damaged and holds the only copy of some state.
+pub fn open(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
+    open_or_quarantine(kv, options, log).inspect(|engine| engine.report_space_to(log.space_report()))
+}
+
+fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
+    let cannot = || format!("cannot open {}", kv.display());
+    let damage = match Engine::open(kv, options) {
+        Err(error) if error.is_damage() => error,
+        opened => return opened.with_context(cannot),
+    };
+    let only_here = only_here(log).with_context(cannot)?;
+    if !only_here.is_empty() {
+        // Use the damaged key-value engine if possible: partly readable data is better than losing a group's
+        // only copy.
+        if Engine::clear_suspect_marker(kv).with_context(cannot)? {
+            tracing::error!(error = %damage, "the key-value engine is damaged, but holds the only copy of some data: \
+                using it as it is");
+            return open_or_quarantine(kv, options, log);
+        }
+        let groups: Vec<_> = only_here.iter().map(ToString::to_string).collect();
+        return Err(UsageError::new(format!(
+            "{}: {damage}; the only replica of group {} is in it, so no other store can restore that state; put back the \
+             contents of {}, or move it away: groups with other replicas are then fetched from those, and the remaining \
+             keyspaces must be deleted and restored from a backup",
+            kv.display(),
+            groups.join(", "),
+            kv.display(),
+        ))
+        .into());
+    }
+    tracing::error!(
+        error = %damage,
+        "the key-value engine is damaged: its files are quarantined, and the states of all groups are fetched from the other stores"
+    );
+    Engine::quarantine(kv)
+        .with_context(|| format!("cannot quarantine the damaged files in {}", kv.display()))?;
+    Engine::open(kv, options).with_context(cannot)
+}
+
+/// Returns the groups whose state exists only in this engine: they have no other replica, and their log has been
+/// compacted.
+fn only_here(log: &LogStore) -> anyhow::Result<Vec<GroupId>> {
+    let mut only_here = Vec::new();
+    for group in log.groups().into_iter().filter(|group| *group != META_GROUP) {
+        let Some(state) = log.group(group).filter(|state| state.snapshot.index.0 > 0) else { continue };
+        let mut configuration = state.snapshot.configuration;
+        let mut next = state.first_index;
+        while next <= state.last_index {
+            for entry in log.entries(group, next..state.last_index.next(), PAGE_BYTES)? {
+                next = entry.index.next();
+                if let Payload::Configuration(newer) = entry.payload {
+                    configuration = newer;
+                }
+            }
+        }
+        if configuration.members().len() < 2 {
+            only_here.push(group);
+        }
+    }
+    Ok(only_here)
+}
+
+/// Fetches the registry from the other stores after it was lost locally, and waits until it is restored.
+pub async fn fetch_registry(node: &Node) {
+    if let Err(alone) =
+        node.replace_state(META_GROUP, "the registry's checkpoint was missing at start-up").await
+    {
+        // The registry has no other replica, so the local Raft log has all of its entries.
+        tracing::warn!(alone, "rebuilding the registry from this store's own log");
+        return;
+    }
+    while node.lost_states().contains(&META_GROUP) {
+        tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
+    }
+}
+
+/// Runs background maintenance of the key-value engine. If damage is suspected and every group's state has
+/// another copy, it marks the engine as failed, so that the store restarts and checks the engine. It deletes
+/// the quarantined files of a damaged engine once all groups have their states again.
+pub async fn monitor_engine(engine: Engine, node: Node) {
+    // Files are quarantined only at start-up, so the loop stops checking for them once they are gone.
+    let mut has_quarantined_files = true;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !has_quarantined_files && !engine.is_suspect() {
+            continue;
+        }
+        let (engine_, node_) = (engine.clone(), node.clone());
+        let looked = tokio::task::spawn_blocking(move || {
+            if engine_.is_suspect() && only_here(node_.log()).is_ok_and(|only_here| only_here.is_empty()) {
+                engine_.fail("its data may be damaged: the next start verifies it, and fetches it from the other stores if necessary");
+            }
+            if engine_.has_quarantined_files() && is_complete(&engine_, &node_) {
+                match engine_.delete_quarantined_files() {
+                    Ok(()) => {
+                        tracing::info!(
+                            "all groups have recovered their states: removed the quarantined files"
+                        );
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot remove the files of the damaged key-value engine");
+                    }
+                }
+            }
+            engine_.has_quarantined_files()
+        });
+        // The task fails only while the runtime shuts down.
+        has_quarantined_files = looked.await.unwrap_or(true);
+    }
+}
+
+/// Returns whether every replica on this store has its state-machine data, so that none is still to be
+/// fetched from another store.
+fn is_complete(engine: &Engine, node: &Node) -> bool {
+    let is_there = |group: &GroupId| node.progress(*group).is_some() || node.dormant_at(*group).is_some();
+    node.lost_states().is_empty()
+        && node.log().groups().iter().all(is_there)
+        && engine.keyspaces().iter().all(|keyspace| !keyspace.is_withheld())
+}
+
+/// Former name of [`monitor_engine`].
+#[deprecated(note = "renamed to `monitor_engine`")]
+pub async fn look_after(engine: Engine, node: Node) {
+    monitor_engine(engine, node).await;
+}
