@@ -53,7 +53,7 @@ pub(crate) struct ApplyLag {
 impl ApplyLag {
     /// Returns whether entries wait longer than [`LAG_MAX`]. `backlog` is the range that remains to be applied.
     pub(super) fn is_lagging(&mut self, backlog: &Range<LogIndex>, now: Instant) -> bool {
-        let is_late = |since: Instant| now.duration_since(since) > LAG_MAX;
+        let is_late = |since: Instant| now.saturating_duration_since(since) > LAG_MAX;
         match self.sample {
             Some((end, since)) if backlog.start < end => self.was_lagging |= is_late(since),
             // A finished sample can only end the lag, because its age includes any time that the group was idle.
