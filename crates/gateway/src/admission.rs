@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 
 use pontoon_raft_core::types::GroupId;
-use pontoon_tls::Tenure;
+use pontoon_tls::EvictionHandle;
 use tokio::task::futures::TaskLocalFuture;
 
 pub(crate) use connections::connection_pool;
@@ -102,10 +102,13 @@ impl Account {
 
     /// Like [`Account::for_connection`], for a connection that a listener has accepted. Before it serves a
     /// keyspace, it must get a share of the connection pool `pool`.
-    pub(crate) fn for_accepted(tenure: Option<Arc<Tenure>>, pool: Option<Arc<Pool>>) -> Arc<Self> {
+    pub(crate) fn for_accepted(
+        eviction_handle: Option<Arc<EvictionHandle>>,
+        pool: Option<Arc<Pool>>,
+    ) -> Arc<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let connection = NEXT.fetch_add(1, Relaxed);
-        let slot = tenure.map(|tenure| Box::new(Slot::new(tenure, pool)));
+        let slot = eviction_handle.map(|eviction_handle| Box::new(Slot::new(eviction_handle, pool)));
         Arc::new(Self { connection, tenant: Tenant::UNASSIGNED.0.into(), parent: None, slot })
     }
 
@@ -144,7 +147,7 @@ impl Account {
     /// Records that this connection has sent a request.
     pub(crate) fn mark_active(&self) {
         if let Some(slot) = &self.slot {
-            slot.tenure.mark_active();
+            slot.eviction_handle.mark_active();
         }
     }
 

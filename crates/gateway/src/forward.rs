@@ -45,7 +45,7 @@ use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, RESPONSE_BYTES, Tenant};
 use crate::forward::channels::{Channels, StreamSlot, Traffic};
 use crate::forward::lookup::KeyspaceLookup;
-use crate::listener::stage::{Stage, Stages};
+use crate::listener::stage::{Stages, StartupStage};
 use crate::tenancy::distributed_limits::{DemandPoller, DistributedLimiter};
 use crate::tenancy::rate_limits;
 
@@ -204,7 +204,7 @@ impl Shared {
     /// Routes a request that arrived during startup, before its keyspace was open. That keyspace is opened with priority.
     async fn route_during_startup(&self, request: &Request<()>) -> Route {
         let until = Instant::now() + OPEN_TIMEOUT;
-        while !self.stages.reached(Stage::Serves, STARTUP_POLL_INTERVAL).await {
+        while !self.stages.reached(StartupStage::Serving, STARTUP_POLL_INTERVAL).await {
             if Instant::now() >= until {
                 return Route::Refused(not_executed("etcdserver: no leader"));
             }

@@ -37,7 +37,7 @@ pub use access::forwarded_identity::keep_secret;
 pub use json::fuzzing::exercise as exercise_json;
 pub use listener::connections::serve_peers;
 pub use listener::server::{ClientServer, ClientServices, InternalKv, Listener, ListenerConfig};
-pub use listener::stage::{Stage, Stages};
+pub use listener::stage::{Stages, StartupStage};
 pub use telemetry::latency::{Effect, Method, RequestTimes};
 pub use telemetry::recent;
 pub use telemetry::traces::Traces;
@@ -67,3 +67,20 @@ pub type Inside = InternalKv;
 /// Former name of [`TlsFiles`].
 #[deprecated(note = "renamed to `TlsFiles`")]
 pub type Side = TlsFiles;
+
+/// The former name of [`StartupStage`].
+#[deprecated(note = "renamed to `StartupStage`")]
+pub type Stage = StartupStage;
+
+#[allow(non_upper_case_globals, reason = "these are the former names of variants")]
+impl StartupStage {
+    /// The former name of [`Self::Handshake`].
+    #[deprecated(note = "renamed to `Handshake`")]
+    pub const Meets: Self = Self::Handshake;
+    /// The former name of [`Self::Opening`].
+    #[deprecated(note = "renamed to `Opening`")]
+    pub const Opens: Self = Self::Opening;
+    /// The former name of [`Self::Serving`].
+    #[deprecated(note = "renamed to `Serving`")]
+    pub const Serves: Self = Self::Serving;
+}

@@ -105,4 +105,5 @@ pub type Turn = ThrottlePermit;
 pub type Taken = QuotaPermit;
 
 /// Former name of [`FastPathResponse`].
+#[deprecated(note = "renamed to `FastPathResponse`")]
 pub type Answered = FastPathResponse;

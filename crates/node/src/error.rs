@@ -306,7 +306,7 @@ pub enum OpenGroupError {
 #[cfg(test)]
 mod tests {
     use pontoon_raft_core::types::LogIndex;
-    use pontoon_raft_core::{Attempt, Heard, Term};
+    use pontoon_raft_core::{Attempt, AttemptOutcome, Term};
 
     use super::*;
 
@@ -317,29 +317,33 @@ mod tests {
         let leader = None;
         let at = || ProposalOutcome::Accepted { index: LogIndex(1), term: Term(3) };
         let outcomes = [
-            (at(), CommandStatus::InProgress, Heard::Wait),
-            (ProposalOutcome::InProgress, CommandStatus::InProgress, Heard::Wait),
-            (ProposalOutcome::NotLeader { leader }, CommandStatus::NotLeader, Heard::HandOn),
-            (ProposalOutcome::NotSent, CommandStatus::NotLeader, Heard::HandOn),
-            (ProposalOutcome::Overloaded, CommandStatus::Overloaded, Heard::End(CommandStatus::Overloaded)),
+            (at(), CommandStatus::InProgress, AttemptOutcome::Wait),
+            (ProposalOutcome::InProgress, CommandStatus::InProgress, AttemptOutcome::Wait),
+            (ProposalOutcome::NotLeader { leader }, CommandStatus::NotLeader, AttemptOutcome::HandOn),
+            (ProposalOutcome::NotSent, CommandStatus::NotLeader, AttemptOutcome::HandOn),
+            (
+                ProposalOutcome::Overloaded,
+                CommandStatus::Overloaded,
+                AttemptOutcome::End(CommandStatus::Overloaded),
+            ),
             (
                 ProposalOutcome::NoSpace { what: "full".into() },
                 CommandStatus::Overloaded,
-                Heard::End(CommandStatus::Overloaded),
+                AttemptOutcome::End(CommandStatus::Overloaded),
             ),
             (
                 ProposalOutcome::Failed { reason: "gone".into() },
                 CommandStatus::Shutdown,
-                Heard::End(CommandStatus::Shutdown),
+                AttemptOutcome::End(CommandStatus::Shutdown),
             ),
         ];
         for (outcome, status, heard) in outcomes {
             assert_eq!(outcome.status(), status, "{outcome:?}");
             let mut attempt = Attempt::default();
             attempt.forwarded(Term(3));
-            assert_eq!(attempt.heard(Term(3), status), heard, "{outcome:?}");
+            assert_eq!(attempt.on_response(Term(3), status), heard, "{outcome:?}");
             let told = ProposeError::refused(outcome).status();
-            if let Heard::End(status) = heard {
+            if let AttemptOutcome::End(status) = heard {
                 assert_eq!(told, status);
             }
         }

@@ -30,6 +30,7 @@ pub enum AttemptOutcome {
 }
 
 /// Former name of [`AttemptOutcome`].
+#[deprecated(note = "renamed to `AttemptOutcome`")]
 pub type Heard = AttemptOutcome;
 
 /// The forwarding state of one command: the term of the leader to which it is currently being forwarded, if

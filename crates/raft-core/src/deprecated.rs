@@ -1,5 +1,6 @@
 //! Former names of public items, kept so that existing programs still compile.
 
+#[allow(deprecated, reason = "re-exports the former name")]
 pub use crate::attempt::Heard;
 use crate::attempt::{Attempt, AttemptOutcome};
 use crate::command_status::CommandStatus;
@@ -15,6 +16,7 @@ pub const BRIEF_PROMISE_MS: u64 = VOTE_SUPPRESSION_MS;
 
 impl Attempt {
     /// Former name of [`Self::on_response`].
+    #[deprecated(note = "renamed to `on_response`")]
     pub fn heard(&mut self, term: Term, status: CommandStatus) -> AttemptOutcome {
         self.on_response(term, status)
     }

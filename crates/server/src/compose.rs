@@ -26,7 +26,7 @@ use pontoon_gateway::health::Measured;
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
     AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
-    RequestTimes, Stage, Stages, Tls, Traces, health, keep_secret,
+    RequestTimes, Stages, StartupStage, Tls, Traces, health, keep_secret,
 };
 use pontoon_kv::{Engine, EtcdServices, MaintenanceStats};
 use pontoon_node::lineage::{Fenced, LineageError};
@@ -103,7 +103,7 @@ struct Store {
 /// The inputs of the start-up steps that bring a store into its cluster: the peer handshake and opening the
 /// meta group.
 struct StartupSteps {
-    progress: watch::Sender<Stage>,
+    progress: watch::Sender<StartupStage>,
     reconciler: Reconciler,
     machine: RegistryMachine,
     registry_lost: bool,
@@ -420,11 +420,12 @@ impl Store {
         if joins {
             self.is_member().await;
         }
-        let (_, met) = tokio::join!(self.announced(), self.stages.reached(Stage::Opens, ANNOUNCE_TIMEOUT));
+        let (_, met) =
+            tokio::join!(self.announced(), self.stages.reached(StartupStage::Opening, ANNOUNCE_TIMEOUT));
         if met {
             // Wait without a timeout for the replicas to open. That takes time in proportion to their number,
             // and does not depend on other stores.
-            self.stages.reached(Stage::Serves, Duration::MAX).await;
+            self.stages.reached(StartupStage::Serving, Duration::MAX).await;
         }
         if let Some(name) = &self.config.access.initial_admin {
             self.audit_log.add_first_admin(name).await;
@@ -442,7 +443,7 @@ impl Store {
         let (node, engine, registry) = (&self.node, &self.engine, &self.registry);
         // No replica may vote or acknowledge entries before this handshake: see `pontoon_node::lineage`.
         node.handshake(&others).await?;
-        progress.send_replace(Stage::Opens);
+        progress.send_replace(StartupStage::Opening);
         open_meta(node, &known, joins_as, machine).await?;
         if registry_lost {
             states::fetch_registry(node).await;
@@ -458,7 +459,7 @@ impl Store {
             let known = Arc::clone(&registry.borrow());
             reconciler.open_groups(&known).await;
         }
-        progress.send_replace(Stage::Serves);
+        progress.send_replace(StartupStage::Serving);
         let members = Members { node: node.clone(), registry: registry.clone() };
         let comparer = Comparer {
             node: node.clone(),

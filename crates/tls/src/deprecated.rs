@@ -27,13 +27,16 @@ pub fn gather<T>(io: T) -> (Coalesced<T>, Flusher<T>) {
 }
 
 /// Former name of [`ConnectionLimit`].
+#[deprecated(note = "renamed to `ConnectionLimit`")]
 pub type Places = ConnectionLimit;
 
 /// Former name of [`EvictionHandle`].
+#[deprecated(note = "renamed to `EvictionHandle`")]
 pub type Tenure = EvictionHandle;
 
 impl ClientStream {
     /// Former name of [`Self::eviction_handle`].
+    #[deprecated(note = "renamed to `eviction_handle`")]
     #[must_use]
     pub fn tenure(&self) -> Option<Arc<EvictionHandle>> {
         self.eviction_handle()

@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use pontoon_tls::Tenure;
+use pontoon_tls::EvictionHandle;
 
 use super::{Account, Charge, Pool, Tenant, metrics};
 
@@ -23,28 +23,32 @@ pub(crate) fn connection_pool(connections_max: usize) -> Arc<Pool> {
 
 #[derive(Debug)]
 pub(super) struct Slot {
-    pub(super) tenure: Arc<Tenure>,
+    pub(super) eviction_handle: Arc<EvictionHandle>,
     /// The pool of connections that serve keyspaces; `None` on a listener that serves none.
     pool: Option<Arc<Pool>>,
     charge: OnceLock<Charge>,
 }
 
 impl Slot {
-    pub(super) fn new(tenure: Arc<Tenure>, pool: Option<Arc<Pool>>) -> Self {
-        Self { tenure, pool, charge: OnceLock::new() }
+    pub(super) fn new(eviction_handle: Arc<EvictionHandle>, pool: Option<Arc<Pool>>) -> Self {
+        Self { eviction_handle, pool, charge: OnceLock::new() }
     }
 
     pub(super) fn claim(&self, tenant: Tenant) -> bool {
         let Some(pool) = self.pool.as_ref().filter(|_| self.charge.get().is_none()) else { return true };
         // The connection pool is divided by client address, not by connection, so the address goes into the
         // account's `connection` field.
-        let address =
-            Account { connection: self.tenure.source(), tenant: tenant.0.into(), parent: None, slot: None };
+        let address = Account {
+            connection: self.eviction_handle.source(),
+            tenant: tenant.0.into(),
+            parent: None,
+            slot: None,
+        };
         let mut charge = pool.charge(Arc::new(address));
         if !charge.resize(1) {
             return false;
         }
-        self.tenure.protect();
+        self.eviction_handle.protect();
         // If a concurrent request has already billed this connection to the pool, this second charge is
         // dropped and released.
         let _ = self.charge.set(charge);

@@ -151,7 +151,7 @@ pub(crate) async fn serve(
                 None => tokio::time::timeout(SHUTDOWN_GRACE, sniff).await,
             };
             let Ok(Ok(Ok(connection))) = sniffed else { return };
-            let account = Account::for_accepted(connection.io.tenure(), state.connections.clone());
+            let account = Account::for_accepted(connection.io.eviction_handle(), state.connections.clone());
             if connection.ready.starts_with(PREFACE) {
                 let (rules, info) = (state.rules, connection.io.connect_info());
                 let client = Client { state, info, account };
@@ -212,7 +212,7 @@ mod tests {
     use std::convert::Infallible;
 
     use http::Response;
-    use pontoon_tls::Places;
+    use pontoon_tls::ConnectionLimit;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpListener, TcpStream};
 
@@ -258,7 +258,7 @@ mod tests {
         }
         let stop = CancellationToken::new();
         stop.cancel();
-        let places = Places::new(usize::MAX);
+        let places = ConnectionLimit::new(usize::MAX);
         let accepted = pontoon_tls::accept_until(listener, None, places, stop.clone().cancelled_owned());
         serve(accepted.boxed(), ListenerState::new(tower::service_fn(answer), None), stop).await;
         for client in clients {

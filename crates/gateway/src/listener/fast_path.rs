@@ -14,7 +14,7 @@ use http::{Method, Request};
 use pontoon_cluster::NodeConsensus;
 use pontoon_http2::Answer;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
-use pontoon_kv::{Answered, FastPathKv, Keyspace, SmallCall, outcome};
+use pontoon_kv::{FastPathKv, FastPathResponse, Keyspace, SmallCall, outcome};
 use pontoon_proto::metadata::KEYSPACE;
 use tonic::body::Body;
 use tracing::Level;
@@ -150,16 +150,16 @@ impl FastPath {
                 }
             };
             let (answered, answer) = match answered {
-                Ok(Answered::Message(message)) => {
+                Ok(FastPathResponse::Message(message)) => {
                     if let Some(permit) = permit.take() {
                         permit.succeed();
                     }
                     match answer.succeed(&message) {
                         Ok(()) => return counted.succeed(),
-                        Err(answer) => (Answered::Message(message), answer),
+                        Err(answer) => (FastPathResponse::Message(message), answer),
                     }
                 }
-                other => (other.unwrap_or_else(Answered::from), answer),
+                other => (other.unwrap_or_else(FastPathResponse::from), answer),
             };
             Self::send(answered, counted, permit, answer).await;
         })
@@ -167,7 +167,7 @@ impl FastPath {
 
     /// Sends a large response or an error, as the layer stack would.
     fn send(
-        answered: Answered,
+        answered: FastPathResponse,
         counted: Call,
         permit: Option<Permit>,
         answer: Answer,

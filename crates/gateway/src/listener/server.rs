@@ -16,7 +16,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_proto::v1::turns_server::TurnsServer;
-use pontoon_tls::{Places, ServerTls};
+use pontoon_tls::{ConnectionLimit, ServerTls};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -80,7 +80,7 @@ pub struct ClientServices {
     /// The routes for plain HTTP.
     pub pages: axum::Router,
     /// The connection limit of all client listeners together.
-    pub places: Arc<Places>,
+    pub places: Arc<ConnectionLimit>,
 }
 
 /// A socket that clients connect to.
@@ -132,7 +132,7 @@ pub struct ClientServer {
     receiving: ReceivingLayer,
     tls: Option<ServerTls>,
     stages: Stages,
-    places: Arc<Places>,
+    places: Arc<ConnectionLimit>,
     times: RequestTimes,
     traces: Option<Traces>,
     browsers: Arc<Browsers>,

@@ -6,37 +6,37 @@ use tokio::sync::watch;
 
 /// The stages of a store's startup, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub enum StartupStage {
     /// The store performs the startup handshake with its peers. A store with a stale data directory must not take part in
     /// any group.
-    Meets,
+    Handshake,
     /// The store is opening its replicas.
-    Opens,
+    Opening,
     /// All replicas that the store knew at startup are open.
-    Serves,
+    Serving,
 }
 
 /// A read-only view of one store's startup stage.
 #[derive(Clone, Debug)]
-pub struct Stages(watch::Receiver<Stage>);
+pub struct Stages(watch::Receiver<StartupStage>);
 
 impl Stages {
     /// Returns the sender that advances a store's startup stage, and a read-only view that begins at the
     /// first stage.
     #[must_use]
-    pub fn at_start() -> (watch::Sender<Stage>, Self) {
-        let (progress, stage) = watch::channel(Stage::Meets);
+    pub fn at_start() -> (watch::Sender<StartupStage>, Self) {
+        let (progress, stage) = watch::channel(StartupStage::Handshake);
         (progress, Self(stage))
     }
 
     /// Whether the store has completed its startup and serves clients.
     #[must_use]
     pub fn serves(&self) -> bool {
-        *self.0.borrow() == Stage::Serves
+        *self.0.borrow() == StartupStage::Serving
     }
 
     /// Waits until the store has reached `stage`. Returns `false` if that takes longer than `max`.
-    pub async fn reached(&self, stage: Stage, max: Duration) -> bool {
+    pub async fn reached(&self, stage: StartupStage, max: Duration) -> bool {
         let mut now = self.0.clone();
         let reached = now.wait_for(|now| *now >= stage);
         matches!(tokio::time::timeout(max, reached).await, Ok(Ok(_)))

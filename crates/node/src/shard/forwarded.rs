@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_raft_core::Heard;
+use pontoon_raft_core::AttemptOutcome;
 use pontoon_raft_core::types::StoreId;
 use pontoon_transport::{ProposalOutcome, ProposalReply, ReceivePermit, RelayedProposal};
 use tokio::time::Instant;
@@ -64,20 +64,20 @@ impl Shard {
                 continue;
             };
             let (now, status) = (self.clock.now(), reply.outcome.status());
-            match waiter.attempt.heard(reply.term, status) {
-                Heard::Late => {}
-                Heard::HandOn => {
+            match waiter.attempt.on_response(reply.term, status) {
+                AttemptOutcome::Late => {}
+                AttemptOutcome::HandOn => {
                     host.relay.over(reply.number);
                     host.arrived.push(reply.id);
                     host.retry_at = Some(host.retry_at.map_or(retry_at, |at| at.min(retry_at)));
                 }
                 // Keep waiting: this store learns the command's outcome from its own copy of the log.
-                Heard::Wait => {
+                AttemptOutcome::Wait => {
                     host.relay.in_progress(now, reply.id, reply.term, reply.number);
                     let timeout = Duration::from_millis(2 * host.core.election_timer_ms());
                     waiter.alive_until = Some(Instant::now() + timeout);
                 }
-                Heard::End(status) => {
+                AttemptOutcome::End(status) => {
                     tracing::debug!(group = %reply.group, %status, outcome = ?reply.outcome, "the leader's store rejected a command");
                     if let Some(waiter) = waiters.remove(&reply.id) {
                         let error = ProposeError::refused(reply.outcome);
