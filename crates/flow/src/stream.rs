@@ -177,7 +177,7 @@ impl Stream {
     }
 }
 
-/// `of * part / whole`, without overflow; `whole` is not 0.
+/// Returns `of * part / whole` without overflow, capped at `of`.
 fn share(of: u64, part: u64, whole: u64) -> u64 {
     let share = u128::from(of) * u128::from(part) / u128::from(whole.max(1));
     u64::try_from(share).unwrap_or(of).min(of)

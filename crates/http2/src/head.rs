@@ -31,7 +31,7 @@ fn take_text<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// - etcd's clients 3.4 and 3.5.0 send a URL for a single endpoint, and `#initially=[…]` otherwise;
 /// - gRPC's C core sends the whole address list of an `ipv4:` target.
 ///
-/// A URL counts as its host. Any other unparsable value is treated as absent.
+/// If the value is a URL, its host is used. Any other unparsable value is treated as absent.
 fn authority(value: &[u8]) -> Option<Authority> {
     let host = value.strip_prefix(b"http://").or_else(|| value.strip_prefix(b"https://"));
     host.unwrap_or(value).try_into().ok()

@@ -226,7 +226,7 @@ impl Drop for Database {
     fn drop(&mut self) {
         self.shared.requests().stop = true;
         self.wake();
-        // The worker catches its own panics.
+        // Ignore the result of the join, because the worker thread catches its own panics.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

@@ -346,7 +346,8 @@ impl MemberRequest {
             Self::Remove(replica) => host.core.remove_server(now, replica),
             Self::AddLearner(replica) => {
                 if host.core.configuration().members().contains(&replica) {
-                    // The members include the voters, so a request to add a learner never demotes a voter.
+                    // Reject the request if the replica is already a voter or a learner, so that adding a
+                    // learner never demotes a voter.
                     return Err(ServerChangeError::AlreadyPresent);
                 }
                 let change = ConfigurationChange::Change(vec![MemberChange::AddLearner(replica)]);

@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(fate, Fate::Missing(stores(&[2])));
         assert_eq!(decide(&[], &stores(&[1, 2]), &stores(&[1])), Fate::Missing(stores(&[2])));
         assert_eq!(decide(&[], &stores(&[1]), &stores(&[1])), Fate::Gone);
-        // A joining replica that has received nothing yet.
+        // A joining replica that has received no entries cannot restore the group.
         assert_eq!(decide(&[left(3, 0, 0, &[])], &stores(&[1, 3]), &stores(&[1])), Fate::Gone);
     }
 

@@ -100,7 +100,7 @@ async fn a_single_store_rejects_writes_on_a_full_disk_and_recovers() {
     let cluster = Cluster::start(1).await;
     leave(&cluster, 0, 50 << 10);
     space_becomes(&cluster, 0, Space::Low).await;
-    // There is no other voter to wait for.
+    // The proposal is rejected at once, because there is no other voter that could take over the leadership.
     assert!(matches!(cluster.try_propose(0, "no").await, Err(ProposeError::NoSpace { .. })));
     cluster.stores[0].disk.set_capacity(None);
     space_becomes(&cluster, 0, Space::Enough).await;

@@ -24,7 +24,7 @@ fn change_end(disk: &MemoryDisk, change: impl FnOnce(&mut [u8], usize)) {
     });
 }
 
-/// The last record was acknowledged, and the disk has changed one of its bytes.
+/// Flips bits in the last byte of the store's last log record, as a disk might after the record was acknowledged.
 fn damage_last_record(disk: &MemoryDisk) {
     change_end(disk, |bytes, last| bytes[last] ^= 0x55);
 }

@@ -254,7 +254,7 @@ impl Fixture {
         for scripted in [&two, &three] {
             scripted.transport.set_peer(StoreId(1), addresses[0].clone());
         }
-        // Messages are lost while a link is down, and the test sends each only once.
+        // Wait for the links first: messages are lost while a link is down, and the test sends each only once.
         for transport in [node.transport(), &two.transport, &three.transport] {
             until("the links", || async {
                 let links = transport.links();

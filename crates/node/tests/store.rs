@@ -208,7 +208,7 @@ async fn a_wiped_directory_is_fenced_and_a_new_store_replaces_it() {
         })
         .await;
     }
-    // Stores 2 and 4 are a quorum.
+    // Stop the first store. The group keeps serving, because stores 2 and 4 form a quorum.
     stores.remove(0).shutdown().await;
     assert_eq!(text(&joined).await, b"a");
     assert_eq!(joined.propose("b").await.unwrap(), "2");

@@ -26,7 +26,7 @@ pub struct Identity {
     pub in_doubt: bool,
 }
 
-/// What a peer process reports about its data directory in the handshake.
+/// The state of a data directory, as a peer process reports it in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The id of the peer's data directory, and the number of process starts on it.

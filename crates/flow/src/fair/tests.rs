@@ -18,7 +18,7 @@ impl Rng {
         (z ^ (z >> 31)) % n.max(1)
     }
 
-    /// Returns `mean`, give or take a half.
+    /// Returns a random value between half of `mean` and one and a half times `mean`.
     fn around(&mut self, mean: u64) -> u64 {
         mean / 2 + self.below(mean)
     }

@@ -86,7 +86,7 @@ where
     >;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        // The KV service is always ready.
+        // Only the other services are polled, because the KV service is always ready.
         Service::<Request<B>>::poll_ready(&mut self.others, cx)
     }
 

@@ -263,7 +263,7 @@ impl ClientServer {
     async fn serve(self, config: ListenerConfig, stop: CancellationToken) {
         let ListenerConfig { listener, keyspace: bound, has_admin } = config;
         let etcd = self.etcd;
-        // Base64 adds a third, and JSON may contain a lot of white space.
+        // Allow twice the protobuf limit for JSON: base64 adds a third, and the text may contain a lot of white space.
         let json_bytes_max = 2 * etcd.message_bytes_max();
         let (health, health_service) = tonic_health::server::health_reporter();
         let calls = Arc::clone(&self.times.calls);

@@ -116,7 +116,8 @@ pub(super) fn is_elastic_write<B>(request: &Request<B>, kind: Kind) -> bool {
         && request.headers().get(CLASS).is_some_and(|class| class == Class::Elastic.name())
 }
 
-/// `etcdctl endpoint health` reads the key `health`, and a Kubernetes API server reads `PREFIX/health`.
+/// Returns whether a read is a health check. `etcdctl endpoint health` reads the key `health`, and a
+/// Kubernetes API server reads `PREFIX/health`.
 fn is_health_check(range: &RangeRequest) -> bool {
     range.range_end.is_empty() && (range.key == "health" || range.key.ends_with(b"/health"))
 }

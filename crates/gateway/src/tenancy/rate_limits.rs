@@ -66,7 +66,8 @@ pub(crate) async fn serve<S>(
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
-    // Monitoring must go on while the keyspace is at a limit.
+    // Restores and metric scrapes are exempt from the limits, so that monitoring continues while the keyspace
+    // is at a limit.
     if is_restore(&request) || is_scrape(&request) {
         request.extensions_mut().insert(found);
         return inner.call(request).await;

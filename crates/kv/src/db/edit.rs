@@ -230,7 +230,7 @@ impl Editor<'_> {
         in_child(branch, right - 1, |child| {
             self.change(child, |_, target| {
                 for at in 0..source.entries.len() {
-                    // The first key of a branch is not maintained; its parent has the real bound.
+                    // A branch page's first key is not kept up to date, so use the lower bound that its parent stores.
                     let key = if at == 0 && !source.is_leaf() { &bound } else { source.entries.key(at) };
                     target.entries.insert(target.entries.len(), key, source.entries.value(at));
                 }

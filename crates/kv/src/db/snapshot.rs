@@ -155,7 +155,8 @@ impl Snapshot {
         let mut bytes = 0;
         for table in Table::BY_SLOT {
             let totals = self.totals(table, prefix_range(slot_prefix))?;
-            // A dirty page takes more memory than it will take on disk.
+            // Cap the estimate for dirty pages at the size of their records, because they take more memory
+            // than disk space.
             bytes += totals.stored + totals.dirty.min(totals.bytes);
         }
         Ok(bytes)

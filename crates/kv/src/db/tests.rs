@@ -190,7 +190,8 @@ fn a_snapshot_has_all_of_a_batch_or_nothing() {
     });
 }
 
-/// Every twentieth record is never removed, so no segment empties by itself.
+/// Disk and memory use stay bounded although every twentieth record is kept, so that no segment file ever
+/// becomes empty without cleaning.
 #[test]
 fn files_and_memory_stay_bounded_when_most_records_expire() {
     let dir = tempfile::tempdir().unwrap();

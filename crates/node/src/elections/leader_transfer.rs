@@ -227,7 +227,7 @@ impl HandOver {
             tracing::debug!(%group, %error, "this store should not lead, but leadership cannot be transferred now");
         }
         self.asked += 1;
-        // The core aborts a transfer after one election timeout.
+        // Retry after one election timeout, by which time the Raft core has aborted this transfer.
         self.next_at = now + timer + 1;
     }
 }

@@ -17,7 +17,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct ChangedGroups(Arc<Mutex<GroupMap<LogIndex>>>);
 
 impl ChangedGroups {
-    /// Returns the groups that have changed, and starts to collect anew.
+    /// Returns the groups that have changed, and clears the set.
     #[must_use]
     pub fn take(&self) -> GroupMap<LogIndex> {
         std::mem::take(&mut *lock(&self.0))

@@ -244,7 +244,7 @@ impl Node {
             if group == META_GROUP { Admitted::All } else { machine.admitted_on_full_disk() };
         host.lost = lost.then(|| Box::new(LostState::new(until, now)));
         let inbox = inner.shards[shared.shard].clone();
-        // Fails only while the node stops.
+        // Ignore send errors: the shard's inbox is closed only while the node stops.
         let report = Arc::new(move |done| drop(inbox.send(Input::Machine { group, done })));
         let applier = Applier {
             shared: Arc::clone(&shared),

@@ -182,7 +182,7 @@ impl Inbound for Delivery {
         match staged.recv() {
             Ok(Ok(sink)) => {
                 let shard = self.shards[shard_of(group, self.shards.len())].clone();
-                // This send and the following ones fail only while the node stops.
+                // Ignore send errors here and in the sink: the shard's inbox is closed only while the node stops.
                 let _ = shard.send(Input::SnapshotStarted { group });
                 Ok(Box::new(NotifyingSink { sink, _end: End { group, shard } }))
             }

@@ -30,7 +30,7 @@ pub(crate) struct AcceptedStream {
     shared: Arc<Shared>,
     pub(crate) store: StoreId,
     pub(crate) lane: Lane,
-    /// What the peer process reported about its data directory in the handshake.
+    /// The state of the peer's data directory, as reported in the handshake.
     pub(crate) claim: Option<Claim>,
     /// Whether the application has allowed the peer process to act as its store (`Inbound::admit`).
     pub(crate) admitted: bool,

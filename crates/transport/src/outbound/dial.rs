@@ -108,7 +108,7 @@ pub(crate) struct Session {
     pub(crate) features: u64,
     /// The initial flow-control credit that the peer granted, in bytes; `None` if unlimited.
     pub(crate) credit: Option<u64>,
-    /// What the peer process reported about its data directory in the handshake.
+    /// The state of the peer's data directory, as reported in the handshake.
     pub(crate) claim: Option<Claim>,
     _channel: Channel,
     _kill: KillOnDrop,

@@ -528,7 +528,7 @@ fn thousands_of_groups_spread_over_six_stores() {
     }
     world.check();
     let loads = world.loads();
-    // The extra replica on each store is that of the keyspace named `default`.
+    // Each store holds about half of the groups, plus one replica of the keyspace named `default`.
     assert!(loads.iter().all(|n| n.abs_diff(GROUPS / 2 + 1) <= 2), "{loads:?}");
     assert!(world.registry.groups.values().skip(1).all(|g| g.voters().count() == 3));
     assert!(world.registry.groups.sorts().count() <= 21, "few ways of three stores out of six");
