@@ -29,7 +29,7 @@ fn load(disk: &dyn Disk, name: &str) -> io::Result<(LogIndex, u64)> {
     Ok((LogIndex(u64::from_le_bytes(words[0])), u64::from_le_bytes(words[1])))
 }
 
-/// Replaces a file atomically. Without either sync, the simulation finds a seed that loses the state.
+/// Replaces a file atomically and durably.
 fn save(disk: &dyn Disk, name: &str, index: LogIndex, sum: &[u8]) -> io::Result<()> {
     let temporary = format!("{name}.tmp");
     let file = disk.create(&temporary)?;

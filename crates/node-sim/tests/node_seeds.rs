@@ -34,6 +34,22 @@ fn a_trace_depends_only_on_its_seed() {
     assert_ne!(first.digest, other.digest);
 }
 
+/// Each seed detects a former bug if its fix is reverted. A change of the runtime or the simulation can change that.
+#[test]
+fn seeds_that_detect_former_bugs_pass() {
+    let reports = [
+        // Entry ids repeat after a restart, so a proposal gets the reply of a replayed entry.
+        run(3, 2, 1),
+        // Recovery trusts the page cache after a failed sync.
+        run(3, 2, 11),
+        // A replica that returns to its store reuses the numbers of forwarded commands.
+        run(4, 2, 18),
+    ];
+    for event in ["write acknowledged", "read", "disk error", "replica added", "snapshot installed"] {
+        assert!(reports.iter().any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
+    }
+}
+
 /// Opens a state machine like [`HashChain`], with a deliberate bug.
 enum Faulty {
     /// Each call of `digest` returns another value, as if the replicas had diverged.
