@@ -53,8 +53,8 @@ async fn watchers(cluster: &Cluster, keyspace: &str, wanted: usize) -> (usize, i
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_leaves_watchers_for_others() {
     let cluster = with_other_keyspace(&[]).await;
-    // One connection's share of the watchers has 109 MiB of keys, which the hub's index copies.
-    let cap = MemoryCap::new(&cluster, 0, 384);
+    // One connection's share of the watchers has 109 MiB of keys.
+    let cap = MemoryCap::new(&cluster, 0, 192);
     let (created, _held) = watchers(&cluster, "default", usize::MAX).await;
     cap.check();
     assert_eq!(created, 262_144 / 32 * 31 / 16 * 7 / 64);
