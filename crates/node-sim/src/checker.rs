@@ -23,7 +23,7 @@ pub(crate) fn with_id(id: WriteId, body: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// Splits a command or a reply into its prefix and the application's bytes.
+/// Splits a command or a reply into the write id that prefixes it, and the application's bytes.
 pub(crate) fn split_id(bytes: &Bytes) -> Option<(WriteId, Bytes)> {
     let mut body = bytes.clone();
     body.try_get_u64_le().ok().map(|id| (id, body))
@@ -64,7 +64,7 @@ struct Write {
     group: GroupId,
     /// The hash of the proposed command.
     command: u64,
-    /// The group's observed index when the write began.
+    /// The highest log index that a completed read or write had observed when this write began.
     after: LogIndex,
     applied_at: Option<LogIndex>,
     /// The error that told the client that the write was not executed.
@@ -97,7 +97,8 @@ impl Checker {
         }
     }
 
-    /// Returns the index that an operation which begins now must observe.
+    /// Returns the highest log index that a completed read or write has observed. For linearizability, an
+    /// operation that begins now must observe at least this index.
     pub(crate) fn observed(&self, group: GroupId) -> LogIndex {
         lock(&self.state).groups.get(&group).map_or(LogIndex::ZERO, |history| history.observed)
     }
@@ -149,7 +150,8 @@ impl Checker {
         });
     }
 
-    /// Checks a read that saw the state at `index`. `after` was the observed index when it began.
+    /// Checks that a read, which saw the state at `index`, is linearizable. `after` is the highest index that
+    /// a completed operation had observed when the read began.
     pub(crate) fn end_read(&self, group: GroupId, replica: ReplicaId, after: LogIndex, index: LogIndex) {
         self.check(group, |history, _| {
             if index < after {
@@ -162,8 +164,8 @@ impl Checker {
         });
     }
 
-    /// Checks that a replica whose state was at index `previous` may apply `committed` with this `reply`. An
-    /// acknowledged write that is lost shows up here, as a second entry at its index.
+    /// Checks that a replica whose state was at index `previous` may apply `committed` with this `reply`. The
+    /// loss of an acknowledged write is detected here, when a different entry is applied at its index.
     pub(crate) fn applied(
         &self,
         group: GroupId,

@@ -35,7 +35,8 @@ pub(crate) async fn write(
         Err(error) => world.event("write failed", format_args!("{id}, {error}")),
     }
     checker.end_write(group, id, &response);
-    // A replica cannot know the outcome of a write that a snapshot may include, or that commits after its removal.
+    // Without an injected failure, a write must not time out. Writes are exempt if the replica installed a
+    // snapshot or was added or removed meanwhile, because it may then be unable to learn their outcome.
     if matches!(response, Err(ProposeError::TimedOut))
         && !cluster.site.profile.has_failures()
         && cluster.stores().into_iter().all(|store| cluster.process(store).is_some())

@@ -17,9 +17,9 @@ pub(crate) type Commands = dyn Fn(GroupId, &mut Rng) -> Bytes + Send + Sync;
 /// The way in which a process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// The kernel closes its sockets, and keeps its unsynced writes.
+    /// Only the process dies. The kernel closes its sockets, and keeps its unsynced writes.
     Process,
-    /// Its peers are not notified, and unsynced writes may be lost.
+    /// The machine loses power. The process's peers are not notified, and unsynced writes may be lost.
     PowerCut,
 }
 

@@ -124,7 +124,8 @@ impl Disk for Directory {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        // The failure takes time, or a thread that retries immediately would never let the others run.
+        // Sleep before returning an error. Otherwise a simulated thread that retries immediately would never
+        // let the other threads run.
         self.access.check().inspect_err(|_| thread::sleep(Duration::from_millis(1)))?;
         Ok(self.access.wrap(self.memory.create(name)?))
     }
@@ -149,7 +150,8 @@ impl Disk for Directory {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        // The log store releases its lock for this call, so let other threads run meanwhile.
+        // The log store releases its lock while it queries the free space. Sleep, so that other threads run
+        // in that window.
         thread::sleep(self.access.drive.world.millis(0, self.access.drive.sync_ms_max));
         lock(&self.access.drive.state).free_bytes.map_or_else(|| self.memory.free_bytes(), Ok)
     }

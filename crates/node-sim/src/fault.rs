@@ -74,7 +74,8 @@ impl Fault {
         }
     }
 
-    /// Returns whether something fails. The other kinds are routine operations, which no client should notice.
+    /// Returns whether this fault makes a component fail. Leader transfers and membership changes do not:
+    /// they are routine operations, which no client should notice.
     pub(crate) fn is_failure(self) -> bool {
         !matches!(self, Self::LeaderTransfer | Self::MembershipChange)
     }

@@ -58,7 +58,8 @@ impl Operator {
         self.cluster.world().event("replica removed", format_args!("group {group}, {replica}"));
     }
 
-    /// Repeats a request to the leader until a committed configuration has the replica as a voter, or lacks it.
+    /// Asks the leader to add (`is_added`) or remove the replica, and repeats the request until the change
+    /// has committed.
     async fn change(&mut self, group: GroupId, replica: ReplicaId, is_added: bool) {
         *lock(&self.cluster.site.changing) = Some((group, replica));
         let confirmed = self.confirmed.entry(group).or_default();
@@ -70,13 +71,14 @@ impl Operator {
                 } else {
                     !configuration.members().contains(&replica)
                 };
-                // A deposed leader may still have a configuration from before the previous change.
+                // Require a configuration newer than the last confirmed one, because a deposed leader may
+                // still report an older configuration.
                 if is_changed && *confirmed < index && index <= status.core.commit_index {
                     *confirmed = index;
                     *lock(&self.cluster.site.changing) = None;
                     return;
                 }
-                // A refused request is repeated.
+                // Ignore a refusal, because the loop repeats the request.
                 let _ = if is_added {
                     node.add_server(group, replica).await
                 } else {

@@ -95,7 +95,8 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
         }
         Fault::LeaderTransfer => {
             for group in cluster.groups() {
-                // The node may refuse either request.
+                // Request a leader transfer or an election. Ignore the result, because the node may refuse
+                // both.
                 if world.chance(500)
                     && let Some((leader, _)) = cluster.leader(group).await
                 {
@@ -110,7 +111,7 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
         Fault::StateLoss => {
             for (group, profile) in &cluster.site.profile.groups {
                 if let Some(node) = cluster.node(store).filter(|_| profile.discards_state_on == Some(store)) {
-                    // Fails if the replica is not open yet.
+                    // Ignore the error, which occurs if the replica is not open yet.
                     let _ = node.try_replace_state(*group, "injected").await;
                 }
             }

@@ -26,7 +26,7 @@ pub(crate) struct Replica {
     snapshots: AtomicU64,
 }
 
-/// The value of `Replica::visible` from the discarding of a state until it is rebuilt.
+/// The value of `Replica::visible` while the replica's state has been discarded and not yet rebuilt.
 const DISCARDED: u64 = u64::MAX;
 
 impl Replica {
@@ -84,7 +84,8 @@ impl<A: Application> Observed<A> {
         batch: &[Committed],
         execute: impl FnOnce(&mut Self, &[Committed]) -> Result<Option<Vec<Bytes>>, MachineError>,
     ) -> Result<Option<Vec<Bytes>>, MachineError> {
-        // Request every reply, so that the replies of all replicas can be compared.
+        // Request a reply for every entry, even if no caller waits, so that the checker can compare the
+        // replies of all replicas.
         let without_id = |entry: &Committed| {
             let command = entry.command.as_ref().and_then(split_id).map(|(_, body)| body);
             Committed { command, wants_reply: true, ..entry.clone() }
@@ -172,7 +173,8 @@ impl<A: Application> StateMachine for Observed<A> {
     }
 
     fn admitted_on_full_disk(&self) -> Admitted {
-        // The application's predicate would see the write id in front of each command.
+        // Ignore the application's predicate for commands that a full disk accepts. It would misread them,
+        // because the simulation prefixes each command with a write id.
         match self.machine.admitted_on_full_disk() {
             Admitted::All => Admitted::All,
             _ => Admitted::None,

@@ -41,14 +41,15 @@ type AnyError = Box<dyn Error + Send + Sync>;
 pub(crate) type OpenMachine =
     dyn Fn(Arc<dyn Disk>, Observer) -> Result<Box<dyn StateMachine>, MachineError> + Send + Sync;
 
-/// Everything that outlives the processes.
+/// The simulation state that survives the crashes and restarts of the stores' processes.
 pub(crate) struct Site {
     pub(crate) world: Arc<World>,
     pub(crate) profile: Profile,
     pub(crate) network: Arc<Network>,
     pub(crate) checker: Arc<Checker>,
     pub(crate) drives: BTreeMap<StoreId, Arc<Drive>>,
-    /// The replicas that the stores should host. It stands for the server's registry.
+    /// The replica that each store should host for each group. This map replaces the real server's metadata
+    /// registry.
     pub(crate) placement: Mutex<BTreeMap<(GroupId, StoreId), ReplicaId>>,
     /// The replica that is being added or removed.
     pub(crate) changing: Mutex<Option<(GroupId, ReplicaId)>>,
@@ -170,7 +171,8 @@ impl Process {
         for (store, address) in &peers {
             node.transport().set_peer(*store, address.clone());
         }
-        // Without a `date` header, hyper adds the real time, which would change the bytes on the network.
+        // Set a fixed `date` header. Otherwise hyper adds the real time, and the bytes on the network would
+        // differ between runs of one seed.
         let service = node.transport().peer_service().map_response(|mut response: Response<Body>| {
             response
                 .headers_mut()

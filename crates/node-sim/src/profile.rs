@@ -40,8 +40,8 @@ pub(crate) struct GroupProfile {
     pub(crate) apply_ms_max: u64,
     /// Whether the node sees a state machine with `prepare` and `publish`, even if the application's has neither.
     pub(crate) applies_in_two_phases: bool,
-    /// The only store on which a fault may discard the group's state. Such a group keeps its members, so the state
-    /// always survives on another replica.
+    /// The only store on which a fault may discard the group's state. If set, the group's membership never
+    /// changes, so the state always survives on another replica.
     pub(crate) discards_state_on: Option<StoreId>,
 }
 

@@ -34,15 +34,18 @@ fn a_trace_depends_only_on_its_seed() {
     assert_ne!(first.digest, other.digest);
 }
 
-/// Each seed detects a former bug if its fix is reverted. A change of the runtime or the simulation can change that.
+/// Regression seeds: each one fails if the fix of a former bug is reverted. After a change to the runtime or
+/// the simulation, a seed may no longer trigger its bug.
 #[test]
 fn seeds_that_detect_former_bugs_pass() {
     let reports = [
-        // Entry ids repeat after a restart, so a proposal gets the reply of a replayed entry.
+        // Guards against entry ids that repeat after a restart, which give a proposal the reply of a replayed
+        // entry.
         run(3, 2, 1),
-        // Recovery trusts the page cache after a failed sync.
+        // Guards against a log recovery that trusts the page cache after a failed sync.
         run(3, 2, 11),
-        // A replica that returns to its store reuses the numbers of forwarded commands.
+        // Guards against a re-created replica reusing the sequence numbers of its predecessor's forwarded
+        // commands.
         run(4, 2, 18),
     ];
     for event in ["write acknowledged", "read", "disk error", "replica added", "snapshot installed"] {

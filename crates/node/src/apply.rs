@@ -234,16 +234,17 @@ struct Worker {
     /// Batches that state machines have prepared but not yet published (made visible). They are published
     /// together once the work that is already queued for other groups is done.
     prepared: Vec<(GroupId, ApplyBatch)>,
-    /// The queues of the slow-apply threads: that of low priority, and that for groups that lag.
+    /// The queues of the two threads that run slow state machines. `aside` feeds the low-priority thread, and
+    /// `lagging` the normal-priority thread for groups whose entries have waited too long.
     aside: Sender<Offloaded>,
     lagging: Sender<Offloaded>,
-    /// The worker's own queue: the queues of all workers, and this worker's index among them. The reference
-    /// is weak, so that the worker does not keep the queue open.
+    /// Locates this worker's own queue, as (the queues of all workers, this worker's index). The reference is
+    /// weak, so that the worker does not keep its queue open.
     home: (Weak<[Sender<Work>]>, usize),
     /// The groups whose state machines are on the slow-apply thread, and the work deferred until they return.
     offloaded: GroupMap<Vec<Work>>,
-    /// The group whose state machine last applied entries without being classed as slow, and when; see
-    /// `LIGHT_IDLE_TIMEOUT`.
+    /// The last group with a fast state machine that applied entries, and when it did. Slow state machines
+    /// are offloaded only while a fast one is active; see `LIGHT_IDLE_TIMEOUT`.
     light_at: Option<(GroupId, Instant)>,
     /// The worker is stopping: it exits as soon as the slow-apply thread has returned all its state machines.
     stops: bool,
@@ -410,7 +411,8 @@ impl Worker {
     /// after them.
     fn finish_before(&mut self, work: &Work) {
         let is_before = |group: GroupId| match work {
-            // A sync covers whatever has been applied so far, so it need not wait.
+            // A sync need not wait for the group's backlog, because it persists only what has been applied so
+            // far.
             Work::Apply(..) | Work::Sync(_) => false,
             Work::Stop => true,
             _ => work.group() == Some(group),

@@ -54,8 +54,8 @@ struct Needed {
 #[derive(Debug, Default)]
 struct State {
     replicas: BTreeMap<GroupId, Replica>,
-    /// The replicas that were woken and are not open yet. They have their own map because `replicas` is much
-    /// larger.
+    /// The replicas that are queued for opening (woken) and not open yet. A separate map keeps their state out of the
+    /// much larger `replicas`.
     needed: BTreeMap<GroupId, Needed>,
     /// The dormant replicas that are due to be opened, and that the application has not yet fetched with
     /// `take_woken`, in one queue per urgency ([`Need`]).
@@ -119,7 +119,8 @@ impl Dormant {
         Some((replica.term, replica.quiesced_by.as_ref()?.from.store))
     }
 
-    /// Forgets the leader of every replica that an unreachable store led.
+    /// Clears the known leader of every dormant replica whose leader is on `store`, which has become
+    /// unreachable.
     pub(crate) fn forget_leader(&self, store: StoreId) {
         for replica in self.lock().replicas.values_mut() {
             replica.quiesced_by.take_if(|quiesced_by| quiesced_by.from.store == store);

@@ -100,7 +100,8 @@ impl ProposeError {
                 Self::Overloaded { what: "the leader's budget of uncommitted bytes" }
             }
             ProposalOutcome::Failed { .. } => Self::Stopped { reason: StopReason::LeaderRefuses },
-            // These outcomes are not final rejections.
+            // The remaining outcomes are not final rejections. Map each to the error that the caller would
+            // get if it stopped waiting now.
             ProposalOutcome::NotLeader { .. } | ProposalOutcome::NotSent => Self::NoLeader,
             ProposalOutcome::Accepted { .. } | ProposalOutcome::InProgress => Self::TimedOut,
         }

@@ -48,8 +48,8 @@ pub(crate) struct Flow {
     /// A copy of the flow-control mode in `pools`, which can be read without taking the lock.
     mode: AtomicU8,
     /// The number of completed client writes; `answered_micros` is their total latency in microseconds.
-    /// `passed` and `passed_micros` hold both values as of the last call of `pass`, and change only under the
-    /// lock of `pools`.
+    /// `passed` and `passed_micros` hold both values as of the last update of the background write rate limit
+    /// (`pass`), and change only under the lock of `pools`.
     answered: AtomicU64,
     answered_micros: AtomicU64,
     passed: AtomicU64,
@@ -177,7 +177,8 @@ pub struct FlowView {
     pub mode: Mode,
     /// The current sizes of the flow-control token pools.
     pub limits: Limits,
-    /// Tokens that were returned without having been taken. Anything but 0 is a bug.
+    /// The flow-control tokens, in bytes, that were returned to a pool without having been taken from it. Any
+    /// value but 0 indicates a bug.
     pub unaccounted_bytes: u64,
     /// The rate limit of elastic (low-priority) traffic: bulk and background commands, and entries for
     /// lagging followers.
@@ -191,8 +192,8 @@ pub struct FlowView {
 pub(crate) struct GroupFlow {
     /// The leader's flow controller. Set while this replica leads and flow control is on.
     controller: Option<Box<Controller>>,
-    /// Tracks how much of the leader's log this replica has absorbed, which it reports to return the leader's
-    /// tokens.
+    /// Tracks how much of the leader's log this replica has absorbed. The replica reports that position to
+    /// the leader, which then gets its flow-control tokens back.
     log: LogTracker,
     /// The time at which this follower last sent its leader a flow-control report.
     reported_at: u64,
@@ -205,8 +206,8 @@ pub(crate) struct GroupFlow {
     poll_at: Option<u64>,
     /// The log index of the group configuration that `controller` was last given.
     configured_at: LogIndex,
-    /// Enables a fast path: nothing that affects flow control has happened since the shard began to process
-    /// the group (`begin`).
+    /// Whether nothing that affects flow control has changed since the shard began to process the group
+    /// (`begin`). If so, the remaining flow-control steps take a fast path.
     is_unchanged: bool,
     /// Limits the large commands in flight, so that they do not block small ones.
     berths: LargeCommandWindow,
@@ -255,14 +256,14 @@ impl GroupFlow {
         }
     }
 
-    /// Starts a scan of the waiting commands of one origin (this store's callers, or other stores), to decide
-    /// which of them fit in the window for large commands.
+    /// Starts a scan that decides which waiting commands fit within the limit on large commands in flight.
+    /// `from` selects either the local commands or those that other stores forwarded.
     pub(crate) fn scan_queue(&mut self, from: Origin) -> QueueScan {
         self.berths.look(from)
     }
 
-    /// Releases the flow-control capacity of commands that were admitted, but that the Raft core then
-    /// rejected.
+    /// Releases the capacity that large commands reserved when flow control admitted them. Call it if the
+    /// Raft core then rejects those commands.
     pub(crate) fn not_begun(&mut self) {
         self.berths.not_begun();
     }
@@ -394,8 +395,9 @@ impl GroupFlow {
         });
         let configured_at = core.configuration_index();
         self.is_unchanged = self.configured_at == configured_at && {
-            // Fast path if no follower's state has changed. A follower without flow control has the state
-            // `Uncontrolled`, which this comparison never produces, so its group takes the slow path.
+            // Take the fast path if no follower's state has changed. A group with a follower that is exempt
+            // from flow control never takes it: the states listed here never equal that follower's state,
+            // `Uncontrolled`.
             let followers = core.followers().map(|follower| match follower.state {
                 Sends::Replicate => (follower.id, FollowerState::Replicate { next: follower.next_index }),
                 Sends::Probe | Sends::Snapshot => (follower.id, FollowerState::Probe),
@@ -420,8 +422,8 @@ impl GroupFlow {
         }
         drop(pools);
         if controller.asks(now) {
-            // Followers attach flow-control reports to heartbeat responses, so a group that goes idle gets
-            // its tokens back soon.
+            // Flow-control reports are overdue, so resume the heartbeats. Followers attach their reports to
+            // heartbeat responses, which returns the tokens of a group that has gone idle.
             controller.asked(now);
             core.wake(now);
         }
@@ -436,8 +438,8 @@ impl GroupFlow {
         }
         let credits = &mut self.credits;
         let tell = |replica, credit: Option<u64>| {
-            // Tell the Raft core a follower's send credit (the bytes that it may be sent) again if that is
-            // positive, even if it is unchanged, because the core may have used it up.
+            // Pass the follower's send credit (the bytes that it may be sent) to the Raft core if it has
+            // changed. Pass an unchanged positive credit too, because the core may have used it up.
             if credits.insert(replica, credit) != Some(credit) || credit.is_some_and(|bytes| bytes > 0) {
                 core.send_credit(now, replica, credit);
             }
@@ -466,8 +468,8 @@ impl GroupFlow {
             controller.appended(&mut pools, &effects.appended);
             let fresh = effects.appended.first().map_or(LogIndex(u64::MAX), |entry| entry.index);
             for (to, range) in &effects.sent {
-                // Older entries that a lagging follower is sent may differ in size from the entries that are
-                // being written now.
+                // A lagging follower is being sent older entries, which may differ in size from the new ones.
+                // Update the mean entry size from the entries that are actually sent.
                 if range.start < fresh {
                     let bytes = log.size_bytes(effects.group, range.clone());
                     controller.set_mean_entry_bytes(bytes / (range.end.0 - range.start.0).max(1));
@@ -553,7 +555,7 @@ pub(crate) struct ReadyEffects {
 }
 
 impl ReadyEffects {
-    /// Creates an empty record.
+    /// Creates the effects of a group's `Ready`, with no appended entries or sent messages yet.
     pub(crate) fn in_group(group: GroupId) -> Self {
         Self { group, appended: Vec::new(), sent: Vec::new(), answered: false }
     }

@@ -70,7 +70,7 @@ pub(crate) struct GroupHost {
     /// The log begins after this entry.
     pub(crate) begins_after: LogIndex,
     pub(crate) size: LogSize,
-    /// The latest term of which an entry has been applied here.
+    /// The term of the last entry that this replica has applied.
     pub(crate) applied_term: Term,
     /// A sync of the state machine is in flight.
     pub(crate) syncing: bool,
@@ -185,8 +185,8 @@ pub struct Election {
 }
 
 impl Election {
-    /// Returns the record of the last election after the replica has entered `role`, in a new term or under a new
-    /// leader. `asked` means that the replica was asked to lead.
+    /// Returns the updated record of the replica's last election, after it has entered `role` in a new term
+    /// or under a new leader. `asked` means that the leader or an operator requested the election.
     pub(crate) fn next(last: Option<Self>, role: Role, asked: bool, now: u64) -> Option<Self> {
         let begun = Self { started_ms: now, asked, won_ms: None };
         match role {
@@ -214,8 +214,8 @@ impl GroupHost {
         flow: GroupFlow,
     ) -> Self {
         Self {
-            // Always starts as `true`, so that the store-wide tracker (`DoubtTracker`) is also told about a replica
-            // that finished its recovery while it was being opened.
+            // Start as `true` even if the log is intact. The replica may have recovered from a possibly lost
+            // log tail while it was being opened, and the store-wide `DoubtTracker` must still be told.
             in_doubt: true,
             core,
             shared,
@@ -358,7 +358,7 @@ impl MemberRequest {
     }
 }
 
-/// A follower for which the leader keeps its log after a snapshot.
+/// A follower that has received a snapshot, and for which the leader retains its log until it has caught up.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     pub(crate) replica: ReplicaId,
@@ -394,7 +394,7 @@ impl LogSize {
         while self.marks.back().is_some_and(|(index, _)| *index >= from) {
             self.marks.pop_back();
         }
-        // Truncation resets the running byte total to the last remaining entry of `marks`, which undercounts
+        // Reset the running byte total to the last size checkpoint before the truncation. This undercounts
         // the log by at most `MARK_BYTES`.
         self.total = self.marks.back().map_or(self.start, |(_, at)| *at);
     }
@@ -427,7 +427,8 @@ impl LogSize {
         at.checked_sub(1).map_or(0, |i| self.marks[i].1 - self.start)
     }
 
-    /// The last index such that about `bytes` follow it; `None` if the log holds less.
+    /// Returns the last log index that is followed by at least about `bytes` of entries, or `None` if the log
+    /// is smaller than that.
     pub(crate) fn index_with_bytes_after(&self, bytes: u64) -> Option<LogIndex> {
         let at = self.marks.partition_point(|(_, total)| self.total - total >= bytes);
         at.checked_sub(1).map(|i| self.marks[i].0)

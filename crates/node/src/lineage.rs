@@ -81,7 +81,8 @@ pub use lost_stores::give_up_stores;
 const OWN_RECORD_KEY: &str = "lineage";
 /// The format version, which is the first byte of each record that this module stores.
 const RECORD_VERSION: u8 = 1;
-/// In the directory's own record, the tag that marks it as permanently rejected by a peer.
+/// The tag that marks this data directory, in its persisted identity record, as permanently rejected by a
+/// peer.
 const REFUSED: u8 = 1;
 const REMOVED: u8 = 2;
 /// The delay before a store first logs that it waits for its first-start handshake. Stores that start together have
@@ -108,7 +109,7 @@ pub enum LineageError {
     Fenced {
         /// The reason that another store gave for permanently rejecting this data directory.
         reason: String,
-        /// Whether the store left the cluster or was removed from it.
+        /// `true` if the directory was rejected because its store left the cluster or was removed from it.
         removed: bool,
     },
 }
@@ -149,8 +150,8 @@ struct PeerRecord {
     lineage: u64,
     /// The highest start counter seen from that store.
     start: u64,
-    /// The random id of the process that ran with that start counter, or 0 if the counter is known only from
-    /// the cluster's metadata (the registry).
+    /// The random id of the peer's process at its latest known start. It is 0 if this store knows of that
+    /// start only from the cluster's metadata (the registry).
     incarnation: u64,
     /// The number of the last batch of log writes that the peer reported as durable.
     reached: u64,
@@ -254,12 +255,13 @@ impl Drop for CheckPermit<'_> {
 pub(crate) struct Lineages {
     log: LogStore,
     identity: Identity,
-    /// A copy of this directory's record. The lock is held while the record is written.
+    /// The in-memory copy of this data directory's identity record. The lock is held while the record is
+    /// written to disk.
     own: Mutex<OwnRecord>,
     introduced: AtomicBool,
     peers: Mutex<Peers>,
-    /// Serializes the identity checks of connecting peers. Held while a peer's record is written, unlike the
-    /// lock of `peers`.
+    /// Serializes the identity checks of connecting peers. This lock is held while a peer's record is written
+    /// to disk, so that the lock of `peers` need not be.
     check_lock: Mutex<()>,
     /// The number of threads that hold or wait for `check_lock`.
     pending_checks: AtomicUsize,
@@ -416,8 +418,8 @@ impl Lineages {
     }
 
     fn unwelcome(&self, mismatch: Mismatch) -> PeerRejected {
-        // Until the other stores have accepted this directory once, this store may be the one that was wiped,
-        // so its rejections are not final.
+        // Reject the peer permanently only if the other stores have accepted this store's own directory.
+        // Until then, the mismatch may mean that this store was wiped, rather than the peer.
         let final_ = mismatch.is_final() && self.is_introduced();
         PeerRejected { final_, reason: mismatch.to_string() }
     }
@@ -445,8 +447,9 @@ impl Lineages {
         });
     }
 
-    /// Updates the in-memory record of a peer. Keeps a higher log position that the peer reported while the
-    /// record was being written, unless the peer has restarted and declared that it lost the tail of its log.
+    /// Updates the in-memory record of a peer. If the peer reported a higher durable log position while the
+    /// record was being written, that position is kept. The exception is a peer that has restarted and
+    /// declared that it lost the tail of its log.
     fn keep(&self, store: StoreId, mut next: PeerRecord) {
         let mut peers = self.peers();
         if let Some(present) = peers.known.get(&store)
@@ -496,8 +499,8 @@ impl Lineages {
             Ok(Some(known)) if known.lineage == lineage => {
                 self.keep(store, PeerRecord { reached: known.reached, ..heard });
             }
-            // The registry, and therefore a majority, has a different directory id for this peer than the one
-            // that this store saw first. The registry wins.
+            // The registry has a different directory id for this peer than the one that this store saw first.
+            // Use the registry's id, because a majority has agreed on it.
             Ok(Some(_)) => {
                 self.peers().known.insert(store, heard);
             }
@@ -553,7 +556,7 @@ impl Lineages {
             this.introduced.store(true, Ordering::Release);
             Ok(())
         });
-        // Fails only while the runtime stops.
+        // Joining the blocking task fails only while the tokio runtime shuts down.
         noted.await.unwrap_or(Ok(()))
     }
 

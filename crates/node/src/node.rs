@@ -278,8 +278,8 @@ impl Node {
         shared.waiters.lock().insert(id, Waiter::new(reply, class, data));
         let _guard = WaiterGuard { shared, id };
         if let Some(reason) = shared.stopped() {
-            // The group stopped after the first check but before this waiter was registered, so nothing else
-            // will fail the waiter.
+            // The group stopped while this waiter was being registered. Fail the proposal here, because the
+            // group may already have failed its other waiters and missed this one.
             return Err(ProposeError::Stopped { reason });
         }
         inner.shards[shared.shard]

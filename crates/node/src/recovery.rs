@@ -40,15 +40,15 @@ pub const EPOCH_STEP: u64 = 1 << 20;
 pub struct Left {
     /// The replica.
     pub replica: ReplicaId,
-    /// Its term and vote.
+    /// The surviving replica's term and vote.
     pub hard_state: HardState,
     /// The last commit index that the surviving replica recorded.
     pub commit: LogIndex,
     /// The index of the surviving replica's last log entry.
     pub last_index: LogIndex,
-    /// The term of its last entry.
+    /// The term of the surviving replica's last log entry.
     pub last_term: Term,
-    /// Its current configuration.
+    /// The surviving replica's current Raft configuration.
     pub configuration: Configuration,
 }
 
@@ -77,7 +77,8 @@ impl Left {
     }
 }
 
-/// The configurations and terms of a log while its history is replayed, in order, each with its first index.
+/// Tracks the configurations and terms of a log while its records are replayed. Each is listed with the log
+/// index at which it begins, in ascending order.
 #[derive(Default)]
 struct Walk {
     configurations: Vec<(LogIndex, Configuration)>,
@@ -220,7 +221,8 @@ impl Forced {
         chain
     }
 
-    /// Builds the write for the directory with the most up-to-date log: the configurations, followed by `commands`.
+    /// Builds the log write for the surviving replica with the most up-to-date log. It appends the new
+    /// configuration entries, followed by `commands`.
     #[must_use]
     pub fn write(&self, group: GroupId, commands: &[(EntryId, MetaCommand)]) -> GroupWrite {
         let configurations =
@@ -244,8 +246,8 @@ impl Forced {
     }
 }
 
-/// Builds one atomic batch per directory. `forced` are the groups with their new configurations. `commands` are
-/// appended to the meta group's log, if that is among them.
+/// Builds one atomic batch of log writes per surviving data directory. `forced` lists the recovered groups
+/// with their new configurations. If the meta group is among them, `commands` are appended to its log.
 #[must_use]
 pub fn batches(
     forced: &BTreeMap<GroupId, Forced>,
@@ -300,7 +302,8 @@ mod tests {
         let two = [left(3, 4, 90, five), left(2, 5, 80, five)];
         let fate = decide(&two, &stores(five), &stores(&[1, 4, 5]));
         assert_eq!(forced(fate), (2, vec![2, 3], 6, true), "the last term counts more than the length");
-        // Two of four are lost. Each committed entry was on three voters, so a survivor has it.
+        // Two of four voters are lost. Each committed entry was on at least three voters, so a survivor has
+        // it and no write is lost.
         let four = &[1, 2, 3, 4];
         let two = [left(3, 4, 90, four), left(2, 4, 95, four)];
         assert_eq!(forced(decide(&two, &stores(four), &stores(&[1, 4]))), (2, vec![2, 3], 5, false));

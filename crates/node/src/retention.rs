@@ -24,9 +24,9 @@ const KEEP_ENTRIES: u64 = 5_000;
 const COMPACTION_ENTRIES_MIN: u64 = 1_000;
 const COMPACTION_BYTES_MIN: u64 = 1 << 20;
 
-/// The smallest worthwhile compaction, in bytes, for entries in the log store's oldest segments. It is low
-/// because a segment is recycled only when no group needs it, so a group that is catching up should release
-/// segments as it goes.
+/// The fewest bytes that a compaction must free if the group has entries in the log store's oldest segments.
+/// A segment is recycled only when no group needs it, so the threshold is low: a group that is catching up
+/// should release segments as it goes.
 const COMPACTION_EXPIRING_BYTES_MIN: u64 = 256 << 10;
 
 /// A group with fewer bytes than this in the log store's oldest segments does not compact them. The log store
@@ -50,8 +50,8 @@ impl Shard {
     }
 }
 
-/// Returns whether to sync the state machine so that the log can be compacted. That depends on the growth since the
-/// last sync, even if a slow follower prevented the compaction then.
+/// Returns whether to sync the state machine so that the log can be compacted. The decision uses the log's
+/// growth since the last sync rather than its size, which a slow follower can keep large.
 pub(crate) fn wants_sync(host: &GroupHost, config: &NodeConfig) -> bool {
     let applied = host.shared.applied();
     !host.syncing
@@ -70,7 +70,8 @@ pub(crate) fn compaction(host: &GroupHost, config: &NodeConfig) -> Option<Snapsh
             || (upto >= host.expiring && expires)
             || (upto > host.begins_after && host.size.bytes_until(upto) >= bytes_min)
     };
-    // A replica that has lost its state needs the entries after whichever snapshot it receives.
+    // Do not compact the log of a replica that has lost its state. It needs the entries after the snapshot
+    // that it will receive, whose index is not known yet.
     if host.restoring.is_some() || host.lost.is_some() || !worth(host.synced) {
         return None;
     }

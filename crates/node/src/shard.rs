@@ -166,8 +166,8 @@ pub(crate) enum Input {
     Transfer {
         group: GroupId,
         to: Option<StoreId>,
-        /// The leadership transfer only balances load, so skip a target that stepped down earlier because it
-        /// could not reach all voters.
+        /// Set if the leader transfer only serves load balancing. The transfer is then refused if its target
+        /// stepped down earlier because it could not reach all voters.
         offered: bool,
         answer: oneshot::Sender<Result<(), ControlError>>,
     },
@@ -194,7 +194,7 @@ pub(crate) enum Input {
     },
     /// Transfer all leaderships, because the store is about to stop.
     HandOver,
-    /// A component that all groups depend on, other than the log, has failed.
+    /// Fail the whole store, because a component that all groups depend on, other than the log, has failed.
     GiveUp,
 }
 
@@ -287,8 +287,9 @@ impl Shard {
                 n = self.inbox.recv_many(&mut inputs, ROUND_INPUTS_MAX) => if n == 0 { return },
                 () = &mut sleep, if armed.is_some() => armed = None,
             }
-            // Let runnable tasks add their inputs to this round. On an idle store there are none, and on a busy one
-            // the batches grow with the load.
+            // Yield, so that other runnable tasks can queue their inputs for this event-loop iteration. An
+            // idle store has no such tasks and loses no time, while on a busy store the batches grow with the
+            // load.
             yield_to_runtime().await;
             while inputs.len() < ROUND_INPUTS_MAX {
                 match self.inbox.try_recv() {
@@ -520,8 +521,8 @@ impl Shard {
         Self::finish_state_recovery(host, &self.snapshot_permit, index);
         if term > host.applied_term {
             host.applied_term = term;
-            // A command that was sent to a leader of an earlier term and is not applied by now never will be, so
-            // retry it.
+            // An entry of a later term has been applied. A command that was sent to a leader of an earlier
+            // term and is not applied by now never will be, so retry it.
             for (id, waiter) in host.shared.waiters.lock().iter_mut() {
                 if waiter.attempt.settled(term) {
                     host.arrived.push(*id);
@@ -599,9 +600,8 @@ fn transfer(host: &mut GroupHost, now: u64, to: Option<StoreId>) -> Result<(), C
         Some(store) => {
             let replica = peers_on(host, store).first().copied();
             let to = replica.ok_or(ControlError::TargetHasNoReplica { group, store })?;
-            // Reject a leader transfer to a lagging target. The group would accept no commands until the
-            // target had caught up, which flow control may slow down. A follower that keeps up has been sent
-            // every entry by now.
+            // Reject a leader transfer to a target that has not been sent every entry yet. The group would
+            // accept no commands until that target had caught up, which flow control may slow down.
             let next = host.core.last_index().next();
             let lacks = host.core.followers().find(|follower| follower.id == to);
             let lacks = lacks.map_or(0, |follower| next.0.saturating_sub(follower.next_index.0));

@@ -120,7 +120,8 @@ impl GroupShared {
         readers: impl IntoIterator<Item = oneshot::Sender<ReadResult>>,
     ) {
         let mut waiting = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
-        // `set_applied` takes this lock after storing the index, so checking under it cannot miss a wake-up.
+        // Read the applied index under the readers' lock. `set_applied` takes that lock after storing the
+        // index, so no wake-up can be missed.
         let applied = self.applied();
         if index <= applied {
             drop(waiting);

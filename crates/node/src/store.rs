@@ -45,7 +45,7 @@ pub struct Store {
 /// How a replica that is not in the log yet enters its group.
 #[derive(Clone, Copy)]
 enum Membership {
-    /// As one of the initial voters.
+    /// The replica is one of the group's initial voters.
     Initial,
     /// The replica joins an existing group, through a membership change on the group's leader.
     Joining,

@@ -50,7 +50,7 @@ async fn a_leader_with_a_full_disk_transfers_to_a_store_with_space() {
         leave(&cluster, at, 50 << 10);
         space_becomes(&cluster, at, Space::Low).await;
     }
-    // A command waits for the transfer and succeeds, on any store.
+    // A command that is proposed on any store waits for the leader transfer, and then succeeds.
     for at in 0..3 {
         let told = cluster.try_propose(at, format!("asked at {at}")).await;
         assert!(told.is_ok(), "asked at {at}: {told:?}");
@@ -129,7 +129,8 @@ async fn a_follower_with_a_nearly_full_disk_drops_appends_until_it_has_space() {
     cluster.stop().await;
 }
 
-/// The leader has space, so only its followers can tell it to stop. A put that they dropped would block the deletion.
+/// The leader's own disk has space, so it must learn from its followers that theirs are full, and reject
+/// puts. A put that the followers dropped would never commit, and would block the later deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_the_followers_disks_full_puts_are_rejected_and_deletions_commit() {
     let cluster = Cluster::start(3).await;
@@ -191,7 +192,8 @@ async fn a_leader_without_a_successor_steps_down_and_does_not_campaign_while_its
     let node = cluster.stores[leader].node.clone();
     let waiting = tokio::spawn(async move { node.propose(GROUP, "stuck".into()).await });
     until("the leader to step down", || async { (!leads(&cluster, leader)).then_some(()) }).await;
-    // No store can persist a vote, and the one that has detected its hang does not campaign.
+    // All disks hang, so no store can persist a vote. The former leader has detected its hang and does not
+    // campaign.
     tokio::time::sleep(5 * TIMER).await;
     let status = cluster.stores[leader].node.group_status(GROUP).await.expect("a replica");
     assert_eq!(status.core.term.0, began);
@@ -199,7 +201,7 @@ async fn a_leader_without_a_successor_steps_down_and_does_not_campaign_while_its
     for store in &cluster.stores {
         store.disk.hang(false);
     }
-    // The outcome of this command may be unknown, but the next one succeeds.
+    // The outcome of the command proposed during the hang may be unknown, but the next command succeeds.
     let _ = waiting.await.expect("no panic");
     cluster.propose(leader, "after it").await;
     cluster.stop().await;

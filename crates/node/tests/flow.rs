@@ -22,7 +22,8 @@ fn configure(mode: Mode) -> impl Fn(&mut NodeConfig) {
         config.flow = mode;
         config.flow_limits = LIMITS;
         config.flow_backlog = BacklogLimits { regular_bytes: 512 << 10, elastic_bytes: 256 << 10 };
-        // Use a timeout that is longer than a leader keeps forwarded commands in its wait queue.
+        // The proposal timeout must exceed the longest time that a leader keeps a forwarded command in its
+        // wait queue.
         config.propose_timeout = Duration::from_secs(8);
     }
 }
@@ -175,7 +176,8 @@ async fn elastic_work_waits_for_the_slowest_and_regular_work_does_not() {
         })
         .await;
         let stuck = cluster.stores[slow].applied.lock().unwrap_or_else(PoisonError::into_inner);
-        // Write more than the slow follower's backlog limit plus the tokens for low-priority writes.
+        // Write enough to block low-priority writes: more than the slow follower's backlog limit and its
+        // low-priority tokens together.
         let (here, elsewhere, regular) = tokio::join!(
             write_at_once(&cluster, leader, Class::Elastic, 160),
             write_at_once(&cluster, other, Class::Elastic, 16),
@@ -239,7 +241,7 @@ async fn the_apply_backlog_limit_applies_to_the_leader_too() {
         let done = told.iter().filter(|one| one.is_ok()).count();
         let wrong = told.iter().find(|one| !matches!(one, Ok(_) | Err(ProposeError::Overloaded { .. })));
         assert!(wrong.is_none(), "{mode:?}: {wrong:?}");
-        // The backlog limit of 512 KiB is 32 commands, and as many again may have been in flight.
+        // The backlog limit of 512 KiB admits 32 commands, and up to 32 more may have been in flight.
         assert!((16..=64).contains(&done), "{mode:?}: {done}");
         assert!(taken <= 64, "{mode:?}: {taken}");
         until("room", || async { write(&cluster, other, Class::Regular, 1).await[0].is_ok().then_some(()) })
@@ -267,7 +269,8 @@ async fn a_quiesced_leader_wakes_for_a_command_that_has_to_wait() {
     .await;
     until("silence", || async { node.group_status(GROUP).await.filter(|status| status.core.quiesced) }).await;
     let before = node.leadership(GROUP);
-    // The command may wait for longer than two election timeouts.
+    // This command may wait for tokens for longer than two election timeouts, and must not cause an election
+    // meanwhile.
     let told = write(&cluster, other, Class::Elastic, 1).await;
     assert!(matches!(told[..], [Err(ProposeError::Overloaded { .. })]), "{told:?}");
     assert_eq!(node.leadership(GROUP), before);
@@ -324,7 +327,8 @@ async fn commands_that_a_quorum_does_not_admit_are_rejected_and_not_applied() {
         // Every store applies exactly the commands that succeeded.
         write(&cluster, leader, Class::Regular, 1).await.remove(0).expect("there is room again");
         until("all stores", || async {
-            // The cluster's first command may have been proposed twice, and applied late.
+            // Do not count the cluster's start-up command, "first". It may have been proposed twice, and
+            // applied late.
             let count = |at| cluster.applied(at).iter().filter(|command| *command != "first").count();
             (0..5).all(|at| count(at) == done + 1).then_some(())
         })

@@ -88,7 +88,8 @@ async fn probes_follow_the_shortest_election_timer_through_the_log() {
     until_probes_follow(&node, 1000).await;
     change(&node, one, 2000).await;
     until_probes_follow(&node, 2000).await;
-    // A second group still has the default timeout.
+    // A second group opens with the default election timeout, which is shorter and so sets the probe
+    // interval.
     open(&node, two);
     until_probes_follow(&node, 1000).await;
     change(&node, two, 300).await;

@@ -79,11 +79,12 @@ async fn no_reads_are_served_if_all_replicas_have_lost_the_state() {
         Cluster::start_with(3, |config| config.read_timeout = std::time::Duration::from_secs(2)).await;
     cluster.propose(0, "before").await;
     until("all have it", || async { (0..3).all(|at| cluster.applied(at).len() >= 2).then_some(()) }).await;
-    // Retry: the first replica may recover before the last has discarded its state, or from a snapshot in flight.
+    // Repeat until all three replicas have lost their state at once. One replica may recover early, from a
+    // replica that has not discarded its state yet or from a snapshot in flight.
     until("all have lost it, and nobody answers", || async {
         let lose = |at: usize| cluster.stores[at].node.replace_state(GROUP, "a test");
         let _ = tokio::join!(lose(0), lose(1), lose(2));
-        // Until the state is discarded, reads are still served from it.
+        // Wait until each replica has discarded its state, because it serves reads until then.
         for at in 0..3 {
             let is_given_up =
                 || cluster.applied(at).is_empty() || cluster.stores[at].node.lost_states().is_empty();

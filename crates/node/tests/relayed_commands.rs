@@ -66,7 +66,7 @@ impl Inbound for Recorder {
     fn snapshot_sent(&self, _: StoreId, _: GroupId, _: ReplicaId, _: bool) {}
 }
 
-/// The log of a scripted store: entry n is at n - 1.
+/// The log of a store that the test simulates. The entry with log index n is at position n - 1.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<Entry>>>);
 
@@ -118,7 +118,8 @@ impl Scripted {
         );
     }
 
-    /// Appends one entry to its log, and replicates it, committed, as the leader of a term.
+    /// Acts as the leader of `term`: appends one entry to this simulated store's log, and sends it to the
+    /// real store as committed.
     fn append(&self, term: u64, id: EntryId, payload: Payload) {
         let mut log = self.log.0.lock().unwrap();
         let (prev_log_index, prev_log_term) =
@@ -319,7 +320,7 @@ async fn a_rejection_of_the_current_attempt_causes_a_retry() {
     fixture.two.answer(&first, ProposalOutcome::NotLeader { leader: None });
     let again = fixture.two.hear_proposal().await;
     assert_eq!((again.term, again.id), (first.term, first.id));
-    // A duplicate response refers to the first attempt, while the second is in flight.
+    // Repeat the rejection of the first attempt while the second is in flight. It must not cause a third.
     fixture.two.answer(&first, ProposalOutcome::NotLeader { leader: None });
     tokio::time::sleep(LONGER_THAN_RETRY).await;
     while let Ok(heard) = fixture.two.heard.try_recv() {
@@ -437,8 +438,8 @@ async fn a_command_in_progress_does_not_time_out() {
     fixture.stop().await;
 }
 
-/// If a live leader reports nothing about a command, it times out after two election timeouts, before
-/// `propose_timeout`.
+/// If a live leader reports nothing about a forwarded command, the command times out after two election
+/// timeouts, which is earlier than `propose_timeout`.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unanswered_command_times_out_after_two_election_timeouts() {
     let mut fixture = Fixture::with_timer(TIMEOUT, 400).await;
@@ -457,8 +458,8 @@ async fn an_unanswered_command_times_out_after_two_election_timeouts() {
     fixture.stop().await;
 }
 
-/// A leader reports a forwarded command that it accepted as in progress. Once it has said that it never
-/// received an attempt, it rejects that attempt if it arrives late.
+/// Asked about a forwarded command that it has accepted, a leader responds "in progress". Once it has
+/// responded that an attempt never arrived, it rejects a late copy of that attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_answers_status_queries_and_never_accepts_a_denied_attempt() {
     let mut fixture = Fixture::start(TIMEOUT).await;

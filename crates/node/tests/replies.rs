@@ -19,7 +19,7 @@ struct Echo {
     applied: LogIndex,
     /// Uses `prepare` and `publish` instead of `apply`.
     prepares: bool,
-    /// `apply` blocks until the sender is dropped.
+    /// If set, `apply` blocks until the test drops this channel's sender.
     gate: Option<Receiver<()>>,
 }
 

@@ -12,7 +12,7 @@ use pontoon_storage::LogStore;
 use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_transport::TransportConfig;
 
-/// A state machine that is durable whenever it is asked to be.
+/// A state machine that holds only its applied index, and reports it as durable at every sync.
 struct Counter(LogIndex);
 
 impl StateMachine for Counter {

@@ -105,7 +105,8 @@ async fn a_large_apply_backlog_does_not_block_other_groups() {
     });
     support::until("it is committed", || async { (committed(&node, QUIET).await > before).then_some(()) })
         .await;
-    // Once the shard has answered another request, it has passed the committed entry to the apply worker.
+    // Make one more round trip to the shard. Once it responds, it has passed the committed entry to the apply
+    // worker.
     committed(&node, QUIET).await;
     drop(go_on);
     proposed.await.expect("no panic").expect("applied");
@@ -136,7 +137,7 @@ async fn a_slow_state_machine_does_not_block_other_groups() {
         let node = node.clone();
         tokio::spawn(async move { node.propose(group, Bytes::new()).await })
     };
-    // The first entry is the leader's no-op.
+    // Wait for the state machine's first call, which applies the leader's no-op entry.
     begun(1).await;
     go_on.send(()).expect("it waits");
     open(&node, QUIET, &order, None).await;

@@ -26,7 +26,8 @@ const RUNS: usize = 5;
 
 fn main() {
     let entries = std::env::var("PONTOON_BENCH_ENTRIES").ok().and_then(|n| n.parse().ok()).unwrap_or(200_000);
-    // Measure an entry's allocations without consensus: its buffer, and the reference count of its first clone.
+    // Measure the baseline, the allocations that an entry needs without Raft: its buffer, and the reference
+    // count that its first clone allocates.
     let region = Region::new(ALLOCATOR);
     let entry = bytes::Bytes::from(command());
     let copies = [entry.clone(), entry.clone(), entry];

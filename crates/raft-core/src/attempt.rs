@@ -95,8 +95,8 @@ impl Attempt {
                 self.0 = None;
                 AttemptOutcome::HandOn
             }
-            // With these statuses, forwarding the command again immediately would not help, and its entry may
-            // have been appended before the error.
+            // Do not retry after these statuses. An immediate retry would not help, and after some of them
+            // the command may already be in the log.
             CommandStatus::BadPrerequisite
             | CommandStatus::Overloaded
             | CommandStatus::Shutdown

@@ -113,8 +113,8 @@ impl Raft {
 
     pub(crate) fn other_voters(&self) -> Vec<ReplicaId> {
         if self.met_doubt || self.doubt.is_some() {
-            // If a voter may have lost its log tail, the election may need the votes of all voters of every
-            // uncommitted configuration (`doubt.rs`), so ask them all.
+            // If a voter may have lost its log tail, the election may have to be unanimous (`doubt.rs`). So
+            // ask every voter of the last committed configuration and of all later ones.
             return self.log.voters_until_commit().into_iter().filter(|id| *id != self.id()).collect();
         }
         let configuration = self.log.configuration();

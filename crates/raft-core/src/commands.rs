@@ -70,8 +70,8 @@ fn last_command(entries: &[Entry]) -> Option<EntryId> {
     entries.iter().rev().find(|entry| matches!(entry.payload, Payload::Command(_))).map(|entry| entry.id)
 }
 
-/// Searches the log backwards for its last command, in doubling steps, so that finding a recent one reads
-/// little.
+/// Searches the log backwards for its last command. The window doubles at each step, so finding a recent
+/// command reads few entries.
 fn search(log: &Log, view: &dyn LogView) -> EntryId {
     let first = log.first();
     let (mut end, mut step) = (log.handed().next(), 16);

@@ -117,8 +117,8 @@ impl Raft {
         let first = leader.first_index;
         for (id, VoteResponse { doubt, .. }) in &election.votes {
             if let (Some(doubt), Some(progress)) = (doubt, leader.followers.get_mut(id)) {
-                // A voter that may have lost its log tail recovers once it has an entry that was appended
-                // after it reported that. The term's first entry is such an entry.
+                // This voter reported in its vote that it may have lost its log tail. It has recovered once
+                // it has an entry that was appended after that report, such as this term's first entry.
                 progress.doubt =
                     Some(FollowerDoubt { id: *doubt, settles_at: Some(first), unanimous, since });
             }

@@ -101,7 +101,8 @@ impl Raft {
         let empty = entries.is_empty();
         let commit = self.log.commit();
         let matched = if prev_log_index < commit {
-            // The leader's log contains every locally committed entry (thesis 3.6.3), so only later entries are new.
+            // The append starts below this replica's commit index. The leader has every committed entry
+            // (thesis 3.6.3), so the logs match up to that index, and only later entries are new.
             let end = entries.last().map_or(prev_log_index, |entry| entry.index);
             let known = entries.iter().take_while(|entry| entry.index <= commit).count();
             for entry in &entries[..known] {
@@ -114,7 +115,8 @@ impl Raft {
             self.append_all(view, entries.into_iter())?;
             end
         } else {
-            // Hint at the last index where the logs may match, for one round trip per conflicting term (thesis 3.5).
+            // Reject the append, with a hint of the last index at which the logs may match. The leader then
+            // needs only one round trip per conflicting term to find the match (thesis 3.5).
             let (hint_index, hint_term) = self.log.terms.last_at_most(prev_log_index, prev_log_term);
             let reply = AppendReply::Rejected {
                 prev_log_index,
@@ -131,9 +133,9 @@ impl Raft {
             self.after_commit();
         }
         let RoleState::Follower(follower) = &mut self.role else { return Ok(()) };
-        // An empty append that advanced the commit index, at an already acknowledged position, was only a commit
-        // notification and needs no response. If the earlier acknowledgement was lost, the leader probes again; that
-        // probe does not advance the commit index, so it gets a response.
+        // Do not respond to a pure commit notification: an empty append that advances the commit index at a
+        // position that is already acknowledged. If that acknowledgement was lost, the leader probes again.
+        // The probe does not advance the commit index, so it gets a response.
         let acknowledged = matched <= follower.acknowledged;
         follower.acknowledged = follower.acknowledged.max(matched);
         if !(empty && rose && acknowledged) {
@@ -241,7 +243,7 @@ impl Raft {
         let index = snapshot.index;
         let accepted = |match_index| Body::AppendReply(AppendReply::Accepted { match_index });
         if index <= self.log.commit() {
-            // Stale: the snapshot is already committed here.
+            // The snapshot is stale, because this replica has already committed its last entry.
             return self.send(from, accepted(self.log.commit()));
         }
         if self.log.terms.term(index) == Some(snapshot.term) {

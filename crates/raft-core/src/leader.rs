@@ -55,15 +55,15 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Records protocol activity, such as a follower's response. Restarts the idle timeout for quiescing if
-    /// it is running, and marks that there may be messages to send.
+    /// Records protocol activity, such as a follower's response, and marks that there may be messages to
+    /// send. Restarts the idle timer after which the group quiesces, but only if that timer is running.
     pub(crate) fn touched(&mut self, now: u64) {
         self.busy_at = self.busy_at.map(|_| now);
         self.dirty = true;
     }
 
-    /// Records a client request. Starts or restarts the idle timeout for quiescing, because more requests may
-    /// follow, and marks that there may be messages to send.
+    /// Records a client request, and marks that there may be messages to send. Starts or restarts the idle
+    /// timer after which the group quiesces, because more requests may follow.
     pub(crate) fn asked(&mut self, now: u64) {
         self.busy_at = Some(now);
         self.dirty = true;

@@ -41,8 +41,8 @@ const ROUNDS_MAX: usize = 64;
 pub(crate) struct Lease {
     /// The sequence number and creation time of recent heartbeat rounds.
     rounds: VecDeque<(u64, u64)>,
-    /// The log index of the election timeout setting under which the followers' heartbeat acknowledgements
-    /// were collected. They no longer support the lease once a later setting is committed.
+    /// The log index of the entry that set the election timeout on which this lease is based. Once a later
+    /// change of the timeout commits, the heartbeat acknowledgements collected so far no longer count.
     timer_index: LogIndex,
     /// Set once this leader has sent TimeoutNow for a leader transfer. Voters grant votes in that election
     /// despite the lease, so the lease is no longer valid.

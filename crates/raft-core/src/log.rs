@@ -89,8 +89,8 @@ impl TermRuns {
     pub(crate) fn compact(&mut self, base: LogIndex) {
         let Some(term) = self.term(base) else { return };
         let after = self.runs.partition_point(|(first, _)| *first <= base);
-        // Drop the runs (ranges of entries with one term) before the one that contains `base`. That run is
-        // dropped too if it ends at `base`.
+        // A run is a range of entries with one term. Drop the runs before the one that contains `base`, and
+        // that run too if it ends at `base`.
         let keep_from = after.saturating_sub(1);
         self.runs.drain(..keep_from);
         if after > 0 {

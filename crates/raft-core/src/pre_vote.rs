@@ -40,10 +40,10 @@ impl Raft {
             if !protects && !self.is_up_to_date(&request) {
                 self.campaign_soon();
             }
-            // A rejected pre-vote can show that the sender is cut off from the leader (`stand_in.rs`), but
-            // only if the sender's term is current. A sender with an older term adopts the current one from
-            // this response, and its next pre-vote counts. If it never does, it cannot receive from this
-            // replica either.
+            // A pre-vote that this replica rejects can show that its sender is cut off from the leader
+            // (`stand_in.rs`). Ignore a sender with an outdated term: it learns the current term from this
+            // response and tries again. If its term stays outdated, it cannot receive from this replica
+            // either, so moving the leadership here would not help it.
             if term > self.term() {
                 self.handle_partition_report(from);
             }

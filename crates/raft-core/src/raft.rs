@@ -77,8 +77,8 @@ pub(crate) struct Raft {
     pub(crate) last_command: LastCommand,
     /// Truncated commands whose outcome is still unknown. `None` after `Group::ignore_overwritten`.
     pub(crate) overwritten: Option<Overwritten>,
-    /// With leader leases, the start of the period in which this replica must not vote or campaign: its last
-    /// contact with a leader of any term, or else its own start.
+    /// With leader leases, the start of the period in which this replica must not vote or campaign. That is
+    /// the time of its last contact with a leader of any term, or its start-up time if it has had none.
     pub(crate) bound_since: Option<u64>,
     /// Whether short leases are enabled. The replica then withholds its vote for `VOTE_SUPPRESSION_MS` after
     /// a leader's message, instead of for the election timeout.

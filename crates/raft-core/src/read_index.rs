@@ -20,9 +20,9 @@ use crate::types::{LogIndex, ReplicaId};
 const REMOTE_READS_MAX: usize = 4096;
 
 /// A leader answers a follower's ReadIndex request without a heartbeat round only while at most this many
-/// bytes are in flight to that follower. The follower needs the leader's commit index to serve the read. With
-/// more in flight, an append that carries it would queue behind too much data, so a heartbeat has to deliver
-/// it.
+/// bytes are in flight to that follower. The follower also needs the leader's commit index to serve the read.
+/// Above this limit, an append with the commit index would queue behind too much data, so a heartbeat has to
+/// deliver the index.
 const FAST_PATH_INFLIGHT_BYTES_MAX: u64 = 128 << 10;
 
 /// A pending read at the leader.
@@ -149,8 +149,8 @@ impl FollowerReads {
         self.asked.as_ref().map(|asked| asked.ask_again_at.min(asked.give_up_at))
     }
 
-    /// The time `millis` before the follower's outstanding ReadIndex request times out, if there is such a
-    /// request.
+    /// Returns the deadline of the follower's outstanding ReadIndex request minus `millis`, or `None` if no
+    /// request is outstanding.
     pub(crate) fn before_timeout(&self, millis: u64) -> Option<u64> {
         self.asked.as_ref().map(|asked| asked.give_up_at.saturating_sub(millis))
     }
@@ -217,7 +217,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Serves waiting reads under the leader lease, or starts a heartbeat round to confirm them. Either waits
+    /// Serves waiting reads under the leader lease, or starts a heartbeat round to confirm them. Does neither
     /// until the leader has committed an entry in its term, because until then its commit index may be stale
     /// (thesis 6.4, step 1).
     pub(crate) fn start_read_round(&mut self) {

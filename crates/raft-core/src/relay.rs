@@ -41,8 +41,8 @@ use crate::types::{EntryId, Term};
 pub const GAPS_MAX: u64 = 1 << 17;
 
 /// The maximum number of rejected forwarding attempts that the leader's deduplication state (`Ledger`)
-/// remembers. It must cover all rejections since the forwarding store's oldest pending attempt, at a few
-/// hundred thousand per second.
+/// remembers. A rejection is kept until all of the sender's older attempts have finished, and a few hundred
+/// thousand can accumulate per second.
 const REJECTIONS_MAX: usize = 1 << 20;
 
 /// The sequence number of one forwarding attempt, with the sender's lowest pending number.
@@ -205,8 +205,8 @@ impl Verdict {
 /// term.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    /// The term whose forwarded commands this ledger tracks. Until the first command arrives after a restart
-    /// (`blank`), it is the last term before the restart, about which the ledger knows nothing.
+    /// The term for which this ledger records forwarded commands. After a restart and until the first command
+    /// arrives (`blank`), it is the last term before the restart, whose records were lost.
     term: Term,
     /// Whether no forwarded command has arrived since this store restarted. Any commands of `term` then
     /// arrived before the restart, and are not recorded here.
@@ -257,8 +257,8 @@ impl Ledger {
             return Verdict::Silent;
         }
         if self.blank || term > self.term {
-            // Start the new term with empty deduplication state. The message's `floor`, the sender's lowest
-            // pending sequence number, then excludes the forwarding attempts that have already finished.
+            // Reset the deduplication state for the new term. The code below then skips the sender's finished
+            // attempts, which are those below the `floor` in its message.
             *self = Self { blank: false, ..Self::after(term) };
         }
         if floor > self.floor {
@@ -416,8 +416,8 @@ mod tests {
                 }
                 1 => {
                     now += T;
-                    // The forwarding store stops waiting for rejected attempts (a retry is a new attempt) and
-                    // for some of the accepted ones.
+                    // The forwarding store no longer waits for a rejected attempt, because a retry gets a new
+                    // number. It also stops waiting for every third command once the leader has accepted it.
                     let open = |id: EntryId, number| {
                         !denied.contains(&number) && (!id.0.is_multiple_of(3) || !taken.contains(&number))
                     };
@@ -465,8 +465,8 @@ mod tests {
     /// Regression cases from the property test.
     #[test]
     fn property_test_regressions() {
-        // A forwarding attempt below the sender's lowest pending sequence number must not be reported as "in
-        // progress" if the leader never accepted it.
+        // The leader must not report a forwarding attempt that it never accepted as "in progress", even if
+        // the attempt's number is below the sender's lowest pending one (the floor).
         let below_the_floor: [Step; 9] = [
             (0, 0),
             (0, 0),

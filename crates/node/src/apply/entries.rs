@@ -96,7 +96,8 @@ impl Applying {
         let entries = match self.log.entries(group, next..range.end, APPLY_BYTES_MAX) {
             Ok(entries) => entries,
             Err(LogReadError::Compacted { first, .. }) => {
-                // A snapshot replaced the log while this work was queued; `Activate` follows.
+                // A snapshot replaced the log while these entries were queued. Skip them: a later
+                // `Work::Activate` installs the snapshot's state.
                 tracing::debug!(%group, %next, %first, "entries were replaced by a snapshot");
                 return Ok(None);
             }

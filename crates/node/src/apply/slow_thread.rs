@@ -38,14 +38,15 @@ impl SlowCallCounter {
     }
 }
 
-/// A slow state machine runs on a second thread, of normal priority, while its committed entries wait longer than this.
-/// Its linearizable reads and lease renewals wait for those entries, and the group's other stores keep adding more.
+/// If a slow state machine's committed entries wait longer than this, it moves from the low-priority thread
+/// to one of normal priority. Its linearizable reads and lease renewals wait for those entries, and the
+/// group's other stores keep adding more.
 const LAG_MAX: Duration = Duration::from_millis(100);
 
 /// Measures how long a group's committed entries wait to be applied, by following one entry at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ApplyLag {
-    /// The end of the backlog when the measurement began, and that time.
+    /// The running measurement, as (the log index at which the backlog ended when it began, its start time).
     sample: Option<(LogIndex, Instant)>,
     was_lagging: bool,
 }
@@ -56,7 +57,8 @@ impl ApplyLag {
         let is_late = |since: Instant| now.saturating_duration_since(since) > LAG_MAX;
         match self.sample {
             Some((end, since)) if backlog.start < end => self.was_lagging |= is_late(since),
-            // A finished sample can only end the lag, because its age includes any time that the group was idle.
+            // The measured entries have been applied. Their delay may include time in which the group was
+            // idle, so use it only to clear the lagging flag, never to set it.
             sample => {
                 self.was_lagging &= sample.is_some_and(|(_, since)| is_late(since));
                 self.sample = Some((backlog.end, now));
@@ -66,8 +68,8 @@ impl ApplyLag {
     }
 }
 
-/// A job for the slow-apply thread: a state machine, the index range of which it applies the first batch, and
-/// the queue of the worker to return it to.
+/// A job for the slow-apply thread: apply the first batch of a range of entries to a state machine, then
+/// return the state machine to its worker's queue.
 pub(super) struct Offloaded {
     pub(super) applier: Box<Applier>,
     pub(super) range: Range<LogIndex>,

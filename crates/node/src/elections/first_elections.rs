@@ -98,8 +98,8 @@ impl FirstElections {
         } else {
             self.others.push_back(group);
         }
-        // Delay the elections of groups that another store should lead. That store needs as long to start as
-        // this one, plus the time for its elections.
+        // Delay the elections of groups that another store should lead, to give that store time to start and
+        // to hold those elections itself.
         let timers = if is_first.is_some() { NEW_GROUP_DELAY_TIMERS } else { ELECTION_DEADLINE_TIMERS };
         self.others_at = self.others_at.max(now + timers * core.election_timer_ms());
     }
@@ -115,8 +115,8 @@ impl FirstElections {
         if group == META_GROUP { self.own.push_front(group) } else { self.own.push_back(group) }
     }
 
-    /// Makes the next check for elections to start due immediately, because another store has become
-    /// reachable.
+    /// Makes the shard check immediately whether it can start more elections. Called when another store has
+    /// become reachable.
     pub(crate) fn poll_now(&mut self) {
         self.at = 0;
     }
@@ -199,8 +199,8 @@ impl EarlyVotes {
             return;
         }
         if now > self.at + EARLY_VOTE_TTL_MS || self.requests.len() >= EARLY_GROUPS_MAX {
-            // No vote request has arrived for a while, so the buffered ones are for replicas that will not be
-            // opened.
+            // Discard all buffered vote requests if the buffer is full, or if none has arrived for a while.
+            // In the second case, their replicas will not be opened.
             self.requests = GroupMap::default();
         }
         self.at = now;

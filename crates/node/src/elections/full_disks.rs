@@ -19,16 +19,18 @@ use pontoon_storage::{GroupLog, Space};
 
 use super::first_elections::has_quorum;
 
-/// The allowance is the log store's reserve of free space divided by this: 8 MiB by default. That is a quarter of what is
-/// free when a disk becomes almost full, and fits into the preallocated journal segment.
+/// A follower whose disk is almost full still accepts some appends, up to the log store's free-space reserve
+/// divided by this: 8 MiB by default. That is a quarter of the space that is free by then, and fits into the
+/// preallocated journal segment.
 const RESERVE_DIVISOR: u64 = 8;
 
-/// The peers whose disks are almost full, and this store's allowance. All shards share it.
+/// Tracks which peers' disks are almost full, and how many bytes of appends this store still accepts while
+/// its own disk is (its allowance). All shards share it.
 #[derive(Debug)]
 pub(crate) struct FullDisks {
     peers: Mutex<BTreeSet<StoreId>>,
     allowance_bytes: u64,
-    /// The bytes accepted since this store's disk became almost full.
+    /// The bytes of appended entries that this store has accepted since its disk became almost full.
     accepted_bytes: AtomicU64,
 }
 
@@ -57,14 +59,15 @@ impl FullDisks {
         (!full.is_disjoint(linked)).then(|| linked - &full)
     }
 
-    /// Restores the allowance if this store's disk has space again.
+    /// Resets the count of bytes accepted on an almost full disk, once this store's disk has space again.
     pub(crate) fn note_space(&self, space: Space) {
         if space != Space::AlmostNone && self.accepted_bytes.load(Ordering::Relaxed) > 0 {
             self.accepted_bytes.store(0, Ordering::Relaxed);
         }
     }
 
-    /// Takes `bytes` from the allowance. Returns false, and takes nothing, if too little is left.
+    /// Counts `bytes` against the limit on appends that an almost full disk still accepts. Returns `false`,
+    /// and counts nothing, if they would exceed it.
     pub(crate) fn take_allowance(&self, bytes: u64) -> bool {
         let add = |accepted: u64| Some(accepted + bytes).filter(|sum| *sum <= self.allowance_bytes);
         self.accepted_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()

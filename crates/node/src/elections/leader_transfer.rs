@@ -35,7 +35,7 @@ static REFUSED: LogDigest =
 const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 
 /// A leader whose disk is full still accepts commands that free space, such as deletes. They take space in
-/// the log too, so it accepts only this many bytes of them between two searches for a successor.
+/// the log too, so it accepts only this many bytes of them between two attempts to find another leader.
 const ADMITTED_BYTES_MAX: u32 = 1 << 20;
 
 /// The approximate bytes that a command takes in the Raft log in addition to its data.
@@ -60,7 +60,8 @@ impl Admission {
         admits
     }
 
-    /// Returns the log bytes of an entry, or 0 if a store with a nearly full disk accepts it anyway.
+    /// Returns the bytes that an entry takes in the log. Returns 0 for entries that a store accepts even with
+    /// a nearly full disk, such as commands that free space.
     fn space_needed(&self, entry: &Entry) -> u64 {
         match &entry.payload {
             Payload::Command(command) if !self.commands.includes(command) => {
@@ -105,7 +106,8 @@ impl DiskHealth {
             Body::AppendEntries(append) if self.space == Space::AlmostNone => {
                 let Entries::Inline(entries) = &append.entries else { return false };
                 let bytes: u64 = entries.iter().map(|entry| admission.space_needed(entry)).sum();
-                // If the leader has committed entries that this replica lacks, the quorum does not depend on it.
+                // If the leader has committed entries that this replica lacks, the quorum does not depend on
+                // this replica, so it can drop the append without blocking the group.
                 let is_lagging = append.leader_commit > core.last_index();
                 bytes > 0 && (is_lagging || !full_disks.take_allowance(bytes))
             }
@@ -181,8 +183,9 @@ impl HandOver {
     }
 
     /// Transfers leadership to another voter if this replica leads and either lacks disk space or has `lost`
-    /// its state (`repair/lost_state.rs`). Called each time the shard processes the group. `quorum_is_full` means that
-    /// no leader could commit a command that needs space, so a full disk is no reason for a transfer.
+    /// its state (`repair/lost_state.rs`). Called each time the shard processes the group. `quorum_is_full`
+    /// means that every quorum includes a store with a full disk. Another leader could then commit no more
+    /// than this one, so lack of space causes no transfer.
     pub(crate) fn find_successor(
         &mut self,
         core: &mut Group<GroupLog>,

@@ -3,7 +3,7 @@
 //! operation may crash at any step. To test that, it can be armed to abort right before or right after a
 //! step.
 //!
-//! Steps marked "Registry" are changes to the registry, the Raft group that holds the cluster's metadata.
+//! Many steps are changes to the registry, the Raft group that holds the cluster's metadata.
 //! [`DriverStep::of`] matches exhaustively, so a new registry change must be given a step. Local steps are
 //! wrapped in `Failures::around` where they run.
 
@@ -36,44 +36,44 @@ macro_rules! steps {
 }
 
 steps! {
-    /// Registry: a store announces its addresses.
+    /// The registry records the addresses that a store announces.
     AnnounceStore = "announce-store",
-    /// Registry: a new store is admitted.
+    /// The registry admits a new store to the cluster.
     AddStore = "add-store",
-    /// Registry: an id is reserved for a future store (etcd's `MemberAdd`).
+    /// The registry reserves an id for a future store (etcd's `MemberAdd`).
     ReserveStore = "reserve-store",
-    /// Registry: a non-voting store is allowed to vote (etcd's `MemberPromote`).
+    /// The registry allows a non-voting store to vote (etcd's `MemberPromote`).
     PromoteStore = "promote-store",
-    /// Registry: the address of a stopped store is changed (etcd's `MemberUpdate`).
+    /// The registry changes the address of a stopped store (etcd's `MemberUpdate`).
     ReaddressStore = "readdress-store",
-    /// Registry: a store asks to leave.
+    /// The registry records a store's request to leave the cluster.
     LeaveStore = "leave-store",
-    /// Registry: an administrator forcibly removes (kicks) a store.
+    /// The registry records that an administrator forcibly removes (kicks) a store.
     KickStore = "kick-store",
-    /// Registry: a store without replicas is deleted.
+    /// The registry deletes the record of a departing store that has no replicas left.
     ForgetStore = "forget-store",
-    /// Registry: a group is created.
+    /// The registry records the creation of a group.
     CreateGroup = "create-group",
-    /// Registry: a group is deleted.
+    /// The registry records the deletion of a group.
     DeleteGroup = "delete-group",
-    /// Registry: a group is soft-deleted.
+    /// The registry marks a group as soft-deleted.
     RetireGroup = "retire-group",
-    /// Registry: a soft-deleted group is restored.
+    /// The registry restores a soft-deleted group.
     UndeleteGroup = "undelete-group",
-    /// Registry: a new replica is requested.
+    /// The registry records a request to add a replica to a group.
     PlaceReplica = "place-replica",
-    /// Registry: a requested replica is recorded as added to its group.
+    /// The registry records that a requested replica has been added to its group.
     ReplicaPlaced = "replica-placed",
-    /// Registry: a learner's promotion is requested.
+    /// The registry records a request to promote a learner.
     PromoteReplica = "promote-replica",
-    /// Registry: a replica's removal is requested.
+    /// The registry records a request to remove a replica.
     RemoveReplica = "remove-replica",
-    /// Registry: a replica has been removed from its group.
+    /// The registry records that a replica has been removed from its group.
     ReplicaRemoved = "replica-removed",
-    /// Registry: a recovery is recorded.
+    /// The registry records a completed recovery from quorum loss.
     RecordRecovery = "record-recovery",
-    /// Registry: the signing secret is rotated. Stores use it to sign a client's identity when they forward
-    /// its request.
+    /// The registry rotates the secret with which stores sign a client's identity when they forward its
+    /// request.
     ReplaceVouchSecret = "replace-vouch-secret",
     /// A group's leader is asked to add a replica.
     AskToAdd = "ask-to-add",
@@ -81,11 +81,14 @@ steps! {
     AskToRemove = "ask-to-remove",
     /// A leaving store transfers a group's leadership.
     HandOver = "hand-over",
-    /// A leader appends the configuration with a new learner. The `after` point follows its commit.
+    /// A leader appends the configuration entry that adds a learner. A crash "after" this step happens once
+    /// the entry has committed.
     LearnerEntry = "learner-entry",
-    /// A leader appends the configuration that promotes the learner. The `after` point follows its commit.
+    /// A leader appends the configuration entry that promotes a learner. A crash "after" this step happens
+    /// once the entry has committed.
     VoterEntry = "voter-entry",
-    /// A leader appends the configuration without a replica. The `after` point follows its commit.
+    /// A leader appends the configuration entry that removes a replica. A crash "after" this step happens
+    /// once the entry has committed.
     RemovalEntry = "removal-entry",
     /// A store opens a replica, and creates its log and state.
     OpenReplica = "open-replica",
@@ -114,10 +117,11 @@ steps! {
     NoteRecovery = "note-recovery",
     /// A restore from a backup creates or takes over its target keyspace, before sending data.
     ClaimKeyspace = "claim-keyspace",
-    /// A restore writes the backup's data into its keyspace. At the `after` point, the keyspace serves
-    /// requests.
+    /// A restore writes the backup's data into its keyspace. A crash "after" this step happens once the
+    /// keyspace serves requests.
     FillKeyspace = "fill-keyspace",
-    /// A backup saves one group. At the `after` point, the backup has recorded that group as saved.
+    /// A backup saves one group. A crash "after" this step happens once the backup has recorded that group as
+    /// saved.
     SaveGroup = "save-group",
     /// A backup writes the manifest that completes it.
     WriteManifest = "write-manifest",

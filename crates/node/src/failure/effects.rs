@@ -139,7 +139,8 @@ impl Failures {
         }
     }
 
-    /// The hook before a membership change: records the current configuration.
+    /// The failure injection hook that runs before a membership change. Records the current configuration, so
+    /// that the change's step can be identified later.
     pub(crate) fn asked_to_change(&self, host: &mut GroupHost) {
         if self.allowed() && host.failure_members.is_none() {
             let before = host.core.configuration().clone();
@@ -162,8 +163,9 @@ impl Failures {
         }
     }
 
-    /// The hook before messages are sent. For a group that this store leads, `relayed_upto` returns the index of the
-    /// last forwarded command. Returns the summary that [`Self::sent`] needs.
+    /// The failure injection hook that runs before messages are sent. Returns a summary of them for
+    /// [`Self::sent`]. For a group that this store leads, `relayed_upto` gives the log index of the last
+    /// command that another store forwarded.
     pub(crate) fn sends(
         &self,
         messages: &[OutboundMessage],
@@ -230,7 +232,7 @@ fn step_of(before: &Configuration, new: &Configuration) -> Option<DriverStep> {
 /// A summary of the messages that one event-loop iteration sends to one store, used to choose a crash point.
 #[derive(Debug, Default)]
 pub(crate) struct Sends {
-    /// The groups that send entries.
+    /// The groups whose outgoing messages carry log entries.
     pub(crate) entries: Vec<GroupId>,
     /// Whether one of the outgoing messages announces that a command which another store forwarded has
     /// committed.

@@ -45,7 +45,8 @@ pub(crate) struct WaitQueue {
     budgets: PerClass<Arc<Budget>>,
     /// The wait queue's capacity for large commands of the regular (client write) class.
     large: Arc<Budget>,
-    /// The time since which small regular commands have waited continuously. Meaningless while none waits.
+    /// The time at which the queue of small regular (client) commands last became non-empty. Meaningless
+    /// while that queue is empty.
     since: AtomicU64,
 }
 

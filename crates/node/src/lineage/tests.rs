@@ -125,8 +125,8 @@ fn an_older_copy_is_rejected_by_its_start_counter_or_log_position() {
     peer.reached(X, 40);
     let (is_final, reason) = refusal(&peer, claim(5, 4, 0xb, 39, 40));
     assert!(is_final && reason.contains("ended with batch 39") && reason.contains("batch 40"), "{reason}");
-    // After the peer restarts, the store's next handshake tells it the log position again, and the peer
-    // persists it.
+    // A restarted peer has forgotten the store's durable log position. It learns the position from the
+    // store's next handshake, and persists it.
     drop(peer);
     let peer = begin(&disk);
     assert_eq!(peer.admit(X, claim(5, 3, 0xa, 10, 41)), Ok(()));
@@ -155,8 +155,8 @@ async fn a_peers_log_position_is_persisted_when_its_connection_is_lost() {
     assert!(refusal(&begin(&cut), claim(5, 4, 0xb, 39, 40)).0);
 }
 
-/// A copied directory that one store accepts and another rejects has never voted or acknowledged, so both
-/// stores must still accept the real directory.
+/// Suppose that one peer accepts the handshake of a copied data directory and another rejects it. The copy
+/// has then never voted or acknowledged, so both peers must still accept the original directory.
 #[test]
 fn a_handshake_alone_does_not_change_the_record() {
     let disk = MemoryDisk::new();

@@ -93,7 +93,8 @@ pub mod meta_command {
         /// Makes a group closed (private) or open (public).
         #[prost(message, tag = "35")]
         CloseGroup(CloseGroup),
-        /// Adds or revokes certificates of a keyspace. This and the next two need [`pontoon_transport::FEATURE_CREDENTIALS`].
+        /// Adds or revokes certificates of a keyspace. This command, `AddJoinToken` and `UseJoinToken` need
+        /// [`pontoon_transport::FEATURE_CREDENTIALS`].
         #[prost(message, tag = "36")]
         PutCertificates(super::super::PutCertificates),
         /// Adds a token that lets one store join. Its `operator` is the admin that created it.
@@ -102,8 +103,9 @@ pub mod meta_command {
         /// Marks a single-use join token as used by one joining store.
         #[prost(message, tag = "38")]
         UseJoinToken(super::super::UseJoinToken),
-        /// A store reports its zone, free space and load, from which replicas are placed. This command and
-        /// the next three need [`pontoon_transport::FEATURE_PLACEMENT`] on every store.
+        /// Records a store's zone, free space and load, which guide replica placement. This command,
+        /// `DrainStore`, `ConfigureGroup` and `CreatePlaced` need [`pontoon_transport::FEATURE_PLACEMENT`] on
+        /// every store.
         #[prost(message, tag = "50")]
         ReportSite(ReportSite),
         /// Starts or ends the drain of a store.
@@ -132,10 +134,10 @@ pub mod meta_command {
     /// A store reports its zone, free space and load, from which replicas are placed.
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct ReportSite {
-        /// The store.
+        /// The id of the reporting store.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
-        /// Replaces the store's last report.
+        /// The store's zone, free space and load. They replace its last report.
         #[prost(message, required, tag = "2")]
         pub site: super::super::Site,
     }
@@ -143,7 +145,7 @@ pub mod meta_command {
     /// Starts or ends the drain of a store.
     #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
     pub struct DrainStore {
-        /// The store.
+        /// The id of the store whose drain starts or ends.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
         /// Ends the store's drain (moving its replicas and leaderships away) instead of starting it.
@@ -172,7 +174,8 @@ pub mod meta_command {
         /// An encoded [`MetaCommand`](super::MetaCommand) that creates a group.
         #[prost(bytes = "vec", tag = "1")]
         pub command: Vec<u8>,
-        /// The stores that the proposing store did not reach. Liveness is part of the command so that applying it is deterministic.
+        /// The stores that the proposing store could not reach. The command carries this list so that every
+        /// replica that applies it picks the same stores.
         #[prost(fixed64, repeated, tag = "2")]
         pub unreachable: Vec<u64>,
     }
@@ -265,7 +268,8 @@ pub mod meta_command {
         /// The kind of state that the group replicates.
         #[prost(enumeration = "super::super::GroupKind", tag = "2")]
         pub kind: i32,
-        /// The exact number of voters. If it is 0, `wished` applies instead.
+        /// The exact number of voters of the new group. If it is 0, the target count in `wished` applies
+        /// instead.
         #[prost(uint32, tag = "3")]
         pub replicas: u32,
         /// The target number of voters, reached once there are enough stores; 0 means as many as there are
@@ -275,7 +279,7 @@ pub mod meta_command {
     }
 
     impl CreateGroup {
-        /// The number of voters asked for; `usize::MAX` stands for every store.
+        /// Returns the number of voters requested for the new group; `usize::MAX` means one on every store.
         pub(in crate::meta) fn voters(&self) -> usize {
             match (self.replicas, self.wished) {
                 (0, 0) => usize::MAX,
@@ -323,7 +327,7 @@ pub mod meta_command {
     /// Creates a group with limits.
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct CreateGroupWithin {
-        /// The group.
+        /// The name, kind and voter count of the group to create.
         #[prost(message, required, tag = "1")]
         pub create: CreateGroup,
         /// The new group's initial quotas and rate limits.
@@ -345,7 +349,7 @@ pub mod meta_command {
     /// Starts removing a store, which either leaves voluntarily or is forcibly removed (kicked).
     #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
     pub struct RemoveStore {
-        /// The store.
+        /// The id of the store to remove.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
         /// Whether the store is forcibly removed (kicked) rather than leaving voluntarily.
@@ -356,7 +360,7 @@ pub mod meta_command {
     /// Completes the removal of a store.
     #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
     pub struct ForgetStore {
-        /// The store.
+        /// The id of the store whose removal is completed.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
     }
@@ -364,7 +368,7 @@ pub mod meta_command {
     /// Makes a learner store eligible to vote.
     #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
     pub struct PromoteStore {
-        /// The store.
+        /// The id of the learner store to promote.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
     }
@@ -372,7 +376,7 @@ pub mod meta_command {
     /// Changes a store's peer address.
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub struct ReaddressStore {
-        /// The store.
+        /// The id of the store whose address changes.
         #[prost(fixed64, tag = "1")]
         pub store: u64,
         /// The new address at which other stores reach the store.

@@ -30,7 +30,7 @@ pub struct PutCertificates {
     /// The keyspace's id.
     #[prost(uint64, tag = "1")]
     pub group: u64,
-    /// The certificates. Their own `group` is ignored.
+    /// The certificates to add or revoke. The `group` field of each record is ignored.
     #[prost(message, repeated, tag = "2")]
     pub records: Vec<CertificateRecord>,
     /// The certificates are being restored from a backup. They are then accepted even if another keyspace has
@@ -157,7 +157,8 @@ impl Registry {
             return Err(MetaReply::refused("this certificate's key is revoked; issue a new certificate"));
         }
         for other in same_key.iter().filter(|other| other.group != record.group && !from_backup) {
-            // Adding a revoked CA again is deliberate, and lifts the revocation.
+            // Only a CA can reach this point with a revoked key. Adding it again counts as a deliberate
+            // request to lift its revocation.
             if was_revoked {
                 credentials.remove(other.group, &key);
             } else if let Some(keyspace) = self.groups.get(&other.group).filter(|it| it.retired.is_none()) {

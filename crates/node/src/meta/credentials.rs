@@ -52,7 +52,8 @@ pub struct JoinTokenRecord {
 pub struct Credentials {
     /// The certificates, keyed by group id and the SHA-256 of the public key.
     records: Pages<(u64, Sha256), Arc<CertificateRecord>>,
-    /// A secondary index for TLS handshakes, keyed by (public key or issuer digest, public key, group).
+    /// A secondary index for TLS handshakes. Each key is (lookup digest, public key digest, group id), where
+    /// the lookup digest is that of the certificate's public key or one of a CA's issuer digests.
     index: Pages<(Sha256, Sha256, u64), ()>,
     pub(super) join_tokens: BTreeMap<u64, JoinTokenRecord>,
 }
@@ -116,7 +117,8 @@ impl Credentials {
         self.join_tokens.get(&id)
     }
 
-    /// Whether a join token admits the store with this data directory now.
+    /// Returns whether the join token `id` is valid at `now_ms`, matches `sha256`, and has not been used by a
+    /// data directory other than `lineage`.
     #[must_use]
     pub fn admits_store(&self, id: u64, sha256: &[u8], lineage: u64, now_ms: u64) -> bool {
         self.join_token(id).is_some_and(|known| {

@@ -71,8 +71,9 @@ impl Registry {
 
     fn change_limits(&mut self, group: u64, change: &KeyspaceLimits) -> bool {
         let Some(mut record) = self.groups.get_mut(&group) else { return false };
-        // An earlier release cannot apply writes that record their author. Raise the registry's format, so
-        // that such a release can neither join the cluster nor open the registry.
+        // Earlier releases cannot apply keyspace writes that record their author (`record_authors`).
+        // Raise the registry's format version, so that such a release can neither join the cluster nor open
+        // the registry.
         self.sites.in_use |= change.record_authors == Some(true);
         let limits = changed(record.limits.unwrap_or_default(), change);
         record.limits = Some(limits).filter(|limits| *limits != KeyspaceLimits::default());

@@ -37,7 +37,7 @@ const WITH_SETTINGS: u8 = 3;
 const WITH_DEMOTIONS: u8 = 4;
 /// The checkpoint and its copy.
 const FILES: [&str; 2] = ["registry", "registry.copy"];
-/// Magic, checksum, applied index.
+/// The size of a checkpoint's header: the magic with the format version, the checksum and the applied index.
 const HEADER_BYTES: usize = 8 + 4 + 8;
 
 /// The state machine of the meta group. Its state is the registry, the cluster's metadata.
@@ -165,13 +165,14 @@ impl StateMachine for RegistryMachine {
         self.applied = applied;
         self.registry = registry;
         self.publish.send_replace(Arc::new(self.registry.clone()));
-        // Rewrite both checkpoint files. The log was reset to the snapshot, so it could no longer bring the
-        // older copy up to date.
+        // Rewrite both checkpoint files. The log was reset to the snapshot, so a stale copy could no longer
+        // be brought up to date by replaying the log.
         self.sync().map(|_| ())
     }
 
     fn give_up(&mut self) -> Result<(), MachineError> {
-        // Keep the registry in memory: its store addresses are needed to fetch the replacement state.
+        // Reset only the applied index, and keep the registry in memory. Its store addresses are needed to
+        // fetch the replacement state.
         self.applied = LogIndex::ZERO;
         Ok(())
     }

@@ -126,7 +126,8 @@ impl Operators {
                 Err(MetaReply::exists("another token has this id; generate a new one"))
             };
         }
-        // An operator's expired tokens stay listed until that operator reaches the limit on tokens.
+        // Remove an operator's expired tokens only when that operator reaches the token limit. Until then
+        // they stay listed.
         let of_this = |token: &TokenRecord| token.operator == operator;
         if self.tokens.values().filter(|t| of_this(t)).count() >= TOKENS_PER_OPERATOR_MAX {
             self.tokens.retain(|_, token| !of_this(token) || token.is_good(new.at_ms));

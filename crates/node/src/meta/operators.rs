@@ -14,11 +14,11 @@ pub enum OperatorRole {
     Unknown = 0,
     /// This role may only inspect the cluster.
     Viewer = 1,
-    /// May inspect and operate the cluster.
+    /// This role may inspect and operate the cluster.
     Operator = 2,
     /// May do everything, including managing operators.
     Admin = 3,
-    /// May inspect and use the groups that it owns.
+    /// This role may inspect and use only the groups that the user owns.
     Owner = 4,
 }
 
@@ -49,7 +49,7 @@ pub struct OperatorRecord {
     /// name.
     #[prost(uint64, repeated, tag = "3")]
     pub owns: Vec<u64>,
-    /// The common names of its client certificates, sorted. Each belongs to one operator.
+    /// The common names of the operator's client certificates, sorted. No two operators share a common name.
     #[prost(string, repeated, tag = "4")]
     pub certificates: Vec<String>,
 }
@@ -120,7 +120,7 @@ impl Operators {
         self.by_name.values().any(|operator| operator.role() == OperatorRole::Admin)
     }
 
-    /// The operator of a client certificate.
+    /// Returns the operator that logs in with a client certificate of this common name.
     #[must_use]
     pub fn of_certificate(&self, common_name: &str) -> Option<&OperatorRecord> {
         self.by_name.values().find(|operator| operator.certificates.iter().any(|name| name == common_name))

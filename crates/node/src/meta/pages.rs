@@ -10,7 +10,7 @@ const PAGE_MAX: usize = 128;
 
 type Page<K, V> = Arc<Vec<(K, V)>>;
 
-/// The map. No page is empty.
+/// A sorted map that keeps its entries in copy-on-write pages. No page is empty.
 #[derive(Clone, Debug)]
 pub struct Pages<K, V> {
     pages: Vec<Page<K, V>>,
@@ -97,7 +97,7 @@ impl<K: Ord + Clone, V: Clone> Pages<K, V> {
         Self::place_in(page, key).ok().and_then(|at| page.get(at)).map(|(_, value)| value)
     }
 
-    /// Whether there is such a key.
+    /// Returns whether the map contains `key`.
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,

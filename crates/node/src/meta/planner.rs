@@ -150,7 +150,8 @@ impl<'a> Planner<'a> {
         self.step(group, store, group.next_number, Step::Place);
     }
 
-    /// Adds a replica on `to` that replaces the one on `from` once it votes.
+    /// Plans a new replica on the store `to`. Once it is a voter, it replaces the replica on the store
+    /// `from`.
     fn relocate(&mut self, group: &GroupRecord, from: u64, to: u64) {
         self.place(group, to);
         if let Some(Change::MoveReplica(step)) = self.steps.last_mut() {
@@ -219,7 +220,8 @@ impl<'a> Planner<'a> {
     fn group(&mut self, group: &GroupRecord) {
         let wished = self.registry.target_voters(group);
         let good = group.voters().filter(|r| self.takes(r.store)).count();
-        // Decremented as steps are planned, so that no plan removes the last voter.
+        // Counts the voters that remain after the removals planned so far, so that no plan removes the last
+        // one.
         let mut voters = group.voters().count();
         for replica in &group.replicas {
             let is_stranded = is(replica, &[ReplicaState::Joining]) && self.lost.contains(&replica.store);
@@ -258,7 +260,7 @@ impl<'a> Planner<'a> {
                 self.remove(group, replica);
             }
         } else if here > wished {
-            // A move is in progress.
+            // The group has an extra replica that is still joining, so a replica move is in progress.
             self.busy = true;
         } else if let Some((from, to)) = self.needed_move(group).filter(|_| good == voters) {
             self.busy = true;

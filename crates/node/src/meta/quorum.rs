@@ -1,5 +1,6 @@
-//! Checks whether a running store may be removed. It may not if a group would be left without a quorum of reachable voters: the
-//! removal could not complete until another store returns, and the cluster would have lost this store by then.
+//! Checks whether a running store may be removed. The removal is refused if it would leave a group without a
+//! quorum of reachable voters. It could then not complete until another store returns, and the cluster would
+//! have lost the removed store by that time.
 
 use super::META_GROUP;
 use super::planner::Observed;
@@ -76,7 +77,7 @@ mod tests {
         may_go(registry, &observed, store).map_err(|lost| (lost.in_touch, lost.voters))
     }
 
-    /// The expected results match etcd's.
+    /// Checks which store removals are allowed while other stores are down. etcd allows the same ones.
     #[test]
     fn a_running_store_is_removed_only_if_the_others_are_a_quorum() {
         let three = cluster(3);
@@ -102,7 +103,8 @@ mod tests {
         assert_eq!(of(&five, &[1, 2, 3, 4], 2), Ok(()), "asked for again");
     }
 
-    /// The keyspace named `default` has three voters in a cluster of four stores.
+    /// The keyspace named `default` has voters on three of four stores. If the fourth store is up, it can
+    /// replace a removed voter, and so counts towards the quorum.
     #[test]
     fn a_possible_replacement_counts_towards_the_quorum() {
         let mut four = cluster(4);

@@ -194,7 +194,7 @@ pub struct RecoveryRecord {
     pub groups: Vec<RecoveredGroup>,
 }
 
-/// One group of a recovery.
+/// The record of one group that a recovery from quorum loss gave a new configuration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct RecoveredGroup {
     /// The group's id.
@@ -209,7 +209,8 @@ pub struct RecoveredGroup {
     /// The term of the last surviving entry.
     #[prost(uint64, tag = "4")]
     pub last_term: u64,
-    /// Whether later writes may have been acknowledged, and are therefore lost.
+    /// Whether the lost stores may have acknowledged writes after the last surviving entry. Such writes are
+    /// lost.
     #[prost(bool, tag = "5")]
     pub may_have_lost: bool,
     /// The term at which the group resumes; higher than every earlier term.
@@ -240,8 +241,8 @@ impl Registry {
         if self.founders.is_empty() {
             self.founders = self.stores.values().cloned().collect();
             for founder in &mut self.founders {
-                // Clear the fields that stores announce when they start: replaying those announcements from
-                // the log sets them again.
+                // Reset the initial stores to their state at bootstrap, without the fields that they
+                // announced later. Replaying the announcements from the log sets those fields again.
                 (founder.peer_address, founder.client_address) = (String::new(), String::new());
                 (founder.lineage, founder.start) = (0, 0);
             }

@@ -122,7 +122,7 @@ impl Registry {
                 secret.secret.len()
             ));
         }
-        // A retried command must not evict the previous secret.
+        // Skip a retried command. Inserting the same secret twice would evict its predecessor.
         if self.vouch_secrets.first() != Some(&secret) {
             self.vouch_secrets.insert(0, secret);
             self.vouch_secrets.truncate(VOUCH_SECRETS_MAX);
@@ -373,7 +373,7 @@ mod tests {
         let founded = Registry::bootstrap((1..=3).map(|i| joiner(i, &format!("n{i}"), "")));
         let mut now = founded.clone();
         create(&mut now, "a", 2);
-        // The registry as an older release, one without membership changes, wrote it.
+        // Build the registry as an older release without membership changes would have written it.
         let mut old = now.clone();
         (old.meta, old.election_timer_ms) = (None, 0);
         old.founders.clear();

@@ -11,7 +11,8 @@ use super::voter_count::FAULT_TOLERANT_VOTERS_MIN;
 const NAMES_MAX: usize = 5;
 
 impl Registry {
-    /// Counts the keyspaces and logs for which `applies` holds. `applies` may depend only on a group's placement.
+    /// Counts the groups for which `applies` holds, except soft-deleted ones, and collects a few of their
+    /// names. `applies` may depend only on a group's replica placement.
     fn sample(&self, applies: impl Fn(&GroupRecord) -> bool) -> GroupSample {
         let mut sample = GroupSample::default();
         for (_, alike) in self.groups.sorts().filter(|(first, _)| first.retired.is_none() && applies(first)) {
@@ -23,7 +24,8 @@ impl Registry {
         sample
     }
 
-    /// Returns the zone whose loss would leave the group without a quorum of `alive` voters, if it has one now.
+    /// Returns the zone whose failure would cost the group its quorum of `alive` voters. Returns `None` if
+    /// there is no such zone, or if the group has no quorum now.
     fn critical_zone(&self, group: &GroupRecord, alive: &BTreeSet<u64>) -> Option<&str> {
         let mut zones = BTreeMap::<&str, usize>::new();
         for voter in group.voters().filter(|voter| alive.contains(&voter.store)) {
@@ -43,8 +45,9 @@ impl Registry {
         let former = self.stores.values().filter(|store| store.goes() && store.lineage != 0).count()
             + self.removed.values().filter(|store| store.lineage != 0).count();
         let wanted = |group: &GroupRecord| match group.is_cluster_wide() {
-            // An administrator cannot lower the voter count of a group that follows the cluster's size. A
-            // cluster that was shrunk to one store must therefore not report it as under-replicated.
+            // In a cluster that was shrunk to one store, do not report a group that follows the cluster's
+            // size as under-replicated. An administrator could not clear that report by lowering the group's
+            // voter count.
             true if members == 1 => 1,
             true => FAULT_TOLERANT_VOTERS_MIN.min(members + former),
             false => (group.wished as usize).min(members + former),

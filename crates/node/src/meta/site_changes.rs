@@ -87,7 +87,8 @@ impl Registry {
         let voters = change.creates()?.voters();
         let members = || self.stores.values().filter(|store| store.stays() && !store.learner);
         let unreachable: Vec<_> = members().map(|store| store.store).filter(|store| !alive(*store)).collect();
-        // A group that needs every store is placed on those that are down too: their replicas open as soon as they return.
+        // A group that needs a replica on every store gets one on unreachable stores too, if those are a
+        // minority. Their replicas open as soon as they return.
         let needs_all = voters >= members().count() && 2 * unreachable.len() < members().count();
         if needs_all || (unreachable.is_empty() && self.sites.stores.is_empty()) {
             return None;

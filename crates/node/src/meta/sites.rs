@@ -14,8 +14,8 @@ pub struct Sites {
     /// The zone, free space and load of each store that has reported them or is being drained, by store id.
     #[prost(btree_map = "fixed64, message", tag = "1")]
     pub stores: BTreeMap<u64, Site>,
-    /// Set once a command has been applied that needs version 3 of the registry's format. Earlier releases
-    /// can then neither replay its log nor read its checkpoint.
+    /// Set once the registry has applied a command that needs version 3 of its storage format. Earlier
+    /// releases can then neither replay the registry's log nor read its checkpoint.
     #[prost(bool, tag = "2")]
     pub in_use: bool,
     /// Set once a voter of the registry's own Raft group has been demoted to a learner, which needs version 4
@@ -41,7 +41,7 @@ pub struct Site {
     /// second, plus a quarter of the reads per second that this store serves.
     #[prost(btree_map = "uint64, uint64", tag = "4")]
     pub weights: BTreeMap<u64, u64>,
-    /// The addresses of the store's listeners that are bound to a keyspace, by keyspace name.
+    /// The addresses on which the store serves a single keyspace, by keyspace name.
     #[prost(btree_map = "string, string", tag = "5")]
     pub listeners: BTreeMap<String, String>,
 }

@@ -18,8 +18,8 @@ impl GroupRecord {
     /// Returns whether the group's voter count follows the size of the cluster.
     #[must_use]
     pub fn is_cluster_wide(&self) -> bool {
-        // The command that creates a group always records a fixed voter count, so the audit log asks for the
-        // maximum to get a voter on every store.
+        // A `wished` count of 0 means "follow the cluster's size", but the command that creates a group
+        // cannot record 0. The audit log's group therefore records `VOTERS_MAX` with the same meaning.
         self.wished == 0 || (self.name == AUDIT_NAME && self.wished as usize == VOTERS_MAX)
     }
 }
@@ -31,7 +31,8 @@ impl Registry {
     }
 
     /// Returns whether the planner may demote voters of the Raft group that holds the cluster's metadata. It
-    /// may if the cluster has zones and every store supports demotions, or if one was already applied.
+    /// may if a demotion was already applied. Otherwise the cluster must have zones, and every store must
+    /// support demotions.
     pub(super) fn may_demote(&self) -> bool {
         // Check every store that has ever started, even one that is down or leaving, because it may still
         // replay the log. A store that is only reserved has no data directory id (`lineage`) yet.
@@ -40,9 +41,9 @@ impl Registry {
             || (self.sites.has_zones() && started.all(|store| store.features & FEATURE_DEMOTION != 0))
     }
 
-    /// Returns whether the first demotion must wait for a joining store, which may run an earlier release.
-    /// Admitting a store does not change the meta group's version, so the version check alone would accept
-    /// a step that was planned before the admission.
+    /// Returns whether the cluster's first demotion of a voter must wait because a store is joining. That
+    /// store may run a release without demotions. The usual check for stale steps, by the version of the meta
+    /// group's record, misses this case because admitting a store does not change that version.
     pub(super) fn join_delays_demotion(&self) -> bool {
         !self.sites.demotes && self.stores.values().any(|store| store.state() == StoreState::Joining)
     }
@@ -59,7 +60,7 @@ impl Registry {
             *zone_sizes.entry(&self.sites.stores.get(&store.store)?.zone).or_default() += 1;
         }
         // Some stores have no zone yet, as during a rolling restart that adds zones. Keep all voters, because
-        // a reduction would only be undone.
+        // a demotion could have to be undone once all zones are known.
         if zone_sizes.contains_key("") {
             return Some(most);
         }

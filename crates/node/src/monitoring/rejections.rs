@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use pontoon_flow::{Class, LARGE_BYTES};
 
-/// A limiter and its rejections in this process.
+/// A limiter's name, and the number of requests that it has rejected in this process.
 #[derive(Debug)]
 pub(crate) struct Limiter(&'static str, AtomicU64);
 
@@ -15,7 +15,8 @@ static ELASTIC_WRITES: Limiter = Limiter::new("elastic_writes");
 static TOKENS: Limiter = Limiter::new("tokens");
 pub(crate) static UNCOMMITTED_LOG: Limiter = Limiter::new("uncommitted_log");
 pub(crate) static PEER_SEND_QUEUE: Limiter = Limiter::new("peer_send_queue");
-/// Any limiter of the leader's store, for a forwarded command. The reply does not say which.
+/// Counts the forwarded commands that the leader's store rejected as overloaded. Its response does not say
+/// which of its limiters did.
 pub(crate) static REMOTE_LEADER: Limiter = Limiter::new("remote_leader");
 
 impl Limiter {

@@ -14,8 +14,8 @@ use crate::node::Node;
 /// That is long enough for them to drop the dead connection of its previous process, and for one more
 /// attempt.
 const PEER_WAIT_MARGIN: Duration = Duration::from_secs(3);
-/// The largest election timeout that a restarted store uses to compute its wait for peers. After this long, a
-/// peer's keep-alive has detected that the store's previous process is dead.
+/// Caps the election timeout from which a restarted store computes how long it waits for its peers. After
+/// this long, a peer's keep-alive has detected that the store's previous process is dead.
 const PEER_WAIT_TIMER_MAX: Duration = Duration::from_secs(12);
 
 impl Node {
@@ -64,8 +64,8 @@ impl Node {
                         && l.direction == Direction::Outbound
                         && l.lane == Lane::Control
                         && l.attempts > 0
-                        // A peer that has rejected this store may make the rejection permanent at the next
-                        // attempt, so keep waiting.
+                        // A peer that has rejected this store does not count as unreachable. Keep waiting,
+                        // because it may make the rejection permanent at the next attempt.
                         && l.last_error_kind != Some(LinkErrorKind::Rejected)
                 })
             };

@@ -62,8 +62,8 @@ impl<'a> Creation<'a> {
 const ONLY_REPLICA: &str = "its state is lost, and this was its only replica: restore this store's state files, or delete the \
                             keyspace and restore it from a backup";
 
-/// Returns whether the state machine lacks entries that the log has already compacted. Discards a state that does not
-/// fit the log.
+/// Returns whether the state must be fetched from another replica, because it lacks entries that the log has
+/// already compacted. Discards a state whose applied index lies outside the log.
 fn lost_state(
     group: GroupId,
     state: &GroupState,
@@ -84,7 +84,8 @@ fn lost_state(
     }
     let disagree = OpenGroupError::Disagree { group, applied, first: first.next(), last };
     if applied > last && state.snapshot.configuration.members().len() < 2 {
-        // The log has lost its tail. The state is the only remaining copy of those entries, so keep it.
+        // The log has lost its tail, and the group has no other replica. The state is the only remaining copy
+        // of those entries, so fail instead of discarding it.
         return Err(disagree);
     }
     if applied > LogIndex::ZERO
@@ -93,7 +94,7 @@ fn lost_state(
         tracing::error!(%group, %error, "the state is inconsistent with the log, and cannot be discarded");
         return Err(disagree);
     }
-    // A log that was never compacted can rebuild the state.
+    // The state is now empty. It counts as lost only if the log was compacted: a complete log can rebuild it.
     Ok(first > LogIndex::ZERO)
 }
 
@@ -221,8 +222,8 @@ impl Node {
         let now = inner.clock.now();
         let mut core = Group::new(config, initial, inner.log.reader(group), now)
             .map_err(|source| OpenGroupError::Core { group, reason: source.to_string() })?;
-        // The core need not report overwritten entries: the shard detects lost commands itself, from
-        // `GroupHost::applied_term`.
+        // The Raft core need not report overwritten entries. The shard detects a lost command itself, when it
+        // applies an entry of a later term (`GroupHost::applied_term`).
         core.ignore_overwritten();
         core.set_election_offset(group.0);
         if lost {
@@ -273,7 +274,8 @@ impl Node {
             return Err(OpenGroupError::Destroyed { group, replica });
         }
         if machine.applied() > LogIndex::ZERO {
-            // State without a log: the log's directory was lost or replaced. The replica could vote twice in a term.
+            // The state machine has data but no log, so the log's directory was lost or replaced. Refuse to
+            // open the replica, which has forgotten its votes and could vote twice in a term.
             return Err(OpenGroupError::LogLost { group, applied: machine.applied() });
         }
         let mut write = GroupWrite { group, ..GroupWrite::default() };

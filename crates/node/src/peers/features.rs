@@ -25,7 +25,8 @@ impl Features {
         let others = registry.stores.values().filter(|s| s.id() != own && s.state() != StoreState::Reserved);
         for store in others {
             let name = || store.name.clone();
-            // Older releases record no features in the registry, so only their handshake shows them.
+            // Prefer the features from the store's latest handshake to those in the registry, where older
+            // releases record none.
             let known = self.of(store.id()).or_else(|| Some(store.features).filter(|known| *known != 0));
             match known {
                 Some(known) if known & features == features => {}

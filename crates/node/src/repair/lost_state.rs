@@ -28,8 +28,8 @@ pub(crate) const SNAPSHOT_START_TIMEOUT_MS: u64 = 3_000;
 /// because it may have the only log that can win. It then leads until another replica has caught up with that
 /// log.
 const LEADERLESS_TIMEOUTS_MAX: u64 = 4;
-/// The cap on a group's position in the queue to request a snapshot. The retry delay grows with the position,
-/// so this bounds it.
+/// The highest position that a group is assigned in the queue to request a snapshot. A group's retry delay
+/// grows with its position, so this cap bounds the delay.
 const POSITION_MAX: usize = 200;
 
 /// The recovery progress of a replica that has lost its state-machine data.
@@ -88,8 +88,8 @@ struct Waiting {
 
 impl SnapshotPermit {
     /// Acquires or extends the store's single permit to request a snapshot, until `until`. If another group
-    /// holds it, returns this group's position in the queue, from 1 to `POSITION_MAX`. The caller retries
-    /// sooner the lower that is, so that a free permit is taken quickly.
+    /// holds it, returns this group's position in the queue, from 1 to `POSITION_MAX`. Groups near the front
+    /// retry sooner, so that a free permit is taken quickly.
     pub(crate) fn take(&self, group: GroupId, now: u64, until: u64) -> Result<(), usize> {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.holder.is_some_and(|(of, until)| of != group && now < until) {

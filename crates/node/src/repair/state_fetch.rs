@@ -15,8 +15,8 @@ use crate::monitoring::log_digest::LogDigest;
 use crate::repair::lost_state::{LOST, LostState, SNAPSHOT_START_TIMEOUT_MS, SnapshotPermit};
 use crate::shard::{Shard, mark};
 
-/// The time after which a snapshot that has started to arrive is requested again. A slower transfer still continues,
-/// because its sender starts no second one meanwhile.
+/// The time after which a replica repeats its request for a snapshot that has started to arrive but is not
+/// complete. That does not interrupt a slow transfer, because the sender starts no second one meanwhile.
 const SNAPSHOT_RECEIVE_TIMEOUT_MS: u64 = 60_000;
 /// Only one group per store may request a snapshot at a time. A waiting group retries after this many
 /// milliseconds times its position in the queue.
@@ -59,7 +59,7 @@ pub(crate) fn advance(
     let group = shared.id;
     if let Some(meta) = lost.snapshot.take_if(|meta| core.state_restored(meta.index)) {
         tracing::debug!(%group, index = %meta.index, "replacing the lost state with a snapshot");
-        // The snapshot is now the durable state, which limits log compaction.
+        // The snapshot becomes the durable state, so the log may be compacted only up to its index.
         *synced = meta.index;
         let restore = Restore { meta, attempts: shared.waiters.attempts() };
         apply.send(shared.worker, Work::Activate(group, restore));
@@ -132,8 +132,8 @@ impl Shard {
         }
     }
 
-    /// Handles the end of an incoming snapshot transfer. A complete snapshot is activated before the next request is
-    /// due; after a failed one, the replica asks again soon.
+    /// Handles the end of an incoming snapshot transfer by scheduling another snapshot request soon. If the
+    /// transfer succeeded, the snapshot is activated before that request is due.
     pub(crate) fn snapshot_ended(&mut self, now: u64, group: GroupId) {
         let Some(host) = self.groups.get_mut(&group) else { return };
         if let Some(lost) = &mut host.lost

@@ -103,8 +103,8 @@ impl Waiters {
     }
 }
 
-/// Returns a number that differs in every call and every process, whatever `salt` is. `RandomState` is seeded by the
-/// operating system.
+/// Returns a random number that differs in every call and every process, even if `salt` is constant. The
+/// randomness comes from `RandomState`, which the operating system seeds.
 pub(crate) fn unique_u64(salt: impl Hash) -> u64 {
     RandomState::new().hash_one((salt, process_salt()))
 }
@@ -144,7 +144,8 @@ impl EntryIds {
 mod tests {
     use super::*;
 
-    /// A replica that has just caught up accepts writes while it still activates the snapshot. Those must not fail.
+    /// A replica accepts writes while it still activates a received snapshot. The snapshot cannot include
+    /// those writes, so they must not fail.
     #[test]
     fn a_snapshot_fails_only_the_commands_that_it_may_include() {
         let waiters = Waiters::default();

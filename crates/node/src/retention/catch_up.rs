@@ -40,7 +40,8 @@ pub(crate) fn limit(
     let mut upto = planned.index;
     let mut followers = std::mem::take(&mut host.catching_up);
     followers.retain(|follower| {
-        // A replica that no longer leads has no followers.
+        // Stop tracking a follower that the Raft core no longer lists, for example because this replica no
+        // longer leads.
         let Some(status) = host.core.followers().find(|status| status.id == follower.replica) else {
             return false;
         };

@@ -61,9 +61,9 @@ impl Shard {
         }
     }
 
-    /// Finishes a message or a tick. If it produced only heartbeats, sends them directly; otherwise marks the
-    /// group for full processing at the end of this event-loop iteration. `is_quiet` is the result of
-    /// [`is_quiet`] from before the event.
+    /// Runs after a group has handled a message or a tick. If that produced only heartbeats, sends them
+    /// directly; otherwise marks the group for full processing at the end of this event-loop iteration.
+    /// `is_quiet` is the result of [`is_quiet`] from before the event.
     fn after_beat(&mut self, group: GroupId, is_quiet: bool) {
         let Some(host) = self.groups.get_mut(&group) else { return };
         let outgoing = &mut self.outgoing;

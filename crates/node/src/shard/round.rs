@@ -63,8 +63,8 @@ impl Shard {
             }
             let mean = host.size.mean_entry_bytes();
             host.flow.begin(&mut host.core, &host.shared, mean, &self.flow, now);
-            // If a snapshot has replaced the log, record the commands in flight now, before more are routed:
-            // the snapshot may include only these.
+            // If a snapshot has replaced the log, record the commands in flight before routing new ones. Only
+            // these earlier commands can be included in the snapshot.
             let came = host.core.first_index() > host.begins_after.next();
             let attempts = if came { host.shared.waiters.attempts() } else { Vec::new() };
             if !self.failed {
@@ -75,11 +75,11 @@ impl Shard {
                 if host.core.are_elections_suspended()
                     && !(host.arrived.is_empty() && host.readers.is_empty())
                 {
-                    // The replica was opened with its election timer suspended, and does not know a leader
-                    // yet.
+                    // A request is waiting, but the replica's election timer is suspended and it knows no
+                    // leader.
                     if lost || armed || disk.hangs(&host.core) {
-                        // This replica would make a poor leader now. Only restart its timer, so that other
-                        // replicas campaign first; see `Shard::tick_groups`.
+                        // The replica has lost its state, its disk hangs, or a failure test is armed. Only
+                        // restart its timer, so that other replicas campaign first; see `Shard::tick_groups`.
                         host.core.wake(now);
                     } else {
                         host.core.seek_leader(now);
@@ -92,7 +92,8 @@ impl Shard {
                 ask_relayed(host, &self.transport, now);
                 start_reads(host, now);
             } else {
-                // The store has failed, and every waiting caller has already received an error.
+                // The store has failed and every waiting caller has received an error, so stop tracking
+                // forwarded commands.
                 host.relay = Relay::default();
             }
             let mut write = GroupWrite { group, ..GroupWrite::default() };
@@ -154,8 +155,9 @@ impl Shard {
                 }
                 if let Body::InstallSnapshot(_) = message.body {
                     if host.lost.is_some() {
-                        // This leader has lost its state, so it cannot take a snapshot. The core asks again
-                        // after the next heartbeat, or the next leader sends the snapshot.
+                        // This leader has lost its state and cannot take a snapshot, so report the transfer
+                        // as failed. The Raft core requests it again after the next heartbeat, or the next
+                        // leader sends it.
                         host.core.snapshot_sent(now, message.to, false);
                     } else if !host.sending.iter().any(|(replica, _)| *replica == message.to) {
                         host.sending.push((message.to, LogIndex::ZERO));
@@ -216,7 +218,8 @@ impl Shard {
             set_timer(&mut self.timers, host);
         }
         if !batch.groups.is_empty() {
-            // Submit before sending, so that the transport can read the entries that the messages refer to.
+            // Submit the log write before sending messages, so that the transport can read the entries that
+            // they refer to.
             let inbox = self.own_inbox.clone();
             let permits = std::mem::take(&mut self.permits);
             self.log.submit(

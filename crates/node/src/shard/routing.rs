@@ -23,8 +23,9 @@ use crate::requests::proposals::WaiterMap;
 /// The retry interval of a command or read that found no leader.
 pub(crate) const RETRY_MS: u64 = 50;
 
-/// Passes waiting commands to the leader: the local core, or the leader's store. `no_space` is set if the local disk
-/// is full, or those of followers that the quorum needs.
+/// Passes waiting commands to the leader: to the local Raft core if this replica leads, and otherwise to the
+/// leader's store. `no_space` is set if the local disk is full, or if the quorum depends on followers whose
+/// disks are full.
 pub(crate) fn route_commands(
     host: &mut GroupHost,
     transport: &Transport,
@@ -119,7 +120,8 @@ pub(crate) fn route_commands(
             Err(error) => {
                 tracing::debug!(group = %host.shared.id, %error, "commands wait");
                 host.flow.not_begun();
-                // Keep the arrival order: the commands that wait for tokens come last.
+                // Requeue the rejected commands ahead of those that wait for flow-control tokens, to keep the
+                // arrival order.
                 ids.append(&mut host.arrived);
                 host.arrived = ids;
                 host.retry_at = Some(now + RETRY_MS);
@@ -130,8 +132,8 @@ pub(crate) fn route_commands(
         // detects a dead leader.
         host.core.wake(now);
         let mut look = QueuePass::new(&flow.queue, now);
-        // Set once the send queue to the leader's store is too full for large commands. They wait here, and small
-        // ones pass.
+        // Set once the send queue to the leader's store is too full for large commands. Large commands then
+        // wait on this store, while small ones are still forwarded.
         let mut large_wait = false;
         for id in ids {
             let Some(waiter) = waiters.get_mut(&id) else { continue };
@@ -184,7 +186,7 @@ fn refuse_relay(waiters: &mut WaiterMap, id: EntryId) {
     }
 }
 
-/// This leader's disk is full, and it is asking other replicas to lead. Commands wait for the outcome.
+/// Holds commands while this leader, whose disk is full, tries to transfer leadership to another replica.
 fn wait_for_other_leader(
     host: &mut GroupHost,
     transport: &Transport,
@@ -355,7 +357,7 @@ pub(crate) fn finish_read(host: &mut GroupHost, context: u64, index: Option<LogI
     match index {
         Some(index) => host.shared.read_at(index, batch.readers),
         None => {
-            // Drop cancelled readers, and retry the others soon.
+            // The read index could not be confirmed. Drop the cancelled reads, and retry the others soon.
             let waiting = batch.readers.into_iter().filter(|reader| !reader.is_closed());
             if let Some(reason) = host.shared.stopped() {
                 for reader in waiting {

@@ -30,8 +30,8 @@ impl Shard {
             if host.core.is_quiesced() {
                 self.waking.add(host.shared.id, true, StoreEvent::LeaderLost { store, refused });
             } else {
-                // Notify an active group immediately. Its election timer is running anyway, and the Raft core
-                // staggers the elections.
+                // Notify an active group of its leader's loss immediately, without rate limiting. Its
+                // election timer would expire soon in any case, and the Raft core staggers the elections.
                 lose_leader(host, now, refused);
                 mark(&mut self.dirty, host);
             }
@@ -85,8 +85,8 @@ impl Shard {
             }
             mark(&mut self.dirty, host);
             if host.lost.is_some() || self.failures.is_armed() {
-                // This replica may have to postpone its election, so only start its timer; see
-                // `Shard::tick_groups`.
+                // A replica that has lost its state, or runs under a failure test, may have to postpone its
+                // election. Start its timer instead of campaigning now; see `Shard::tick_groups`.
                 host.core.wake(now);
             } else {
                 host.core.seek_leader(now);

@@ -55,8 +55,9 @@ impl<S: MemoryState> Replica<S> {
         loop {
             let barrier = self.node.read_barrier(self.group).await?;
             let applied = self.shared.lock();
-            // The index is below the barrier only if the state was discarded, or `apply` panicked, after the
-            // barrier. Then loop: the next barrier waits until the state has been fetched again, or fails.
+            // The applied index can have dropped below the read barrier's index if the state was discarded or
+            // `apply` panicked meanwhile. In that case retry: the next barrier waits until the state has been
+            // fetched again, or fails.
             if applied.index >= barrier {
                 return Ok(read(&applied.state));
             }

@@ -20,7 +20,8 @@ pub(crate) const GROUP: GroupId = GroupId(7);
 /// The timeout for events that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A [`Journal`] panics on this command if it has applied [`FRAGILE`].
+/// A command on which the test state machine ([`Journal`]) panics, if it has applied the command [`FRAGILE`]
+/// before.
 pub(crate) const BREAKS: &str = "breaks what is fragile";
 pub(crate) const FRAGILE: &str = "fragile";
 /// The first snapshot transfer that contains this command fails at the command's chunk.

@@ -16,7 +16,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug> Socket f
 /// A simulated connection attempt.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Socket>>> + Send>>;
 
-/// The decisions that the operating system makes in production.
+/// Supplies a simulation with what the operating system provides in production: randomness, scheduling delays
+/// and connections.
 pub trait Environment {
     /// Returns the next number of a seeded random sequence.
     fn random(&self) -> u64;
@@ -30,7 +31,8 @@ pub trait Environment {
 
 thread_local! {
     static ENVIRONMENT: RefCell<Option<Rc<dyn Environment>>> = const { RefCell::new(None) };
-    /// Whether `ENVIRONMENT` is set. Unlike it, this can be read while the real thread exits.
+    /// Whether `ENVIRONMENT` is set. This flag has no destructor, so it can still be read while the real
+    /// thread exits, unlike `ENVIRONMENT`.
     static IS_ACTIVE: Cell<bool> = const { Cell::new(false) };
     /// The number of simulated threads that have not finished.
     pub(super) static THREADS: Cell<usize> = const { Cell::new(0) };

@@ -53,7 +53,8 @@ impl<T> Clone for Sender<T> {
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        // A simulated receiver cannot run before `inner` is dropped too.
+        // Waking the receiver before `inner` is dropped is safe: the simulation has one real thread, so the
+        // receiver runs only after the drop has finished.
         self.wake_receiver();
     }
 }

@@ -11,7 +11,8 @@ use super::context;
 const READS_PER_INSTANT_MAX: u32 = 100_000;
 
 thread_local! {
-    /// The last simulated time, and how often it was read.
+    /// The last simulated instant that was read, and the number of reads at that instant. Used to detect busy
+    /// loops.
     static READS: Cell<Option<(std::time::Instant, u32)>> = const { Cell::new(None) };
 }
 

@@ -26,7 +26,7 @@ pub fn reached(voters: &BTreeSet<ReplicaId>, value: impl Fn(ReplicaId) -> u64) -
         *slot = value(*id);
     }
     values.sort_unstable();
-    // In ascending order, this value and those after it belong to n/2 + 1 voters, which is a majority.
+    // The values are in ascending order, so n/2 + 1 voters, a majority, have reached at least this one.
     values[n - (n / 2 + 1)]
 }
 

@@ -15,8 +15,8 @@ const WEIGHT_GAP_DIVISOR: u64 = 4;
 impl Planner<'_> {
     /// The stores that could get a replica of the group now.
     pub(super) fn targets<'s>(&'s self, group: &'s GroupRecord) -> impl Iterator<Item = u64> + 's {
-        // Health probes read the keyspace named `default` (`wished == 0`), so even a draining or nearly full
-        // store may get a replica of it.
+        // Draining and nearly full stores get no new replicas, except of the keyspace named `default`
+        // (`wished == 0`), which health probes read.
         let accepts = |store: u64| group.wished == 0 || self.registry.sites.accepts(store);
         let is_free = |store: u64| self.observed.alive.contains(&store) && group.on(store).is_none();
         self.load.keys().copied().filter(move |store| is_free(*store) && accepts(*store))
@@ -124,7 +124,8 @@ impl Planner<'_> {
                 fixed.insert(group.group);
                 self.relocate(group, from, to);
             }
-            // Fill the emptiest eligible store first, so that no replica moves twice.
+            // Stop once this store has received a move. The emptiest eligible store is filled before the next
+            // one, so that no replica moves twice.
             if self.moves > 0 {
                 return;
             }
@@ -147,8 +148,8 @@ impl Planner<'_> {
 }
 
 impl<'a> Planner<'a> {
-    /// Picks a heavy group to move, as `(group, from, to)`. The move narrows the widest gap between two
-    /// stores' total weights (size and request rate) without reversing it.
+    /// Picks a large or busy group to move, as `(group, from, to)`. The move narrows the widest gap between
+    /// two stores' total weights (size and request rate), without making the target heavier than the source.
     fn move_by_weight(
         &self,
         weights: &BTreeMap<u64, u64>,

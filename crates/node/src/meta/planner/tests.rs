@@ -269,7 +269,8 @@ fn a_dead_store_with_the_only_replica_of_a_group_cannot_go() {
     assert!(world.on(one).contains(&at));
     assert!(world.registry.stores.contains_key(&at));
     assert!(!world.meta().contains(&at), "the registry need not wait for it");
-    // The kicked store does not block its replacement from joining either.
+    // The forcibly removed (kicked) store is still registered, but a replacement with the same name and
+    // address can join.
     let known = world.registry.stores[&at].clone();
     let replacement = StoreRecord { store: 50, lineage: 50, state: 0, ..known };
     assert!(world.change(Change::AddStore(replacement)).is_done());
@@ -396,7 +397,8 @@ fn random_changes_converge_to_the_target_counts() {
                 2 => {
                     let all: Vec<_> = world.registry.stores.keys().copied().collect();
                     if let Some(id) = random.pick(all.into_iter()) {
-                        // All stores are up, so neither a leave nor a kick may cost a group its voters.
+                        // All stores are up, so removing one, voluntarily or by force, must not leave a group
+                        // with too few voters.
                         let _ = world.remove(id, random.below(2) == 0);
                     }
                 }
@@ -411,7 +413,8 @@ fn random_changes_converge_to_the_target_counts() {
                         let (step, places_then) = late[random.below(late.len())].clone();
                         let before: Vec<_> =
                             world.registry.groups.values().map(|g| (g.group, g.voters().count())).collect();
-                        // A delayed step may have been planned when there were fewer stores.
+                        // A delayed step may have been planned when there were fewer stores, so expect only
+                        // as many voters as the smaller store count allows.
                         let places = world.places().min(places_then);
                         let _ = world.change(step);
                         for (group, voters) in before {

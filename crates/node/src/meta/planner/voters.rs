@@ -45,8 +45,8 @@ impl Planner<'_> {
         meta.replicas.iter().filter(votes).map(|replica| replica.store).collect()
     }
 
-    /// Picks a learner to promote, if the group has too few voters, or if the learner can replace a voter
-    /// whose zone has more voters than its own.
+    /// Picks a learner of the meta group to promote. A promotion is due if the group has too few voters, or
+    /// if the learner can replace a voter from a zone with more voters than the learner's zone.
     fn learner_to_promote<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
         let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
         let crowding = |store: u64| sites.in_zone_of(store, voters.iter().copied());

@@ -7,7 +7,7 @@ use super::super::super::sites::Site;
 use super::*;
 
 impl World {
-    /// A cluster with one store for each letter of `zones`, which is its zone.
+    /// Creates a cluster with one store per letter of `zones`. The letter is that store's zone.
     fn in_zones(zones: &str) -> Self {
         let mut world = Self::new(zones.len() as u64);
         for (store, zone) in (1..).zip(zones.chars()) {
@@ -242,7 +242,8 @@ fn stale_or_indivisible_weights_move_nothing_back_and_forth() {
     let hosts = |world: &World| [world.on(heavy[0])[0], world.on(heavy[1])[0]];
     let placed = hosts(&world);
     assert_ne!(placed[0], placed[1]);
-    // A moved group's new store reports its weight while the old store's report still lists it.
+    // After a move, both the old and the new store report the group's weight. That must cause no further
+    // move.
     for (group, store) in heavy.iter().zip(placed).filter(|(_, store)| *store != 1) {
         world.report(store, |site| site.weights = [(*group, 5120)].into());
     }
@@ -383,7 +384,7 @@ fn a_cluster_that_lost_its_third_store_is_under_replicated_and_one_that_never_ha
     assert_eq!(world.registry.stopped_with(1, &world.alive).names, ["meta", "a", "default"]);
 }
 
-/// Random losses, drains, full disks and weights in 30 stores of five zones.
+/// Placement converges for 30 stores in five zones, under random store losses, drains, full disks and loads.
 #[test]
 fn thirty_stores_converge_without_losing_a_zone() {
     for seed in 0..3 {
