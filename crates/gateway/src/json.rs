@@ -122,7 +122,9 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // After DNS rebinding a page can send gRPC's content type too, but only over HTTP/1.1: browsers need TLS for HTTP/2.
+        // Only gRPC over HTTP/2 skips the origin and host checks. The content type alone is not enough: after
+        // DNS rebinding, a web page can send it too. But the page cannot use HTTP/2, because browsers require
+        // TLS for that.
         let is_from_grpc_client = is_grpc(request.headers()) && request.version() == Version::HTTP_2;
         let origin = match if is_from_grpc_client { Ok(None) } else { self.shared.browsers.check(&request) } {
             Ok(origin) => origin,
@@ -136,7 +138,7 @@ where
             let passed: Unchanged<B> = |response| response.map(JsonBody::Unchanged);
             return Either::Left(self.inner.call(request).map_ok(passed));
         }
-        // The service that was polled ready handles the request, not its clone.
+        // Move the service on which `poll_ready` succeeded into the future, and keep the clone, which may not be ready.
         let clone = self.inner.clone();
         let inner = std::mem::replace(&mut self.inner, clone);
         let shared = self.shared.clone();
@@ -262,7 +264,7 @@ where
         let text = JsonBody::Complete(Some(Bytes::from_static(b"404 page not found\n")));
         with_text(StatusCode::NOT_FOUND, TEXT, text)
     };
-    // gRPC's paths are served only to gRPC clients.
+    // A path of the form `/package.Service/Method` is a gRPC method. Return 404, because this is not a gRPC client.
     if request.uri().path().split('/').nth(1).is_some_and(|first| first.contains('.')) {
         return Ok(not_found());
     }

@@ -130,8 +130,9 @@ impl StoreDialer {
 pub(crate) struct CertificateLayer(pub(crate) IdentitySigner);
 
 impl CertificateLayer {
-    /// Adds the certificate's user, which is constant on a connection, to a request. A request that relies on the
-    /// certificate to select its keyspace is rejected here, because that selection depends on the registry.
+    /// Prepares a request for the fast path: checks the certificate's scope, and adds the certificate's user,
+    /// which is constant on a connection. Fails for a request that relies on the certificate to select its
+    /// keyspace, because that selection depends on the registry. Such a request takes the layer stack.
     ///
     /// # Errors
     /// The request is outside the scope of the connection's certificate or handshake.
@@ -167,8 +168,8 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
     let Some(connection) = request.extensions().get::<ConnectionInfo>() else { return Ok(()) };
     let host = request.extensions().get::<DialledHost>().map(|DialledHost(host)| host.host());
     if let (Some(asked), Some(host)) = (connection.server_name.as_deref(), host) {
-        // Compare only host names that select a keyspace: proxies and load balancers may dial other names of the same
-        // machine.
+        // The TLS server name and the request's host conflict only if they select different keyspaces. Other
+        // differences are allowed, because proxies and load balancers may dial other names of the same machine.
         let (server_keyspace, host_keyspace) =
             (hosts::keyspace(registry, asked), hosts::keyspace(registry, host));
         let differ = server_keyspace
@@ -198,8 +199,9 @@ fn check<B>(request: &Request<B>, registry: &pontoon_node::meta::Registry) -> Re
     if path.starts_with("/pontoon.") && !path.starts_with(pontoon_proto::keyspace::PATH_PREFIX) {
         return refused("the admin API covers all keyspaces".to_owned());
     }
-    // etcd's membership calls are addressed like requests to a keyspace, but affect all tenants. In a cluster
-    // without an admin, no other check would reject them.
+    // A certificate that is bound to keyspaces must not change the membership, which affects all tenants.
+    // etcd's membership calls look like requests to a keyspace, so in a cluster without an admin user no other
+    // check would reject them.
     if rights::of_call(path).is_some() {
         return refused("a membership change affects all keyspaces".to_owned());
     }
@@ -250,7 +252,8 @@ where
         }
         let is_signed = [VOUCHED, OPERATOR].iter().any(|header| request.headers().contains_key(*header));
         if is_signed && self.signer.lacks_secret() {
-            // The service that was polled ready handles the request, not its clone.
+            // Move the service on which `poll_ready` succeeded into the future, and keep the clone, which may
+            // not be ready.
             let clone = self.inner.clone();
             let mut inner = std::mem::replace(&mut self.inner, clone);
             let signer = self.signer.clone();

@@ -152,7 +152,8 @@ where
     ended
 }
 
-/// Whether the client has sent anything since the keep-alive timer last fired, or has been pinged.
+/// The keep-alive state of a connection since its timer last fired: the client has sent something (`Heard`),
+/// has sent nothing (`Silent`), or has been pinged and has not responded yet (`Asked`).
 #[derive(Clone, Copy, Debug)]
 enum KeepAlive {
     Heard,

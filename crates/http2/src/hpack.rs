@@ -155,7 +155,7 @@ impl CommonField {
 /// Encodes header blocks. They must be sent in the order in which they are encoded.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
-    /// The client's dynamic table, newest first.
+    /// The fields that this encoder has added to the client's HPACK dynamic table, newest first.
     remembered: Vec<CommonField>,
     /// The client has requested a dynamic table smaller than the default, so the encoder uses none.
     has_no_table: bool,

@@ -50,8 +50,8 @@ impl Window {
         self.left.checked_sub(bytes).map(|left| self.left = left).is_some()
     }
 
-    /// Records consumed bytes. Returns them to the client in a WINDOW_UPDATE once they are at least as many
-    /// as the client may still send, so that each update at least doubles the remaining window.
+    /// Records that `bytes` of received data were consumed. Sends a WINDOW_UPDATE only once the consumed bytes
+    /// are at least as many as the remaining window, so that each update at least doubles that window.
     fn free(&mut self, bytes: usize, stream: u32, out: &mut Vec<u8>) {
         self.freed += bytes;
         if self.freed >= self.left.max(1) {
@@ -75,8 +75,8 @@ struct Stream {
     reader: Option<Waker>,
     /// Response body bytes that have not been put into DATA frames yet.
     pending: Bytes,
-    /// The send window relative to [`Session::initial_window`], so that a change of that setting need not update each
-    /// stream.
+    /// The stream's send window minus [`Session::initial_window`]. Storing the difference means that a change
+    /// of that setting need not update each stream.
     credit: i64,
     /// Whether the stream is queued in [`Session::ready`].
     is_queued: bool,

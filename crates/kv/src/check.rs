@@ -57,9 +57,9 @@ impl Limits {
         self.quota_bytes.is_none_or(|quota| size.saturating_add(more) <= quota)
     }
 
-    /// Returns whether a keyspace of `size` bytes is close enough to its quota to raise the NOSPACE alarm.
-    /// Below this threshold, only a large request fails to fit. The alarm clears only below it, so that it
-    /// does not flap with each request.
+    /// Returns whether a keyspace of `size` bytes uses more than 15/16 of its quota. Only then does a rejected
+    /// write raise the NOSPACE alarm; below that, the write was just too large. The alarm clears only below
+    /// this threshold, so that it does not flap with each request.
     pub(crate) fn is_full(&self, size: u64) -> bool {
         self.quota_bytes.is_some_and(|quota| size > quota / 16 * 15)
     }
@@ -115,7 +115,8 @@ pub(crate) fn check_txn(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError>
 
 fn check_ops(r: &TxnRequest, ops_max: usize) -> Result<(), EtcdError> {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
-    // The operations of this transaction count against the limit. A nested transaction may use the remainder.
+    // Subtract this transaction's operations from the limit on operations. Each nested transaction may have as
+    // many as remain.
     let left = ops_max.checked_sub(ops).ok_or(EtcdError::TooManyOps)?;
     if r.compare.iter().any(|c| c.key.is_empty()) {
         return Err(EtcdError::EmptyKey);

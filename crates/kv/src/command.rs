@@ -68,7 +68,7 @@ pub enum Command {
     Quota {
         /// Whether the keyspace is over its quota.
         over: bool,
-        /// The id of the reporting store.
+        /// The id of the store that proposed this command.
         member: u64,
     },
     /// An automatic compaction. Has no effect if the revision is already compacted.
@@ -178,9 +178,9 @@ pub enum RestoreStep {
     Begin {
         /// The keyspace's revision after the restore.
         revision: i64,
-        /// Its compacted revision, or -1 if it was never compacted.
+        /// The keyspace's compacted revision after the restore, or -1 if the saved keyspace was never compacted.
         compact_revision: i64,
-        /// A random id that distinguishes concurrent attempts.
+        /// A random id that distinguishes this restore attempt from concurrent ones.
         attempt: u64,
     },
     /// A chunk of the saved keyspace's records.
@@ -199,7 +199,8 @@ pub enum RestoreStep {
     GiveUp {
         /// The id of the restore attempt to abort.
         attempt: u64,
-        /// The number of chunks that the caller saw. A restore that has progressed since then is not aborted.
+        /// The number of applied chunks that the caller last observed. If the restore has applied more since,
+        /// it is not aborted.
         pieces: u64,
     },
     /// Marks the end of the snapshot chunks in a live import, which then replicates the ongoing changes of
@@ -254,7 +255,7 @@ impl RestoreStep {
             return Err(EtcdError::UnknownCommand);
         }
         match bytes.get_u8() {
-            // Entries that older releases wrote lack the attempt id, and have 16 bytes.
+            // A `Begin` step has 24 bytes, or 16 if an older release wrote it without the attempt id.
             1 if matches!(bytes.len(), 16 | 24) => {
                 let (revision, compact_revision) = (bytes.get_i64_le(), bytes.get_i64_le());
                 let attempt = if bytes.is_empty() { 0 } else { bytes.get_u64_le() };

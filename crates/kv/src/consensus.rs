@@ -41,11 +41,11 @@ pub struct MemberInfo {
     pub id: StoreId,
     /// The store's name; empty if it has never started.
     pub name: String,
-    /// The URLs of its peer listeners.
+    /// The URLs of the store's peer listeners.
     pub peer_urls: Vec<String>,
-    /// The URLs of its client listeners.
+    /// The URLs of the store's client listeners.
     pub client_urls: Vec<String>,
-    /// Its replica of the keyspace does not vote.
+    /// Whether the store's replica of the keyspace is a learner, which does not vote.
     pub is_learner: bool,
 }
 
@@ -113,7 +113,7 @@ pub trait Consensus: Send + Sync + 'static {
     /// Waits until everything that was acknowledged before the call is applied on this store.
     fn read_barrier(&self, group: GroupId) -> impl Future<Output = Result<LogIndex, ReadError>> + Send;
 
-    /// The group's replica here; `None` if there is none.
+    /// Returns the status of the group's replica on this store; `None` if there is none.
     fn status(&self, group: GroupId) -> Option<ReplicaStatus>;
 
     /// Waits until [`Consensus::members`] reflects all membership changes that were acknowledged before the call.
@@ -135,15 +135,15 @@ pub trait Consensus: Send + Sync + 'static {
         true
     }
 
-    /// Returns the `HOST:PORT` to list for `store` in the member list of a client that reached the keyspace
-    /// through the address `dialled`. With `None`, the member list repeats the dialled host.
+    /// Returns the `HOST:PORT` of `store` for the member list, as seen by a client that reached the keyspace
+    /// through the address `dialled`. If this returns `None`, the member list uses the dialled host.
     fn member_address(&self, group: GroupId, store: StoreId, dialled: &str) -> Option<String> {
         let _ = (group, store, dialled);
         None
     }
 
-    /// If `dialled` is a host name that all stores share, returns a name that reaches the group at this store in particular. The
-    /// member list then derives each store's address from that name.
+    /// If the host name `dialled` may resolve to any store, returns a host name that reaches the group on this
+    /// store only. The member list then derives each store's address from the returned name.
     fn own_host(&self, group: GroupId, dialled: &str) -> impl Future<Output = Option<String>> + Send {
         let _ = (group, dialled);
         std::future::ready(None)

@@ -193,8 +193,8 @@ impl Engine {
                 batch.remove(Table::Meta, slot::group_key(*group));
             }
             tables.db.commit(&batch)?;
-            // Start deleting the records before the checkpoint. On a full disk, the checkpoint may fit only
-            // without their dirty pages.
+            // Start deleting the groups' records before writing the checkpoint. On a full disk, the checkpoint
+            // may fit only if the deletion has already dropped their dirty pages.
             for slot in dead {
                 self.submit(Clear::new(slot));
             }

@@ -47,13 +47,13 @@ pub mod outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EtcdError {
-    /// A request without a key.
+    /// The request's key is empty.
     EmptyKey = 1,
     /// `ignore_value` or `ignore_lease` for a missing key, or an empty operation in a transaction.
     KeyNotFound = 2,
-    /// `ignore_value` together with a value.
+    /// A put sets `ignore_value` and also provides a value.
     ValueProvided = 3,
-    /// `ignore_lease` together with a lease.
+    /// A put sets `ignore_lease` and also provides a lease.
     LeaseProvided = 4,
     /// More operations in a transaction than the limit.
     TooManyOps = 5,
@@ -65,7 +65,7 @@ pub enum EtcdError {
     FutureRevision = 8,
     /// A put names a lease that does not exist.
     LeaseNotFound = 9,
-    /// The request, or one of its keys, is over the limit.
+    /// The request, or one of its keys, exceeds its size limit.
     RequestTooLarge = 10,
     /// A sort order or target that does not exist.
     InvalidSortOption = 11,
@@ -116,13 +116,13 @@ pub enum EtcdError {
     RoleEmpty = 47,
     /// Wrong name or password.
     AuthFailed = 48,
-    /// A grant without a permission.
+    /// A request to grant a permission to a role does not specify the permission.
     PermissionNotGiven = 49,
-    /// The user may not do this.
+    /// The user lacks the permission for this request.
     PermissionDenied = 50,
-    /// A role is revoked that the user does not have.
+    /// The role to revoke is not granted to the user.
     RoleNotGranted = 51,
-    /// A permission is revoked that the role does not have.
+    /// The permission to revoke is not granted to the role.
     PermissionNotGranted = 52,
     /// A login while authentication is disabled.
     AuthNotEnabled = 53,
@@ -204,7 +204,7 @@ impl EtcdError {
         Self::RestoreGivenUp,
     ];
 
-    /// The gRPC code that etcd uses for it.
+    /// The gRPC status code that etcd uses for this error.
     #[must_use]
     pub fn code(self) -> Code {
         match self {
@@ -240,7 +240,7 @@ impl EtcdError {
         }
     }
 
-    /// The message; clients compare it.
+    /// The error's message. Clients match on its exact text.
     #[must_use]
     pub fn message(self) -> &'static str {
         match self {
@@ -360,7 +360,7 @@ pub enum StoreError {
     Engine(fjall::Error),
     /// A record does not decode.
     Damaged {
-        /// The record, and its defect.
+        /// Describes which record is damaged, and how.
         what: String,
     },
 }
@@ -501,7 +501,7 @@ impl ResponseError {
                 "pontoon: the response would exceed {bytes_max} bytes, the limit of this keyspace; paginate \
                  with a limit, or use keys_only or count_only"
             )),
-            // etcd's message, which clients recognize.
+            // Use etcd's error message, because clients recognize it.
             Self::Full { .. } => Status::resource_exhausted("etcdserver: too many requests"),
         }
     }

@@ -19,7 +19,7 @@ use crate::command::{FORMAT, KIND_IDEMPOTENT};
 pub struct IdempotencyKey {
     /// A log index that the keyspace had applied before the first attempt.
     pub position: LogIndex,
-    /// Chosen at random by the client.
+    /// A number that the client chose at random.
     pub nonce: u64,
 }
 
@@ -74,7 +74,7 @@ impl IdempotencyKey {
     }
 }
 
-/// Formats the 32 digits.
+/// Formats the key as 32 hexadecimal digits.
 impl fmt::Display for IdempotencyKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:016x}", self.position.0, self.nonce)

@@ -77,7 +77,7 @@ pub trait Directory: Send + Sync + 'static {
     fn find(&self, name: &str) -> Option<Arc<Keyspace>>;
 }
 
-/// A directory in memory.
+/// An in-memory `Directory`: a map from names to keyspaces.
 #[derive(Debug, Default)]
 pub struct MemoryDirectory(RwLock<BTreeMap<String, Arc<Keyspace>>>);
 
@@ -358,8 +358,8 @@ mod tests {
         }
         extensions.insert(DialledHost("tenant.db.example:443".parse().unwrap()));
         assert_eq!(url(&metadata, &extensions), "https://tenant.db.example:2379");
-        // A listener that is bound to a keyspace keeps the dialled address, because the matching ports of
-        // other stores are unknown.
+        // On a listener that is bound to a keyspace, the member list shows the dialled host and port, because
+        // the ports of that keyspace's listeners on other stores are unknown.
         extensions.insert(BoundKeyspace("bound".into()));
         assert_eq!(url(&metadata, &extensions), "https://tenant.db.example:443");
         // A client that names the keyspace in the metadata can use any address.

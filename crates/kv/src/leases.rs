@@ -319,7 +319,7 @@ mod tests {
         leases.lead(Term(1), t + seconds(11));
         assert_eq!(leases.renew(1, t + seconds(11)), Renewal::Ending);
         assert_eq!(leases.take_expired(t + seconds(12), 9), [1]);
-        // In another term, the proposed expiry has no effect, so the lease can be renewed again.
+        // A later term ignores the expiry that was proposed in term 1, so the lease can be renewed again.
         leases.lead(Term(3), t + seconds(12));
         assert_eq!(leases.renew(1, t + seconds(13)), Renewal::Renewed(10));
         assert_eq!(leases.take_expired(t + seconds(22), 9), [0; 0]);

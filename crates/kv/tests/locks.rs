@@ -114,7 +114,7 @@ async fn a_lock_is_exclusive_and_granted_in_order() {
     c.lease.lease_revoke(LeaseRevokeRequest { id: 4 }).await.unwrap();
     let held = c.lock.lock(lock("l", 1_000_000)).await;
     refused(held, Code::Unknown, "etcdserver: requested lease not found");
-    // Without a lease, the server grants one of 60 seconds.
+    // If the lock request has no lease, the server grants one with a TTL of 60 seconds.
     let held = c.lock.lock(lock("l", 0)).await.unwrap().into_inner();
     let lease = i64::from_str_radix(std::str::from_utf8(&held.key[2..]).unwrap(), 16).unwrap();
     let left = c.lease.lease_time_to_live(LeaseTimeToLiveRequest { id: lease, keys: false }).await.unwrap();

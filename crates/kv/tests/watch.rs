@@ -197,8 +197,8 @@ async fn the_number_of_watchers_has_bounds_and_a_refusal_ends_no_stream() {
         assert_eq!(first.create(one("a")).await, id);
     }
     refused(&mut first, one("a"), "open another stream").await;
-    // A watcher with a long key counts as three against the store's limit. The next watcher then takes the
-    // last permit.
+    // This watcher's 2 KiB key makes it count as three watchers against the store's limit. The next watcher
+    // then reaches that limit.
     second.create(long(2 << 10)).await;
     second.create(one("a")).await;
     refused(&mut second, one("a"), "watch at another").await;
@@ -245,7 +245,7 @@ async fn a_compacted_start_is_refused_before_any_event() {
     assert_eq!(r.events[1].prev_kv.as_ref().unwrap().mod_revision, 8);
 }
 
-/// As in etcd, where a watcher that is caught up gets each event before a compaction can remove it.
+/// As in etcd, a watcher that is caught up gets each event before a compaction can remove it.
 #[test]
 fn a_compaction_right_after_writes_does_not_cancel_a_watcher_that_keeps_up() {
     // The hub reads events on the blocking pool. Occupying its only thread delays the hub until after the compaction.
@@ -268,7 +268,8 @@ fn a_compaction_right_after_writes_does_not_cancel_a_watcher_that_keeps_up() {
         drop(resume);
         let r = w.next().await;
         assert_eq!(describe(&r.events), ["a=x@3", "a=y@4", "a=z@5"], "{r:?}");
-        // The removal continues once the hub has read the events.
+        // The removal of compacted versions resumes once the hub has read their events, so a physical
+        // compaction completes.
         kv.put(put("b", "0")).await.unwrap();
         kv.compact(CompactionRequest { revision: 6, physical: true }).await.unwrap();
     });
@@ -326,7 +327,7 @@ async fn a_watcher_of_a_future_revision_gets_no_progress_before_it() {
     kv.put(put("other", "2")).await.unwrap();
     w.silent().await;
     kv.put(put("other", "3")).await.unwrap();
-    // A progress request confirms that the client has the newest revision.
+    // The keyspace is now just before the watcher's start revision, so the pending progress request is answered.
     let r = w.next().await;
     assert_eq!((r.watch_id, r.header.unwrap().revision), (-1, 3));
     w.silent().await;
@@ -347,7 +348,7 @@ async fn progress_is_never_ahead_of_events() {
     w.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
     let r = w.next().await;
     assert_eq!((r.watch_id, r.header.unwrap().revision, r.events.len()), (-1, 2, 0));
-    // Periodic notifications need no request.
+    // Periodic progress notifications arrive without a progress request.
     let r = w.next().await;
     assert_eq!((r.watch_id, r.header.unwrap().revision, r.events.len()), (id, 2, 0));
 
@@ -380,7 +381,7 @@ async fn the_progress_interval_is_configurable() {
     let quiet = w.create(one("b")).await;
     let id = w.create(WatchCreateRequest { progress_notify: true, ..one("a") }).await;
     kv(&server).await.put(put("other", "1")).await.unwrap();
-    // At the default progress interval, 15 notifications would take over a minute.
+    // The notifications must use the test's short progress interval: at the default one, 15 would take over a minute.
     let many = async {
         for _ in 0..15 {
             let r = w.next().await;

@@ -19,12 +19,12 @@ use crate::tls::StoreDialer;
 /// The receive window of one stream: hyper's default, which [`StoreDialer`] keeps.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
-/// The maximum number of streams on one connection. It is well below the other store's limit of 10,000. It is
-/// also below the number of requests that the other store's admission control still allows one connection
-/// while one tenant uses its full share.
+/// The maximum number of streams on one connection to another store. It is well below that store's limit of
+/// 10,000 streams. It is also low enough for that store's admission control to accept all of them, even while
+/// one tenant uses its full share of the request slots.
 const STREAMS_MAX: usize = 1_000;
 
-/// Forwarded client calls and this store's own calls use separate connections.
+/// The kind of a call to another store. Forwarded client calls and this store's own calls use separate connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Traffic {
     Forwarded,

@@ -19,9 +19,9 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
-/// The minimum interval between the starts of two read barriers on the registry. The client of a new keyspace
-/// hardly notices it, and it limits the load of unknown keyspace names on the meta group to 50 barriers per
-/// second.
+/// The minimum interval between the starts of two read barriers on the registry. Lookups of unknown keyspace
+/// names therefore cause at most 50 barriers per second, and the client of a new keyspace hardly notices the
+/// delay.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The timeout of a read barrier on the registry: long enough for an election, and shorter than a client's
@@ -49,8 +49,8 @@ struct LastBarrier {
 struct SharedBarrier {
     /// The number of read barriers that have started.
     started: AtomicU64,
-    /// The holder of this lock runs the next read barrier, unless a barrier that started after the holder
-    /// called `pass` has already ended.
+    /// The latest read barrier. A caller of `pass` runs a barrier while it holds this lock. It skips that if a
+    /// barrier that started after its call has already ended.
     last: Mutex<LastBarrier>,
 }
 

@@ -36,8 +36,8 @@ pub(super) struct ForwardedBody {
 struct State {
     /// The upstream store's response body; `None` once the stream was cancelled or has broken.
     upstream: Option<Body>,
-    /// Since when the client has lagged: the time of the first frame after the buffer of data from the
-    /// upstream store was last empty.
+    /// The time since which the client has been reading more slowly than the upstream store sends. Set at the
+    /// first frame after the buffer of upstream data was last empty.
     lags_since: Option<Instant>,
     is_watched: bool,
     charge: Charge,

@@ -32,7 +32,7 @@ pub struct Measured {
     pub node: Node,
     /// The store's key-value engine.
     pub engine: Engine,
-    /// The current registry.
+    /// The current registry of the cluster's stores and groups.
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The request latencies.
     pub requests: RequestTimes,

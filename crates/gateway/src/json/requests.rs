@@ -126,7 +126,8 @@ impl Requests {
                 self.is_done = !self.call.streams_requests;
                 Poll::Ready(Some(Ok(Frame::data(message))))
             }
-            // As in etcd, a malformed later request ends the request stream but not the response stream.
+            // As in etcd, a malformed request after the first one ends the request stream without an error, and
+            // the response stream continues.
             Err(_) if self.has_yielded => {
                 self.is_done = true;
                 Poll::Ready(None)
@@ -155,8 +156,8 @@ impl Requests {
     /// Frees the translated text and the white space between requests. It runs once per chunk, because
     /// running it once per request would take quadratic time.
     fn compact(&mut self) {
-        // Consume the white space before the next request, and subtract it from the scanner's offset, which
-        // already includes it.
+        // Skip the white space before the next request. `end.seen` counts scanned bytes from the first
+        // unconsumed one, so it shrinks by the same amount.
         let blank = self.text[self.consumed..].iter().take_while(|byte| byte.is_ascii_whitespace()).count();
         self.consumed += blank;
         self.end.seen -= blank;

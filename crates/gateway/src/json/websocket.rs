@@ -199,8 +199,9 @@ impl Socket {
         let mut read = std::pin::pin!(read);
         let mut lines = None;
         let mut answer = std::pin::pin!(answer);
-        // The time in which the client must read each part of a message, because the response holds memory that others
-        // wait for. A watch has no such limit: its service aborts the stream if necessary.
+        // The timeout for the client to read each part of a message. It is needed because the response holds
+        // memory that other requests wait for. A watch has no timeout here: the watch service aborts a stalled
+        // stream itself.
         let timeout = |lines: &Option<Lines<B>>| {
             let is_watch =
                 lines.as_ref().is_some_and(|lines| lines.extensions.get::<ChargedStream>().is_some());
@@ -234,7 +235,8 @@ impl Socket {
     }
 }
 
-/// Charges a message to the response memory, unless it is small or its service has charged it.
+/// Charges an outgoing message to the memory budget for responses, unless it is small or the gRPC service has
+/// already charged it.
 fn charge(response: &http::Extensions, line: Bytes) -> Result<Bytes, Status> {
     let is_charged = response.get::<ResponseCharge>().is_some() || response.get::<ChargedStream>().is_some();
     if is_charged || line.len() <= SMALL_BYTES {
@@ -252,7 +254,8 @@ async fn send(
     payload: &[u8],
     timeout: Duration,
 ) -> io::Result<()> {
-    // Only the beginning is copied, so that a small frame takes one write.
+    // Copy the start of the payload behind the frame header, so that a small frame takes one write. The rest is
+    // written without a copy.
     let (beginning, rest) = payload.split_at(payload.len().min(CHUNK_BYTES));
     let mut frame = Vec::with_capacity(beginning.len() + 10);
     frame.push(FINAL | kind);
@@ -328,7 +331,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     async fn next(&mut self) -> io::Result<Input> {
         loop {
-            // Buffered frames never wait for the socket, so the task would not yield otherwise.
+            // Yield to the runtime periodically. Reading frames that are already buffered never waits for the
+            // socket, so this loop could otherwise starve other tasks.
             tokio::task::coop::consume_budget().await;
             if let Some(mut payload) = self.payload.take() {
                 let chunk = payload.read(&mut self.io).await?;

@@ -33,8 +33,8 @@ use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account};
 use crate::listener::http2::{Client, ListenerState};
 
-/// The idle timeout before the first request and between requests. It equals gRPC's; TCP keep-alive detects a dead
-/// client sooner.
+/// The time after which a connection is closed if it sends no first request, or no next HTTP/1.1 request. It
+/// equals the idle time of gRPC connections; TCP keep-alive detects a dead client sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// The grace period at shutdown: for a new connection to send its first bytes, and for a client to close its side.
@@ -47,7 +47,7 @@ const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 struct SniffedStream {
     io: ClientStream,
-    /// Set once this side has closed; it limits the wait for the client's close.
+    /// The timeout for the client to close its side of the connection. Set once the server has closed its own side.
     closing: Option<Pin<Box<Sleep>>>,
     /// Bytes that protocol detection consumed. They are read first.
     ready: Bytes,

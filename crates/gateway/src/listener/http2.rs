@@ -22,17 +22,17 @@ use crate::listener::fast_path::{self, FastPath};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
 
-/// The hard limit on the buffers of one client connection, regardless of its share of the memory pool: 32
-/// unread streams with full windows. The buffers are billed to the tenant of the latest request, which need not be the one
-/// that filled them, so they must leave some of that share.
+/// The hard limit on the buffers of one client connection: 32 unread streams with full windows. It applies even
+/// if the tenant's share of the memory pool is larger. The buffers are charged to the tenant of the latest
+/// request, which may not have filled them, so they must not use up that tenant's share.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 
 /// A connection's buffers are not charged against the memory pool up to this size. It exceeds one read from
 /// the socket, so pipelined small requests are never reset.
 const FREE_BUFFER_BYTES: usize = 64 << 10;
 
-/// Replaces [`FREE_BUFFER_BYTES`] until a connection's first request is routed. It exceeds what a connection reads before
-/// it runs that request.
+/// The buffered bytes that are free of charge until a connection's first request is routed to a keyspace, in
+/// place of [`FREE_BUFFER_BYTES`]. It exceeds what a connection reads before it runs that request.
 const UNROUTED_BUFFER_BYTES: usize = 256 << 10;
 
 /// The services and settings of one listener.
@@ -45,7 +45,7 @@ pub(crate) struct ListenerState {
     /// Whether this is the peer listener. Its buffers have a fixed budget, so that clients cannot starve
     /// other stores of memory.
     is_for_peers: bool,
-    /// The pool that limits the connections that serve keyspaces; see `admission/connections.rs`.
+    /// The pool that limits the number of client connections to keyspaces; see `admission/connections.rs`.
     pub(crate) connections: Option<Arc<Pool>>,
 }
 
@@ -108,7 +108,8 @@ impl Budget for SharedBudget {
             if bytes <= UNROUTED_BUFFER_BYTES {
                 return true;
             }
-            // Connections that name no keyspace get one share together, or enough of them would fill the pool.
+            // All connections that have not selected a keyspace use one common share of the memory pool. With a
+            // share each, many of them could fill the pool.
             self.account.assign(Tenant::UNKNOWN);
         }
         self.charge.resize(bytes.saturating_sub(FREE_BUFFER_BYTES))
@@ -134,8 +135,8 @@ impl Client {
     }
 }
 
-/// Returns whether a call needs so little CPU that the connection's task can run it. Long reads move to another thread
-/// in any case.
+/// Returns whether a call needs so little CPU that it can run on the connection's task. That includes `Range`
+/// and `Txn`, because the service moves their long reads to another thread.
 fn is_small(path: &str) -> bool {
     matches!(
         path,

@@ -70,7 +70,8 @@ pub(super) struct Inflated {
     source: Received<Body>,
     buffer: BytesMut,
     bytes_max: usize,
-    /// A short input can take milliseconds to inflate, so the task yields after each large message.
+    /// Whether the task must yield before the next message. Set after each large message, because even a short
+    /// compressed input can take milliseconds to inflate.
     must_yield: bool,
 }
 

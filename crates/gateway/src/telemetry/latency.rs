@@ -170,7 +170,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<Q>) -> Self::Future {
-        // The innermost service queues the request, once its keyspace is known.
+        // Attach the fair queue to the request. The innermost service enqueues it there, once its keyspace is known.
         request.extensions_mut().insert(self.layer.times.queue.clone());
         let running = self.layer.begin(&request);
         TimedFuture { inner: self.inner.call(request), running }

@@ -18,7 +18,7 @@ use crate::tenancy::Snapshot;
 
 /// The interval between two samples of the latency histograms.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of samples kept: those of one minute, plus the one before.
+/// The number of histogram samples kept: 12 intervals of five seconds span one minute.
 const SAMPLES_MAX: usize = 13;
 /// A store has many groups, so their commit indexes are sampled only once per this many samples of the
 /// latency histograms.
@@ -53,8 +53,8 @@ pub struct RecentStats {
     node: Node,
     requests: RequestTimes,
     samples: Mutex<VecDeque<Sample>>,
-    /// The groups that changed in the last completed interval between two samples of the commit indexes.
-    /// Including that interval makes each report cover at least half a minute.
+    /// The groups whose commit index advanced between the last two samples of the commit indexes. A report adds
+    /// them to the groups that have changed since, so that it covers at least half a minute.
     groups: Mutex<Progress>,
     /// The groups that have changed since their commit indexes were last sampled into `groups`.
     changed: ChangedGroups,
@@ -93,8 +93,8 @@ impl RecentStats {
         if samples.len() > SAMPLES_MAX
             && let Some(oldest) = samples.pop_front()
         {
-            // Remove idle keyspaces from the samples too. If one waits in the fair queue again, it starts a
-            // new histogram, which must not be compared with the old one.
+            // Remove idle keyspaces from the retained samples too. If such a keyspace queues again, it starts a
+            // new histogram, from which the old samples must not be subtracted.
             for idle in self.requests.fair_queue().waits().forget_idle(&oldest.waits) {
                 for sample in samples.iter_mut() {
                     sample.waits.by_keyspace.remove(&idle);

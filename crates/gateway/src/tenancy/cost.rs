@@ -16,8 +16,9 @@ use prost::Message as _;
 /// transaction.
 const BYTES_PER_COST: usize = 8 << 10;
 const OPS_PER_COST: usize = 32;
-/// The base cost of a scan, whose size is unknown in advance. A request bypasses the queue while its tenant
-/// has less than `LIGHT_COST` outstanding, so with this cost only one scan per tenant at a time does.
+/// The base cost of a scan, whose size is unknown in advance. A request bypasses the queue only while its
+/// tenant's requests in flight cost less than `LIGHT_COST` in total. With this cost, at most one scan per
+/// tenant bypasses the queue at a time.
 const SCAN_COST: usize = LIGHT_COST as usize;
 /// The gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
@@ -80,8 +81,8 @@ impl Call {
     /// charged by its size; the service reports the error.
     pub(super) fn classify(self, message: &Bytes) -> (Kind, u32) {
         let write = if (message.len() as u64) < LARGE_BYTES { Kind::Write } else { Kind::LargeWrite };
-        // Do not decode a large message: it is expensive whatever it holds, and the service would decode it
-        // again.
+        // Do not decode a large message to classify it: its size alone gives it a high cost, and the service
+        // would have to decode it a second time.
         let is_readable = write == Kind::Write && message.len() >= PREFIX_BYTES && message[0] == 0;
         let body = || is_readable.then(|| message.slice(PREFIX_BYTES..));
         let (kind, ops) = match self {

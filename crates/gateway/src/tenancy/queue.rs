@@ -34,7 +34,8 @@ pub struct FairQueue(Arc<Shared>);
 struct Shared {
     is_enabled: bool,
     started: Instant,
-    /// The wall-clock time at `started`. It aligns the schedulers of all stores; nothing else depends on its accuracy.
+    /// The wall-clock time at `started`. It is added to the scheduler's clock, so that all stores measure
+    /// their baseline latencies at the same time. Nothing else depends on its accuracy.
     offset: Duration,
     state: Mutex<State>,
     waits: Waits,
@@ -226,7 +227,8 @@ impl Drop for Waiter {
         self.queue.waits().record(self.tenant, self.since.elapsed());
         let Some(ticket) = self.ticket else { return };
         let (mut state, now_us) = self.queue.lock();
-        // Permits are sent under the lock, so a request that has left the queue has its permit in the channel.
+        // If the request is no longer queued, the scheduler has already granted it a permit, which must be
+        // returned. Permits are sent under this lock, so it is in the channel by now.
         if state.scheduler.cancel(ticket).is_none()
             && let Ok(permit) = self.receiver.try_recv()
         {
@@ -251,7 +253,8 @@ impl Permit {
         self.succeeded = true;
     }
 
-    /// Ends a request with its response. A scan is read while it is sent, so it ends with the response body.
+    /// Releases the permit, given the request's response. A successful scan keeps it until the response body is
+    /// dropped, because a scan is still being read while it is sent.
     pub(crate) fn end(mut self, response: Response<Body>) -> Response<Body> {
         // gRPC puts the status into the headers only if the call failed before its first message.
         self.succeeded = !response.headers().contains_key("grpc-status");

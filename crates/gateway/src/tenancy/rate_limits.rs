@@ -22,8 +22,9 @@ use crate::access::callers::Caller;
 use crate::protocol::is_scrape;
 use crate::tenancy::distributed_limits::DistributedLimiter;
 
-/// Calls that a store forwards to the leader for clients that it has already counted. They are exempt from the limits. A
-/// client that poses as a store gains only the exemption of these two calls.
+/// The lease calls that a store forwards to the leader. They are exempt from rate limits there, because the
+/// forwarding store has already counted them. A client that poses as a store can evade the limits only for
+/// these two calls.
 const BETWEEN_STORES: [&str; 2] =
     ["/etcdserverpb.Lease/LeaseKeepAlive", "/etcdserverpb.Lease/LeaseTimeToLive"];
 

@@ -8,9 +8,9 @@ use crate::frame::{Code, Fault};
 /// requests never touch the budget.
 const STEP_BYTES: usize = 16 << 10;
 
-/// Output up to this size does not count against the memory budget. It covers one batch that is being written
-/// and one that is being filled. Only a client that provokes control frames and does not read them can exceed
-/// it.
+/// Pending output up to this size does not count against the memory budget. That is enough for one batch of
+/// frames being written to the socket and one being filled. Only a client that provokes control frames and does
+/// not read them can exceed it.
 const FREE_OUTPUT_BYTES: usize = 3 * BATCH_BYTES;
 
 impl Session {

@@ -326,7 +326,7 @@ impl Stream {
         }
     }
 
-    /// Counts body bytes against `content-length`. Returns `false` on a mismatch (section 8.1.1).
+    /// Counts body bytes against `content-length`. Returns `false` on a mismatch (RFC 9113, section 8.1.1).
     fn count_body(&mut self, bytes: usize, is_last: bool) -> bool {
         let Some(expected) = self.expected_bytes else { return true };
         self.expected_bytes = expected.checked_sub(bytes as u64);

@@ -85,7 +85,7 @@ impl ContentsHasher {
         Ok(())
     }
 
-    /// Returns the summary.
+    /// Returns the hashes of the saved keyspace's keys and users.
     ///
     /// # Errors
     /// The saved keyspace is truncated.

@@ -50,8 +50,8 @@ pub struct Joined<W> {
     /// The state from before the current backup file: the leases that the file replaces or removes, and the
     /// earlier users and roles if the file changes them.
     previous: (BTreeMap<i64, i64>, Option<Users>),
-    /// Whether the restore point is before the end of the last backup file. A file records leases and users
-    /// only as of its end, so their state at that point is unknown.
+    /// Whether the point in time to restore is before the end of the last backup file. A file records leases
+    /// and users only as of its end, so their state at that earlier time is unknown.
     is_mid_piece: bool,
     /// The lease of each key that has one.
     attached: HashMap<Vec<u8>, i64>,

@@ -23,8 +23,8 @@ use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
 
-/// The tag of a record in an incremental backup that removes a lease, user or role. Its key is the key of the
-/// removed record, and its value is the tag of the removed record.
+/// The tag of a removal record, which an incremental backup has for each lease, user or role that was deleted.
+/// The removal record holds the deleted record's key as its key, and the deleted record's tag as its value.
 pub(super) const TAG_REMOVED: u8 = 0x80;
 
 /// The position up to which a keyspace has been backed up.
@@ -32,9 +32,9 @@ pub(super) const TAG_REMOVED: u8 = 0x80;
 pub struct KeyspaceMark {
     /// The position in the Raft log.
     pub moment: Moment,
-    /// The keyspace's revision at that position.
+    /// The keyspace's revision at the end of the backup.
     pub revision: i64,
-    /// A hash of the leases and users at that position; `None` if it is unknown.
+    /// A hash of the leases, users and roles at the end of the backup; `None` if it is unknown.
     pub others: Option<u64>,
 }
 
@@ -64,7 +64,7 @@ impl std::fmt::Debug for Shipment {
 }
 
 impl Shipment {
-    /// The next bytes; `None` at the end.
+    /// Returns the next bytes of the backup file, or `None` at the end.
     ///
     /// # Errors
     /// The engine fails.
@@ -173,9 +173,9 @@ impl Cut {
         self.shipment(None, true, self.side.0.to_vec())
     }
 
-    /// Returns an incremental backup with the changes since the position `mark`, or `None` if a compaction
-    /// has removed some of them. If `side` gives the leases and users at `mark`, the backup has only those
-    /// that have changed since.
+    /// Returns an incremental backup with the changes since the position `mark`, or `None` if a compaction has
+    /// removed some of them. `side` holds the leases, users and roles as of `mark`. With it, the backup has
+    /// only the changes to those; without it, the backup has all of them.
     #[must_use]
     pub fn since(&self, mark: &KeyspaceMark, side: Option<&SideRecords>) -> Option<Shipment> {
         if !self.retains(mark) {

@@ -27,7 +27,7 @@ pub use saved::SavedState;
 pub struct Moment {
     /// The term of the last entry that was applied.
     pub term: u64,
-    /// The index of that entry. For a plain replicated log, the index of the last entry that a client
-    /// appended.
+    /// The index of the last applied entry. For a plain replicated log, the index of the last entry that a
+    /// client appended.
     pub index: u64,
 }

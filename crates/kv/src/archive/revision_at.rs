@@ -12,7 +12,8 @@ use crate::mvcc::{author, keys};
 pub struct RevisionAt {
     time_ms: u64,
     parser: Parser,
-    /// The last revision with a write time at or before `time_ms`; 1 is the empty keyspace.
+    /// The last revision found so far that was written at or before `time_ms`. It starts at 1, the revision of
+    /// an empty keyspace.
     revision: i64,
     /// The first version after `revision`, if there is one: its revision, and whether it has a write time.
     next: Option<(i64, bool)>,
@@ -37,8 +38,8 @@ impl RevisionAt {
                 continue;
             }
             let revision = keys::revision_of(frame.key()).map_err(bad)?.main;
-            // Write times come from the clocks of several stores, so they may be out of order. The first write after the time
-            // ends the search.
+            // The first write after `time_ms` ends the search, even if a later revision has an earlier time.
+            // Write times come from the clocks of several stores, so they may be out of order.
             if self.next.is_some_and(|(_, has_time)| has_time) {
                 continue;
             }

@@ -94,7 +94,7 @@ impl Default for AuthStore {
 /// Identifies a stored record that a change has modified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AuthRecord {
-    /// Whether authentication is enabled, the revision and the secret.
+    /// The record with the flag that enables authentication, the auth revision, and the secret that signs tokens.
     State,
     User(String),
     Role(String),

@@ -75,8 +75,8 @@ pub(super) fn thorough_victims(
     emptiest(segments, |id, usage| is_eligible(id) && has_garbage(usage), copy_bytes_max, u64::MAX)
 }
 
-/// Picks the segments with the highest share of garbage, until they hold `copy_bytes_max` live bytes or
-/// `enough` garbage.
+/// Picks segments to clean, highest share of garbage first. Stops once the picked segments hold
+/// `copy_bytes_max` live bytes, or `enough` bytes of garbage.
 fn emptiest(
     segments: &BTreeMap<u64, Usage>,
     is_candidate: impl Fn(u64, Usage) -> bool,

@@ -20,9 +20,9 @@ const BRANCH_KEY_BYTES_MAX: usize = 8 << 10;
 /// A branch with fewer children is merged with a sibling, if both fit into one.
 const CHILDREN_MIN: usize = CHILDREN_MAX / 8;
 
-/// In the table that holds the values, a leaf that is already on disk is appended to only while it is below
-/// this size. Otherwise a store with thousands of active keyspaces would rewrite the last leaf of each at
-/// every checkpoint.
+/// New values are appended to a leaf that is already on disk only if it is below this size; otherwise they
+/// start a new leaf. Without this limit, a store with thousands of active keyspaces would rewrite the last leaf
+/// of each at every checkpoint.
 const STORED_APPEND_BYTES_MAX: usize = 1 << 10;
 
 /// The new right siblings of a page that was split, in order, each with its lower bound.
@@ -141,8 +141,8 @@ impl Editor<'_> {
             |leaf: &Page| leaf.entries.bytes() > self.table.leaf_bytes_max() && leaf.entries.len() > 1;
         let mut siblings = Vec::new();
         if self.table.holds_values() {
-            // The records after the new one belong to other keyspaces (slots). Splitting right after it lets
-            // this keyspace append to its own leaf from now on.
+            // Any records after the new one belong to other keyspaces. Split a full leaf right after the new
+            // record, so that this keyspace appends to a leaf of its own from now on.
             let (Ok(at) | Err(at)) = found;
             for cut in [at + 1, at] {
                 if is_full(leaf) && (1..leaf.entries.len()).contains(&cut) {
@@ -179,7 +179,8 @@ impl Editor<'_> {
         })
     }
 
-    /// Reports all stored pages of a subtree that is dropped. Reads its branches, but not its leaves.
+    /// Records all on-disk pages of a dropped subtree as garbage in `released`. Reads the subtree's branch
+    /// pages, but not its leaves.
     fn release(&mut self, child: &Child, height: u8) -> Result<(), StoreError> {
         if height > 0 {
             self.page(child)?.children.iter().try_for_each(|child| self.release(child, height - 1))?;

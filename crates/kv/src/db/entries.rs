@@ -79,7 +79,8 @@ impl Entries {
         self.spans.binary_search_by(|span| data[span.key()].cmp(key))
     }
 
-    /// Returns the last position whose key is at most `key`, taking the first key as less than all others.
+    /// For a branch page: returns the position of the last key that is at most `key`. The first key counts as
+    /// lower than any key, so there always is one.
     pub(super) fn floor(&self, key: &[u8]) -> usize {
         let data = &self.data[..];
         self.spans[1..].partition_point(|span| &data[span.key()] <= key)

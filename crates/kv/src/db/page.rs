@@ -95,7 +95,7 @@ impl Child {
 /// subtree; the first one is ignored.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Page {
-    /// 0 for a leaf.
+    /// The page's height in its B+tree; 0 for a leaf.
     pub(super) height: u8,
     pub(super) entries: Entries,
     pub(super) children: Vec<Child>,

@@ -38,7 +38,7 @@ const WRITE_BYTES: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Pin;
 
-/// The pins of one snapshot, by segment.
+/// The pins with which one database snapshot keeps its segment files from being deleted, by segment number.
 pub(super) type Pins = BTreeMap<u64, Arc<Pin>>;
 
 #[derive(Clone)]
@@ -218,8 +218,8 @@ impl<'a> SegmentWriter<'a> {
         if let (Some(file), Some((_, end))) = (&mut self.open, self.created.last()) {
             file.write_all(&self.buffer)?;
             let len = self.buffer.len() as u64;
-            // On dirty pages, `fadvise` starts the kernel's writeback and leaves them cached. It is only a
-            // hint, so errors are ignored.
+            // Start the kernel's writeback of these bytes now. On dirty pages, `DontNeed` does that without
+            // evicting them from the cache. It is only a hint, so errors are ignored.
             if let Some(len) = NonZeroU64::new(len) {
                 let _ = fadvise(&*file, end - len.get(), Some(len), Advice::DontNeed);
             }

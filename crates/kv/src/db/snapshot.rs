@@ -89,7 +89,7 @@ impl State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Measure {
     Records,
-    /// Bytes of keys and values.
+    /// The position is measured in bytes of keys and values.
     Bytes,
 }
 
@@ -125,8 +125,9 @@ impl Snapshot {
         self.range(table, prefix_range(prefix.as_ref()))
     }
 
-    /// Returns the totals of a range in logarithmic time. Records and bytes are exact. A page that lies partly in the
-    /// range adds a proportional share of its size.
+    /// Returns the record count and the sizes of a key range, in logarithmic time. The count and the bytes of
+    /// keys and values are exact. Page sizes are estimates: a page that lies partly in the range adds a
+    /// proportional share.
     pub(crate) fn totals<K: AsRef<[u8]>>(
         &self,
         table: Table,

@@ -12,8 +12,8 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 pub(super) const BALLAST: &str = "BALLAST";
 const BALLAST_BYTES: u64 = 8 << 20;
 
-/// The free space below which the store rejects writes, in addition to four write buffers. It leaves space
-/// for the Raft log and for segment cleaning.
+/// The store rejects writes when the free disk space is less than this plus the size of four write buffers. The
+/// reserve leaves space for the Raft log and for segment cleaning.
 const RESERVE_BYTES: u64 = 64 << 20;
 
 /// With less free space than this, followers stop accepting entries.
@@ -88,8 +88,8 @@ impl FreeSpace {
         }
         let path = self.dir.join(BALLAST);
         match (self.level, self.has_ballast) {
-            // Delete the ballast file as late as possible: a process that is still filling the disk would
-            // take the freed space too.
+            // Delete the ballast file, which reserves disk space, only once the disk is completely full. If it
+            // were deleted earlier, a process that is still filling the disk would take its space too.
             (_, Some(true)) if is_out_of_space || self.free_bytes == 0 => {
                 self.has_ballast = Some(fs::remove_file(path).is_err());
             }

@@ -32,8 +32,8 @@ const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
 /// A checkpoint also starts when there has been no commit for this long, so that an idle store has nothing to replay.
 const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(400);
 
-/// The minimum interval between checkpoints that are requested to compact a Raft log, so that many groups
-/// share one.
+/// Groups request a checkpoint before they compact their Raft log. Such checkpoints are at least this far
+/// apart, so that one serves many groups.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A checkpoint starts when this many bytes of on-disk pages have become garbage, because their space is
@@ -47,8 +47,8 @@ const CLEANING_PAUSE: Duration = Duration::from_millis(5);
 /// One segment cleaning pass may copy a sixteenth of the live bytes, or this many bytes if that is more.
 const PASS_BYTES_MIN: u64 = 32 << 20;
 
-/// A full cleaning starts only after a pause of this multiple of the previous one's duration, so that a
-/// tenant that calls `Defragment` in a loop cannot keep the disk busy.
+/// The pause between two full cleanings (`Defragment`), as a multiple of the first one's duration. It keeps a
+/// tenant that calls `Defragment` in a loop from occupying the disk.
 const THOROUGH_PAUSE_FACTOR: u32 = 3;
 
 /// The maximum time that a full cleaning (`Defragment`) waits for read snapshots to release the emptied
@@ -340,7 +340,7 @@ impl Worker {
         if self.pass.is_some() || !(std::mem::take(&mut self.may_plan) || self.thorough.is_some() || is_low) {
             return;
         }
-        // Limit the bytes that a cleaning pass copies by the free disk space, because the copies and the
+        // A cleaning pass may copy at most a quarter of the free disk space, because the copies and the
         // original segment files briefly exist together.
         let copy_max =
             (cleaner::sums(&self.segments).0 / 16).max(PASS_BYTES_MIN).min(self.space.free_bytes / 4);

@@ -18,11 +18,12 @@ use crate::mvcc::{keys, slot};
 const PAUSE_FACTOR: u32 = 15;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Dropping a range of records is about this many times cheaper than removing them one by one.
+/// Removing records as one range is about this many times cheaper than removing them one by one, so one
+/// background step may remove that many times more.
 const RANGE_RECORDS_FACTOR: u64 = 64;
 
-/// After deleting a state that took more than 1/N of the database's live bytes, the engine cleans all
-/// segments with garbage to return the space.
+/// If a deleted group's state took more than 1/N of the database's live bytes, the engine runs a full cleaning
+/// of the segment files to return the space to the file system.
 const THOROUGH_CLEANING_DIVISOR: u64 = 1024;
 
 /// A job that the engine's background thread runs in small steps, such as removing compacted versions.

@@ -82,7 +82,8 @@ fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
 /// Locks the directory against other processes, until the result is dropped.
 pub(crate) fn lock(dir: &Path) -> Result<File, StoreError> {
     let file = File::options().write(true).create(true).truncate(false).open(dir.join("lock"))?;
-    // A child process holds copies of all descriptors between fork and exec, which can delay an unlock for a moment.
+    // Retry briefly. A child process holds copies of all file descriptors between fork and exec, which can keep
+    // a released lock held for a moment.
     for _ in 0..50 {
         match file.try_lock() {
             Ok(()) => return Ok(file),

@@ -70,8 +70,8 @@ pub(crate) fn discard_overtaken(
 ) -> Result<(), StoreError> {
     let tables = engine.tables();
     for (slot, mut meta) in engine.images_of(group)? {
-        // Keep a staged snapshot that is newer than the live state until one is activated, because the log
-        // may already be compacted up to it.
+        // Discard only received snapshots that the live state has caught up with. A newer one must be kept
+        // until a snapshot is activated, because the Raft log may already be compacted up to it.
         if meta.state == SlotState::Staged && meta.applied <= applied {
             meta.state = SlotState::Dead;
             tables.put_slot(slot, &meta)?;

@@ -103,8 +103,8 @@ impl Tables {
         let limits = db::Options {
             cache_bytes: options.cache_bytes,
             write_buffer_bytes: options.write_buffer_bytes,
-            // The cache of open files gets half of the limit. The other half is for files that readers still
-            // hold after the cache has evicted them.
+            // The cache of open segment files gets half of the engine's file descriptors. The other half is for
+            // files that readers still hold after the cache has evicted them.
             open_files_max: table_files_max(limit) / 2,
         };
         let (lock, db) = match Creation::begin(dir)? {

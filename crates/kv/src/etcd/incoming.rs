@@ -25,7 +25,7 @@ pub enum FromEtcdError {
     /// A key exceeds Pontoon's key length limit.
     #[error("it has a key of {bytes} bytes, and the limit is {KEY_BYTES_MAX}")]
     KeyTooLong {
-        /// The key's length.
+        /// The length of the oversized key.
         bytes: usize,
     },
     /// The number of leases exceeds a keyspace's limit.
@@ -34,7 +34,7 @@ pub enum FromEtcdError {
     /// A revision has more changes than one transaction can have.
     #[error("revision {main} has more changes than the limit of a transaction")]
     TooManyChanges {
-        /// The revision.
+        /// The revision that has too many changes.
         main: i64,
     },
     /// The operating system provided no random bytes for the token signing secret.

@@ -20,14 +20,15 @@ use crate::mvcc::writer::lease_of_record;
 /// Writes a keyspace's records to the corresponding etcd buckets.
 struct Buckets<W> {
     writer: DatabaseWriter<W>,
-    /// The revision of the last change.
+    /// The revision of the last key version that has been written.
     last: i64,
     control: Control,
     value: Vec<u8>,
 }
 
-/// Writes the state. A [`DatabaseWriter`] needs two passes: one computes the layout, and one writes the pages. With `compacted`,
-/// the versions that the last compaction discarded are omitted; otherwise etcd finishes removing them at startup.
+/// Writes a keyspace's snapshot to `out` as an etcd database. Call it twice: a [`DatabaseWriter`] needs one
+/// pass to compute the layout, and one to write the pages. Set `compacted` if the removal of compacted
+/// versions is complete: it marks the last compaction as finished. Otherwise etcd removes them at startup.
 pub(crate) fn write<W: Write>(
     snapshot: &ReadSnapshot<'_>,
     compacted: bool,
@@ -98,8 +99,9 @@ impl<W: Write> Buckets<W> {
         }
     }
 
-    /// Finishes the key history. etcd derives its revision from its last change or compaction, so if a restore has
-    /// bumped the keyspace's revision beyond that, a tombstone with an empty key records it.
+    /// Finishes writing the key history. etcd derives its current revision from its last change or compaction.
+    /// If a restore has bumped the keyspace's revision beyond both, this writes a tombstone with an empty key
+    /// at that revision, so that etcd starts there.
     fn end_versions(&mut self, revision: i64, compact_revision: i64) -> io::Result<()> {
         if revision > self.last.max(compact_revision) {
             self.writer.put(&schema::Revision { main: revision, sub: 0 }.to_deletion(), &[])?;

@@ -99,7 +99,7 @@ fn start(read_snapshot: &ReadSnapshot<'_>, key: &[u8], before: i64) -> Result<Op
     }
 }
 
-/// The key's last entry in `index` before `revision`.
+/// Returns the revision of the key's last entry in the table `index` before `revision`.
 fn indexed_before(
     read_snapshot: &ReadSnapshot<'_>,
     key: &[u8],

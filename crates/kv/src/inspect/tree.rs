@@ -23,8 +23,8 @@ use crate::mvcc::records::Current;
 pub(crate) const PREFIX_BYTES_MAX: usize = 1024;
 /// The most prefixes in a report. Deeper levels are left out first.
 const PREFIXES_MAX: usize = 2000;
-/// The step limits of the scan that finds child prefixes by seeking past each one: for one parent prefix, and
-/// for a whole report.
+/// The maximum number of seeks in the scan for child prefixes: this constant for one parent prefix, and the
+/// next for a whole report.
 const SCAN_STEPS_MAX: usize = 256;
 const ALL_SCAN_STEPS_MAX: usize = 16 << 10;
 
@@ -96,7 +96,7 @@ struct Builder<'a> {
     shape: &'a Shape,
     /// The sampled keys, sorted by key.
     observations: Vec<Observation>,
-    /// In breadth-first order, so children come after their parent.
+    /// The nodes of the prefix tree in breadth-first order, so children come after their parent.
     nodes: Vec<Node>,
     scan_steps_left: usize,
 }
@@ -165,8 +165,8 @@ impl Builder<'_> {
         Ok(())
     }
 
-    /// The child of `parent` that `key` belongs to. A level has at least one byte before its separator, so the first level
-    /// of `/registry/pods` is `/registry/`.
+    /// Returns the child prefix of `parent` that `key` belongs to. A child adds at least one byte before its
+    /// separator, so the first child on the way to `/registry/pods` is `/registry/`, not `/`.
     fn child_of<'k>(&self, parent: &[u8], key: &'k [u8]) -> Option<&'k [u8]> {
         let rest = key.get(parent.len() + 1..key.len().min(PREFIX_BYTES_MAX))?;
         let at = rest.iter().position(|byte| *byte == self.shape.separator)?;
@@ -229,10 +229,11 @@ impl Builder<'_> {
         Ok(())
     }
 
-    /// Replaces estimates of live bytes by counts, reading at most `keys_left` records.
+    /// Replaces the prefixes' estimated live bytes by exact counts, reading at most `keys_left` records.
     ///
-    /// The own keys of a node are those in none of its children. They are counted or estimated separately and then summed up
-    /// the tree, so each record is read once and no child exceeds its parent.
+    /// A node's own keys are those under its prefix but under none of its children. They are counted or
+    /// estimated separately and then summed up the tree, so each record is read once and no child exceeds its
+    /// parent.
     fn count_live_bytes(&mut self, mut keys_left: u64) -> Result<(), StoreError> {
         let own = |at: usize, of: fn(&PrefixUsage) -> u64| {
             let Node { usage, children } = &self.nodes[at];

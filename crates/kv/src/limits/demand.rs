@@ -13,7 +13,7 @@ const SAMPLING_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Demand {
     /// The keyspace's requests per second on the store.
     pub requests: u64,
-    /// Bytes per second. Rejected requests count with the mean size of admitted ones.
+    /// The keyspace's bytes per second on the store. Rejected requests count with the mean size of admitted ones.
     pub bytes: u64,
     /// The number of open watchers.
     pub watches: u64,

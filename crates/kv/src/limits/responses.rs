@@ -44,7 +44,7 @@ const UNIT_BYTES: usize = 1 << 10;
 /// The memory charged per key of a response, in addition to its key and value.
 pub(crate) const KEY_OVERHEAD_BYTES: usize = 128;
 
-/// The memory pool for data queued on streams is the response budget divided by this, and at least
+/// The memory pool for data queued on streams is 1/N of the memory budget for responses, and at least
 /// `STREAMS_BYTES_MIN`.
 const STREAM_POOL_DIVISOR: usize = 4;
 const STREAMS_BYTES_MIN: usize = 4 << 20;
@@ -413,13 +413,14 @@ impl Meter {
         if is_granted { Ok(()) } else { Err(full) }
     }
 
-    /// The most that one revision is charged. A watch must deliver a revision of any size, and one stalled watcher must
-    /// not hold all of its keyspace's memory.
+    /// The most memory that is charged for the watch events of one revision: half of the response limit. A
+    /// watch must deliver a revision of any size, and one stalled watcher must not hold its keyspace's whole
+    /// budget.
     fn revision_bytes_max(&self) -> usize {
         self.bytes_max / 2
     }
 
-    /// Charges a revision of which `bytes` have been read so far.
+    /// Charges the watch events of one revision, of which `bytes` have been read so far, to the memory pool.
     ///
     /// # Errors
     /// The pool is empty. The error is the size to wait for.
@@ -428,7 +429,7 @@ impl Meter {
         self.add(more).map_err(|_| 2 * self.used)
     }
 
-    /// Returns the counted size and the pool, if the meter holds any of the pool's memory.
+    /// Returns the response's size so far and its memory pool; `None` if no memory has been taken from the pool.
     pub(super) fn held(&self) -> Option<(usize, Arc<SharedPool>)> {
         self.charge.as_ref().map(|_| (self.used, Arc::clone(&self.pool)))
     }

@@ -154,8 +154,8 @@ impl SharedPool {
         if let Some(share) = shares.get(&holder).and_then(Weak::upgrade) {
             return share;
         }
-        // Drop the semaphores of holders that use no memory before the map would grow. Reserving capacity
-        // afterwards amortizes the cost of this scan.
+        // When the map is full, first remove the entries of connections and keyspaces that hold no permits.
+        // Then reserve room for as many entries as remain, which amortizes the cost of this scan.
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
             let live = shares.len();

@@ -14,11 +14,12 @@ use tokio::time::timeout;
 use super::responses::Meter;
 use super::shares::SharedPool;
 
-/// The time that a client has to read each complete MiB of a response, and the least time for any response.
+/// The read timeout of a large watch response, per complete MiB. A response below 1 MiB gets this time too.
 const READ_TIME_PER_MIB: Duration = Duration::from_secs(30);
-/// The most time that a client has to read one response.
+/// The upper bound on the read timeout of one large watch response.
 const READ_TIME_MAX: Duration = Duration::from_secs(300);
-/// The interval at which a stream that is out of time checks whether another response needs its memory.
+/// After a watch stream has exceeded its read timeout, it checks at this interval whether another response
+/// waits for its memory. If so, the stream is aborted.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request extension through which a service makes the listener close a stream at once. An error in the response would
@@ -33,11 +34,12 @@ impl StreamAbort {
     }
 }
 
-/// The memory of the events that a stream has read for its lagging watchers.
+/// The memory reservation for the events that a watch stream has read for its lagging watchers.
 #[derive(Debug)]
 pub(crate) struct PageCharge {
     _meter: Meter,
-    /// The watchdog's progress signal and its task, if the page is large enough to be charged.
+    /// The task that aborts the stream if its client stops reading, and the signal that resets that task's
+    /// timeout. `None` if the events are too small to be charged to the memory pool.
     watchdog: Option<(Arc<Notify>, AbortHandle)>,
 }
 

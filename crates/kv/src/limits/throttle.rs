@@ -10,7 +10,8 @@ use super::token_bucket::{TokenBucket, lock};
 
 /// The longest idle time for which a throttled keyspace accumulates tokens for a later burst.
 const BURST: Duration = Duration::from_millis(5);
-/// The longest pause after one request, with 25 % jitter so that stores do not resume in step.
+/// The longest pause that the throttle imposes after one request. It gets 25 % jitter, so that stores do not
+/// resume in step.
 ///
 /// Without this cap, a request that was slow because of the backlog when throttling began would block the keyspace for
 /// many seconds. The keyspace would then seem idle, lose its throttle, and overload the store again.
@@ -18,8 +19,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// If many requests of a throttled keyspace wait, the pauses between them shrink so that each is served
 /// within this time. `etcdctl` times out after five seconds.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(3500);
-/// The cap on the pauses between throttled requests never falls below this. Otherwise a tenant could escape
-/// the throttle by queueing many requests.
+/// The lowest value to which a long queue can reduce the maximum pause between throttled requests. Without it,
+/// a tenant could escape the throttle by queueing many requests.
 const PAUSE_MAX_MIN: Duration = Duration::from_millis(25);
 /// The interval at which a throttled request rechecks the keyspace's concurrency limit, which may change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -69,8 +70,8 @@ impl Service {
     }
 
     pub(crate) fn take(&self) -> Served {
-        // Clear `is_noted` before reading the counters, so that a concurrent request schedules another usage
-        // sample.
+        // Clear `is_noted` before reading the counters. A concurrent request is then either counted here, or
+        // schedules the next call of `take`.
         self.is_noted.store(false, Ordering::Relaxed);
         let take = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed);
         Served {
@@ -155,8 +156,8 @@ impl ServiceTimeLimit {
         while let Some(pause) = self.pause() {
             tokio::time::sleep(pause).await;
         }
-        // The reference count gives the number of requests: the keyspace holds one reference, and each
-        // request another.
+        // Derive the number of waiting and running requests from the `Arc`'s reference count: each request
+        // holds one reference, and the keyspace holds one more.
         self.pause_max.store(pause_max(Arc::strong_count(&self) - 1), Ordering::Relaxed);
         let charged = self.mean_micros.load(Ordering::Relaxed);
         self.charge(charged);
@@ -202,8 +203,8 @@ mod tests {
         assert!(lock(&pace.bucket).level > 0.0, "it took less than the millisecond that it was charged");
     }
 
-    /// Without a bound, the keyspace would seem idle after a slow request's long pause, and would lose its
-    /// throttle.
+    /// The throttle's pause after a slow request is capped. Otherwise the keyspace would seem idle during a
+    /// long pause, and would lose its throttle.
     #[test]
     fn one_slow_request_causes_a_bounded_pause() {
         let pace = Arc::new(ServiceTimeLimit::new(0.5));

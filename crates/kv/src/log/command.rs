@@ -14,7 +14,7 @@ pub struct Append {
     pub id: EntryId,
     /// The id that the last entry must have; [`EntryId::NONE`] requires an empty log. `None` appends unconditionally.
     pub prerequisite: Option<EntryId>,
-    /// The payload.
+    /// The entry's payload.
     pub data: Bytes,
 }
 
@@ -66,7 +66,7 @@ impl Append {
 pub struct Appended {
     /// The index of the appended entry.
     pub index: LogIndex,
-    /// An earlier attempt with this id had already appended it.
+    /// Whether an earlier attempt with the same id had already appended the entry.
     pub repeated: bool,
 }
 
@@ -86,7 +86,7 @@ pub enum AppendRefused {
     /// An entry with this id has another payload.
     #[error("the id belongs to another entry, at index {index}; use a new id for each entry")]
     IdTaken {
-        /// That entry's index.
+        /// The index of the existing entry that has this id.
         index: LogIndex,
     },
     /// A command that this version does not know.

@@ -30,7 +30,7 @@ pub struct LogFigures {
     pub last_id: EntryId,
     /// The last applied index of the group's Raft log on this store.
     pub applied: LogIndex,
-    /// Bytes of all entries with their ids.
+    /// The total size of the log's entries in bytes, including their ids.
     pub bytes: u64,
 }
 

@@ -21,9 +21,9 @@ const SAMPLES: u32 = 10;
 /// The history that automatic compaction retains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// This many revisions before the current one.
+    /// Retains this many revisions before the current one.
     Revisions(i64),
-    /// The changes within this period, which is at least one second.
+    /// Retains the changes made within this period before now. The period is at least one second.
     Period(Duration),
 }
 

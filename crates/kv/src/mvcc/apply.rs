@@ -113,13 +113,14 @@ impl KeyspaceMachine {
         Ok(machine)
     }
 
-    /// Makes the keyspace accept all commands on a disk that is nearly full, not only those that free space. For a small
-    /// keyspace without which no space can be freed, such as the audit log. Call it before the group is opened.
+    /// Makes the keyspace accept all commands on a nearly full disk, not only those that free space. The audit
+    /// log needs this, because deleting a keyspace to free space requires an audit record. Use it only for
+    /// small keyspaces, and call it before the group is opened.
     pub fn admit_all_on_full_disk(&mut self) {
         self.admitted = Admitted::All;
     }
 
-    /// The handle for reads.
+    /// Returns the handle through which other tasks read the keyspace.
     #[must_use]
     pub fn keyspace(&self) -> Arc<Keyspace> {
         Arc::clone(&self.shared)
@@ -197,8 +198,8 @@ impl KeyspaceMachine {
         self.engine.note_changed(&self.shared);
     }
 
-    /// Loads the stored leases into the lessor. `restored` is the term in which a restore finished, if that is the
-    /// reason.
+    /// Loads the stored leases into the lessor. If a restore has just finished, `restored` is its term, and the
+    /// leases keep their imported deadlines.
     fn load_leases(&mut self, restored: Option<Term>) -> Result<(), StoreError> {
         let stored = self.writer.leases()?;
         let deadlines = std::mem::take(&mut self.writer.lease_deadlines);
@@ -229,8 +230,9 @@ impl KeyspaceMachine {
                 // The response is stored for retries, which makes it part of the replicated state. Every
                 // replica therefore builds it, even if no client waits there.
                 let answer = self.execute(&command, entry, true)?;
-                // Some stores may lack the memory to build a large response. The replicas still stay
-                // identical, because no store keeps a response of that size for retries.
+                // If this store lacked the memory to build the response, store a placeholder for retries.
+                // Replicas stay identical, because those that did build so large a response store the same
+                // placeholder.
                 let left_out = self.writer.reply.left_out;
                 self.writer.remember(id, entry.index, if left_out { &NOT_KEPT } else { &answer });
                 self.writer.commit_soon |= self.writer.once.is_large();

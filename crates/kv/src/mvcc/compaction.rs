@@ -23,11 +23,12 @@ use crate::mvcc::observable::Observable;
 use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
 
-/// A step of removing compacted versions ends when it has read this many bytes times its limit of records.
-/// That bounds steps over large values.
+/// Bounds one step of removing compacted versions when values are large: a step that may scan N records also
+/// ends after reading N times this many bytes.
 const STEP_BYTES_PER_RECORD: usize = 4 << 10;
 
-/// The pause after a step that has reached the revisions that the watch hub has not read yet.
+/// The time for which the removal of compacted versions pauses when it reaches revisions whose events have not
+/// been read for the up-to-date watchers yet.
 const HUB_WAIT: Duration = Duration::from_millis(1);
 
 /// The compaction state of a keyspace that is shared with the background thread.
@@ -124,13 +125,15 @@ fn end(revision: i64) -> Revision {
     Revision { main: revision, sub: u32::MAX }
 }
 
-/// The range of changes that a compaction to `revision` covers and the removal has not scanned yet; `None` if it is
-/// empty. The cursor may be in the middle of a transaction.
+/// Returns the key range of the table `history` that must still be scanned to remove the versions compacted at
+/// `revision`; `None` if nothing is left. `cursor` is the last scanned change, and may be in the middle of a
+/// transaction.
 pub(crate) fn left(slot: u64, cursor: Revision, revision: i64) -> Option<(Bound<ShortKey>, Bound<ShortKey>)> {
     (cursor < end(revision)).then(|| between(slot, cursor, revision))
 }
 
-/// The changes after a cursor, up to and including a revision.
+/// Returns the key range of the table `history` with the changes after `after`, up to and including the
+/// revision `upto`.
 pub(crate) fn between(slot: u64, after: Revision, upto: i64) -> (Bound<ShortKey>, Bound<ShortKey>) {
     (Bound::Excluded(keys::history_key(slot, after)), Bound::Included(keys::history_key(slot, end(upto))))
 }
@@ -170,8 +173,8 @@ impl Job for Removal {
     }
 }
 
-/// Removes one step's worth of compacted versions, as if no compaction had passed `revision_max`. Returns whether more
-/// remain.
+/// Runs one step of removing compacted versions, up to the compacted revision or `revision_max`, whichever is
+/// lower. Returns whether more remain.
 fn remove_some(
     tables: &Tables,
     physical: &CompactionProgress,

@@ -97,13 +97,13 @@ impl Keyspace {
         Ok(OwnedSnapshot { tables: Arc::clone(tables), snapshot, slot, meta })
     }
 
-    /// Whether the apply worker has to take a snapshot right after this entry.
+    /// Whether a comparison of replicas has requested a read snapshot right after the log entry `index`.
     pub(crate) fn is_marked(&self, index: LogIndex) -> bool {
         self.mark.index.load(Ordering::Relaxed) == index.0
     }
 
-    /// Called by the apply worker after each commit. If a caller asked for a snapshot at an entry that had
-    /// already been applied, tells it so.
+    /// Fails a pending request for a read snapshot if the requested log entry is before `applied`, so that the
+    /// snapshot can no longer be taken. The apply worker calls this after each commit.
     pub(crate) fn pass_mark(&self, applied: LogIndex) {
         let marked = self.mark.index.load(Ordering::SeqCst);
         if marked != 0 && marked < applied.0 {

@@ -30,8 +30,8 @@ const KIND_ROLE: u8 = b'r';
 const KIND_RESTORE: u8 = b'i';
 const KIND_RESTORED_AUTHORS: u8 = b'o';
 
-/// The most alarms that clients can raise; it exceeds the real combinations of kind and member. All replicas must use
-/// the same value.
+/// The most alarms that a keyspace can have. It exceeds the number of alarm types times the members of any real
+/// cluster. All replicas must use the same value.
 const ALARMS_MAX: usize = 64;
 
 /// An unfinished restore. The keyspace serves no client until it has finished.
@@ -43,7 +43,7 @@ pub(crate) struct Restore {
     pub(crate) last: Revision,
     /// The keyspace's revision after the restore.
     pub(crate) revision: i64,
-    /// Its compacted revision, or -1 if it was never compacted.
+    /// The keyspace's compacted revision after the restore, or -1 if the saved keyspace was never compacted.
     pub(crate) compact_revision: i64,
     /// The id of this restore attempt. It keeps the chunks of different attempts from being mixed.
     pub(crate) attempt: u64,
@@ -115,7 +115,7 @@ pub(crate) type Write = (Vec<u8>, Option<Vec<u8>>);
 /// A keyspace's alarms, users, roles and restore progress as of one log entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Control {
-    /// Keyed by alarm type and store.
+    /// The active alarms and their origins, keyed by alarm type and store id.
     alarms: BTreeMap<(i32, u64), AlarmOrigin>,
     pub(crate) auth: AuthStore,
     restore: Option<Restore>,
@@ -222,8 +222,8 @@ impl Control {
         (vec![KIND_RESTORE], restore.map(|r| r.encode()))
     }
 
-    /// The revision up to which the recorded authors of writes came from a restored file, and so could have
-    /// been forged by its supplier. 0 if none did.
+    /// The last revision that was restored from a file with recorded authors (who made each write); 0 if there
+    /// is none. Whoever supplied the file could have forged the authors up to this revision.
     pub(crate) fn restored_authors(&self) -> i64 {
         self.restored_authors
     }

@@ -23,8 +23,8 @@ const PAGE_BYTES: usize = 512 << 10;
 /// the time of one read.
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
-/// The bytes of changes to unwatched keys that one read for lagging watchers may skip, in place of
-/// `SKIPPED_BYTES_MAX`, when [`next_change`] can use the index to jump to the next matching change.
+/// Replaces `SKIPPED_BYTES_MAX` when [`next_change`] can find the next change of a watched key through the
+/// index. It is lower, because jumping to that change is cheaper than scanning past changes to unwatched keys.
 const SKIPPED_BYTES_MAX_WITH_INDEX: usize = 128 << 10;
 
 /// With more watchers than this, events are read without filtering by key: testing each change against all
@@ -38,7 +38,8 @@ impl Keyspace {
         page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX, &mut |_| true)
     }
 
-    /// Reads the hub's next page. Compacted revisions count as readable until their removal has begun.
+    /// Reads the next batch of new events for the up-to-date watchers. Compacted revisions stay readable here
+    /// until the background removal reaches them, so a compaction does not cancel those watchers.
     fn new_events(&self, from: i64, prev_kv: bool) -> Result<Page, StoreError> {
         let read_snapshot = self.read_snapshot()?;
         let mut page = page(&read_snapshot, from, PAGE_BYTES, prev_kv, &|_| true, usize::MAX, &mut |_| true)?;
@@ -49,8 +50,9 @@ impl Keyspace {
         Ok(page)
     }
 
-    /// Like [`events`](Self::events), but may leave out changes that match none of `interests`. The first revision is read
-    /// whatever its size, so it is charged to `meter`. If that fails, the inner error is the memory to wait for.
+    /// Like [`events`](Self::events), but may leave out changes that match none of `interests`. The first
+    /// revision is always read in full, however large, so its memory is charged to `meter`. If the pool lacks
+    /// that memory, the inner error is the number of bytes to wait for before a retry.
     pub(crate) fn events_for(
         &self,
         interests: &[Interest],
@@ -95,7 +97,8 @@ impl Keyspace {
     }
 }
 
-/// Reads a page. `fits` gets the size of the first revision as it grows, and abandons the read by returning `false`.
+/// Reads one batch (page) of watch events, starting at the revision `from`. While the first revision is read,
+/// `fits` is called with its size so far, and can abort the read by returning `false`.
 fn page(
     read_snapshot: &ReadSnapshot<'_>,
     from: i64,

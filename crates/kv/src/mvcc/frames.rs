@@ -54,7 +54,7 @@ const FRAME_BYTES_MAX: u64 = 64 << 20;
 pub(crate) struct Header {
     /// The last log entry that the snapshot includes.
     pub(crate) applied: LogIndex,
-    /// That entry's term.
+    /// The term of the last log entry that the snapshot includes.
     pub(crate) term: Term,
     /// The keyspace's revision.
     pub(crate) revision: i64,
@@ -157,7 +157,7 @@ impl<S: Source> SnapshotReader for SnapshotEncoder<S> {
     }
 }
 
-/// The received part of a snapshot.
+/// The state of a snapshot that is being received and written to the engine.
 pub(crate) struct Staged {
     pub(crate) slot: u64,
     pub(crate) meta: SlotMeta,
@@ -166,7 +166,8 @@ pub(crate) struct Staged {
 
 /// Consumes the snapshot records of one kind of state machine.
 pub(crate) trait Records: Default + Send {
-    /// Handles the header. Its applied index and term are already in `staged`.
+    /// Handles the header of a received snapshot. The caller has already copied the header's applied index and
+    /// term into `staged`.
     ///
     /// # Errors
     /// The header is invalid.

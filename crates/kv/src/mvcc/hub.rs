@@ -29,10 +29,11 @@ const MAILBOX_BYTES_MAX: usize = 1 << 20;
 /// same keys. Watchers beyond the limit read those events from the history themselves.
 const SHARES_BYTES_MAX: usize = 32 << 20;
 
-/// A page of events for more watchers than this is a large fan-out, and its streams take turns.
+/// If one batch (page) of events goes to more watchers than this, their streams are throttled and send in turns.
 const FAN_OUT_WATCHERS: usize = 64;
-/// During a large fan-out, the streams of one keyspace send this many responses between two passes of the async runtime
-/// over its other tasks. Otherwise every step of another keyspace's request would queue behind all the streams.
+/// The number of watch responses that a keyspace's streams may send before they yield to the runtime's other
+/// tasks, while events go to many watchers. Otherwise every step of another keyspace's request would queue
+/// behind all the streams.
 const RESPONSES_PER_TURN: usize = 8;
 
 /// The events of complete revisions, in order.
@@ -41,10 +42,10 @@ pub(crate) struct Page {
     pub(crate) events: Vec<Event>,
     /// The first revision after this page of events, from which the next read continues.
     pub(crate) next: i64,
-    /// The keyspace's revision when these events were read. If `next` is greater, they reach the end of the
-    /// history.
+    /// The keyspace's revision when these events were read. If `next` is greater than this, there are no later
+    /// events to read.
     pub(crate) revision: i64,
-    /// The revision before which a compaction may have removed events.
+    /// The compacted revision when these events were read. Events before it may be missing.
     pub(crate) compact_revision: i64,
 }
 
@@ -210,8 +211,9 @@ impl Hub {
         if mem::replace(&mut state.runs, true) { Followed::Yes } else { Followed::First }
     }
 
-    /// Waits for a stream's turn to send `wanted` responses, and returns how many it may send before it asks again. The
-    /// turn ends before the stream sends, so a client that does not read delays no other.
+    /// Throttles watch streams while events go to many watchers, and returns how many of its `wanted` responses
+    /// the calling stream may send before it calls again. The permits are released before the stream sends, so
+    /// a client that does not read delays no other.
     pub(crate) async fn take_turn(&self, wanted: usize) -> usize {
         let granted = wanted.min(RESPONSES_PER_TURN);
         if self.is_fanning_out.load(Ordering::Relaxed) {
@@ -249,8 +251,10 @@ impl Hub {
     }
 
     /// Returns the next revision to read events from, and whether a watcher needs previous versions
-    /// (`prev_kv`). Returns `None`, which ends the task that reads events, if the hub has no watchers. Also stores
-    /// that revision in `unread`, under the lock, so that a task that ends cannot overwrite the value of its successor.
+    /// (`prev_kv`). Returns `None` if the hub has no watchers, which ends the task that reads events.
+    ///
+    /// Also stores that revision in `unread`, which holds back the removal of compacted versions. It is stored
+    /// under the lock, so that an ending task cannot overwrite the value of the next task.
     pub(super) fn wanted(&self, unread: &AtomicI64) -> Option<(i64, bool)> {
         let mut state = lock(&self.state);
         state.runs = state.followers > 0;
@@ -289,8 +293,8 @@ impl Hub {
             self.is_fanning_out.store(shares.len() > FAN_OUT_WATCHERS, Ordering::Relaxed);
         }
         for mut share in shares.into_values() {
-            // A watcher that needs previous versions may have joined while the page was being read without
-            // them. Such a watcher reads the page again itself.
+            // A watcher with `prev_kv` may have subscribed while these events were being read without previous
+            // versions. Mark such a watcher as lagging, so that its stream reads the events again.
             let complete = share.is_whole && (with_prev || !share.follower.interest.prev_kv);
             if !complete || !share.deliver(page.next - 1) {
                 state.remove(&share.follower);

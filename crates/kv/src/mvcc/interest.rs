@@ -13,8 +13,8 @@ pub(crate) struct Interests<T> {
     ones: HashMap<Bytes, Vec<T>>,
     /// The watched ranges. While `settled` is true, they are sorted by start and end, and free of duplicates.
     ranges: Vec<Range<T>>,
-    /// The sorted ranges form an implicit balanced tree. This holds the greatest end in the subtree rooted at each
-    /// position.
+    /// The interval tree over `ranges`, which form an implicit balanced tree. For each position, this holds the
+    /// greatest range end in the subtree rooted there.
     farthest: Vec<End>,
     settled: bool,
     /// The number of key ranges in `ranges` that have no watcher left.

@@ -88,7 +88,8 @@ pub(crate) fn revision_of(key: &[u8]) -> Result<Revision, StoreError> {
     fields().ok_or_else(|| StoreError::damaged("a key is too short to hold a revision"))
 }
 
-/// The key of a lease's record, or the prefix of its attachments' keys.
+/// Depending on `kind`, returns the database key of a lease's record, or the prefix of the records that attach
+/// keys to that lease.
 pub(crate) fn lease_key(slot: u64, kind: u8, id: i64) -> ShortKey {
     let mut key = slot_prefix(slot);
     key.push(&[kind]);
@@ -205,8 +206,7 @@ mod tests {
             key_of_index(&mut plain, &x).unwrap();
             prop_assert_eq!(&plain, &a);
             prop_assert_eq!(revision_of(&x).unwrap(), r);
-            // The `index` bound of `b`, which lacks the key terminator, sorts after exactly the user keys
-            // below `b`.
+            // `index_bound` of `b` sorts after the index keys of all user keys below `b`, and before all others.
             index_bound(&mut y, slot, &b);
             prop_assert_eq!(x >= y, a >= b);
         }

@@ -36,14 +36,14 @@ const RECORDS_PER_YIELD: u32 = 64;
 /// A list with fewer records is fetched by point lookups, which are then cheaper than starting a scan.
 const SCAN_RECORDS_MIN: usize = 8;
 
-/// A scan of the history may skip `SKIPS_PER_RECORD` unneeded records for each needed one, and may save up at most
-/// `SKIPS_MAX` such skips. When none is left, the remaining records are fetched by point lookups, each of
-/// which costs about as much as skipping ten records.
+/// Limits the unneeded records that a list's scan of the history skips. Each needed record earns
+/// `SKIPS_PER_RECORD` skips, up to a balance of `SKIPS_MAX`. At a balance of zero, the remaining records are
+/// fetched by point lookups, each of which costs about as much as ten skips.
 const SKIPS_PER_RECORD: u32 = 4;
 const SKIPS_MAX: u32 = 64;
 
-/// A shorter record is copied while it waits for its position in the response, so that it does not keep a
-/// whole database page in memory.
+/// A record below this size is copied if it must be buffered until its position in the response. A slice would
+/// keep its whole database page in memory.
 const HELD_BYTES_MIN: usize = 2 << 10;
 
 /// The bytes charged to the response's memory budget for each listed key, before its record is read.
@@ -242,8 +242,8 @@ fn fetch(
                 order.next();
                 may_pass = (may_pass + SKIPS_PER_RECORD).min(SKIPS_MAX);
             } else if revision > wanted[place] || may_pass == 0 {
-                // End the history scan early, and fetch the rest by point lookups below. Those also report a
-                // missing record.
+                // End the history scan early, and fetch the remaining records by point lookups below. If a
+                // record is missing, its lookup returns the error.
                 break;
             } else {
                 may_pass -= 1;

@@ -10,8 +10,9 @@ use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, KeyRange, Revision, Version, is_milestone};
 use crate::mvcc::view::{current_bounds, index_bounds};
 
-/// The search for the next change of watched keys gives up if their ranges have more records than this in the
-/// tables `current` and `index`, or more than there are revisions to scan.
+/// The most records that the watched key ranges may have in the tables `current` and `index` for a search
+/// through those tables. With more, or with more records than revisions left to scan, the caller scans the
+/// history instead.
 const RECORDS_MAX: u64 = 16 << 10;
 
 /// The search for the next change of watched keys gives up if more of them than this have changed. Each costs
@@ -65,9 +66,9 @@ pub(super) fn next_change(
     Ok(Some(first))
 }
 
-/// Walks a key's versions backwards from `change`, and returns the earliest one at or after `from`. Stops at
-/// a version that is in `index`, because the caller also starts a walk from the first of those. Returns
-/// `None` if compaction has removed a version.
+/// Walks a key's versions backwards from `change`, and returns the earliest one at or after `from`. Stops at a
+/// version that has a record in the table `index`, because the caller covers earlier versions with a separate
+/// walk from the key's first such record. Returns `None` if compaction has removed a version.
 fn earliest_since(
     read_snapshot: &ReadSnapshot<'_>,
     mut change: Revision,

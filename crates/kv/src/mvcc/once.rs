@@ -39,14 +39,15 @@ const GENERATION_WRITES_MAX: u64 = 128 * 1024;
 /// when responses are large. All replicas must use the same value.
 const GENERATION_BYTES_MAX: u64 = 16 << 20;
 
-/// The largest response that is stored. A typical one has ten bytes; larger ones carry previous values. All replicas
-/// must use the same value.
+/// The largest response that is stored for the retries of an idempotent write. A typical response has ten
+/// bytes; larger ones carry the previous values of keys. All replicas must use the same limit.
 const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// A write batch is committed early once it holds this many bytes of stored responses.
 const ADDED_BYTES_MAX: usize = 4 << 20;
 
-/// The length of a record's database key without the keyspace's prefix.
+/// The length of a deduplication record's database key without the keyspace's prefix: the generation number and
+/// the idempotency key.
 const SUFFIX_BYTES: usize = 8 + WRITE_ID_BYTES;
 const FORMAT: u8 = 1;
 const WINDOW_BYTES: usize = 1 + 5 * 8;
@@ -226,7 +227,8 @@ impl Deduplicator {
         self.added_bytes = 0;
     }
 
-    /// Whether the batch should be committed early, because small commands can have large responses.
+    /// Whether the write batch holds so many bytes of stored responses that it should be committed early. Small
+    /// commands can have large responses.
     pub(crate) fn is_large(&self) -> bool {
         self.added_bytes > ADDED_BYTES_MAX
     }

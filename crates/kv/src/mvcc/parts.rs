@@ -22,7 +22,7 @@ pub(crate) struct Parts {
     at: i64,
     /// The keyspace's revision when the first part was read.
     revision: i64,
-    /// The number of keys that the limit still allows.
+    /// The number of further keys that the request's limit allows.
     left: usize,
     /// The number of keys that the earlier parts of the range have returned.
     count: i64,
@@ -41,7 +41,7 @@ pub(crate) struct Part {
 pub(crate) struct End {
     /// The keyspace's revision when the first part was read.
     pub(crate) revision: i64,
-    /// Whether the limit truncated the list.
+    /// Whether the request's limit cut off further keys.
     pub(crate) more: bool,
     /// The number of keys in the range, regardless of the limit.
     pub(crate) count: i64,

@@ -26,8 +26,7 @@ struct Candidate {
     complete: bool,
 }
 
-/// A sorted range read does not drop the keys that its limit will cut off until it has collected at least
-/// this many.
+/// The minimum number of keys that a sorted range read collects before it discards those beyond its limit.
 const PRUNE_MIN: usize = 1024;
 
 pub(crate) fn fetch(view: &impl View, found: Found, with_value: bool) -> Result<KeyValue, StoreError> {
@@ -171,12 +170,13 @@ pub(crate) fn evaluate(view: &impl View, r: &RangeRequest, meter: &mut Meter) ->
     let order = SortOrder::try_from(r.sort_order).unwrap_or(SortOrder::None);
     let target = SortTarget::try_from(r.sort_target).unwrap_or(SortTarget::Key);
     let limit = usize::try_from(r.limit).unwrap_or(0);
-    // One key beyond the limit shows whether there are more. Sorting and filtering precede the limit, except that with
-    // a sort target but no order, etcd sorts after applying the limit.
+    // Fetch one key beyond the limit, to learn whether there are more. A sorted or filtered request fetches all
+    // keys, because the limit applies afterwards. As in etcd, a request with a sort target but no sort order is
+    // limited first and sorted then.
     let fetch_max = if filtered || order != SortOrder::None || limit == 0 { usize::MAX } else { limit + 1 };
     let by_value = target == SortTarget::Value;
-    // Only a sorted or filtered request collects more keys than its limit. Dropping the surplus when they
-    // reach twice the limit keeps the amortized cost low.
+    // A sorted or filtered request collects more keys than its limit. Drop the surplus only when twice the
+    // limit has been collected, which keeps the amortized cost low.
     let prune_at =
         if limit == 0 { usize::MAX } else { limit.saturating_add(1).saturating_mul(2).max(PRUNE_MIN) };
     let known = if fetch_max < usize::MAX { view.quick_count(range)? } else { None };

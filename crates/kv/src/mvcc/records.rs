@@ -24,12 +24,12 @@ pub(crate) struct Revision {
     pub(crate) sub: u32,
 }
 
-/// The longest key. Its escaped form in the table `index` is at most twice as long, which still fits the 64
-/// KiB key limit of older releases.
+/// The maximum length of a client's key. Escaping a key for the table `index` at most doubles its length, so
+/// the result still fits the 64 KiB limit on database keys in older releases.
 pub(crate) const KEY_BYTES_MAX: usize = 32 * 1024 - 64;
 
-/// The size that the database key of each version counts towards the keyspace's size. It is a constant so
-/// that sizes agree on all stores, although the lengths of their key prefixes differ.
+/// The bytes that are added to a keyspace's size for the database key of each version. The real length varies
+/// between stores with the key prefix; a constant keeps the size equal on all of them.
 pub(crate) const HISTORY_KEY_BYTES: usize = 16;
 
 /// Whether the `version`-th version of a key gets a record in `index`, from which historical reads can start.

@@ -37,7 +37,7 @@ pub(crate) struct SlotMeta {
     pub(crate) group: GroupId,
     /// The last log entry that the state includes.
     pub(crate) applied: LogIndex,
-    /// That entry's term.
+    /// The term of the last log entry that the state includes.
     pub(crate) term: Term,
     /// The keyspace's revision; 1 when it is new.
     pub(crate) revision: i64,

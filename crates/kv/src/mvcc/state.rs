@@ -164,8 +164,8 @@ impl Keyspace {
         self.withheld_until.store(until.0, Ordering::Release);
     }
 
-    /// Resets the applied index when this replica discards its state. The revision that readers see stays,
-    /// because the state that replaces it is newer.
+    /// Resets the applied index to 0 when this replica discards its state. The revision that readers see is not
+    /// reset, because the state that is fetched next has a newer one.
     pub(crate) fn forget_applied(&self) {
         self.applied.store(0, Ordering::Release);
     }
@@ -270,8 +270,9 @@ impl Keyspace {
         self.unguarded_read_snapshot()
     }
 
-    /// Takes a read snapshot even while client reads are blocked because the state is catching up after a
-    /// loss. A Raft snapshot may be taken of any state that entries were applied to.
+    /// Takes a read snapshot even while client reads are rejected because this replica lost its state and is
+    /// still catching up. Raft snapshots use this: an outdated state is still a valid snapshot as of its
+    /// applied index.
     pub(crate) fn unguarded_read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         let tables = &self.tables;
         let snapshot = tables.snapshot();
@@ -279,8 +280,8 @@ impl Keyspace {
         if let Some(meta) = compaction::meta_in(&snapshot, slot)?.filter(|m| m.state == SlotState::Live) {
             return Ok(ReadSnapshot { tables, snapshot, slot, meta });
         }
-        // The replica may have been closed and then destroyed. Its missing state is not damage, and a state
-        // found under its group id would belong to a later replica.
+        // If this replica was closed, its state may have been deleted since, which is not damage. Do not look
+        // the state up by group id, because that could find the state of a later replica.
         if self.ended.get() {
             return Err(StoreError::removed());
         }

@@ -75,7 +75,8 @@ fn validate_range(meta: &SlotMeta, request: &Request) -> Result<(), EtcdError> {
     match request {
         Request::RequestRange(r) if r.revision == 0 => Ok(()),
         Request::RequestRange(r) if r.revision > meta.revision => Err(EtcdError::FutureRevision),
-        // As in etcd, a negative revision means "current" in a plain range request, but counts as compacted here.
+        // As in etcd, a negative revision is checked against the compacted revision inside a transaction,
+        // although it means "current" in a plain range request.
         Request::RequestRange(r) if r.revision < meta.compact_revision => Err(EtcdError::Compacted),
         _ => Ok(()),
     }
@@ -220,7 +221,8 @@ fn holds(view: &impl View, c: &Compare) -> Result<bool, StoreError> {
     if any {
         return Ok(all);
     }
-    // A comparison with a missing value always fails, even against an empty one.
+    // No key exists in the range. A value comparison then always fails, even against an empty value. Other
+    // comparisons see zeros.
     Ok(!with_value && holds_for(c, &KeyValue::default()))
 }
 

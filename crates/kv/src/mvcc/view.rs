@@ -185,7 +185,7 @@ pub(crate) struct Past<'a> {
 }
 
 impl Past<'_> {
-    /// The key's first version after this revision that has a record in `index`, if there is one.
+    /// Returns the key's first version after this view's revision that has a record in the table `index`, if any.
     fn milestone(&self, key: &[u8]) -> Result<Option<Revision>, StoreError> {
         let mut start = Vec::with_capacity(32 + key.len());
         keys::index_prefix(&mut start, self.committed.slot, key);

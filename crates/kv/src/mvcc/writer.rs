@@ -48,8 +48,8 @@ pub(crate) struct Writer {
     pub(crate) wants_reply: bool,
     /// The memory accounting of the current command's reply.
     pub(crate) reply: Reply,
-    /// Whether to commit the write batch right after this command, because later commands look its effects up
-    /// in the committed state.
+    /// Whether to commit the write batch right after the current command. Set if later commands need its
+    /// effects but read only committed state.
     pub(crate) commit_soon: bool,
     /// The deadlines of leases imported by a restore. They are not replicated state: a leader that lacks them gives
     /// each lease its full TTL.
@@ -152,7 +152,8 @@ impl Writer {
         self.meta.revision + i64::from(self.changes > 0)
     }
 
-    /// Finalizes the current command's revision.
+    /// Ends the current command: advances the keyspace's revision if the command changed a key, and resets the
+    /// per-command state.
     pub(crate) fn end_of_command(&mut self) {
         self.meta.revision = self.revision();
         self.changes = 0;
@@ -303,7 +304,8 @@ impl Writer {
         }
     }
 
-    /// Whether a lease exists. Grants and revocations are committed before the next command.
+    /// Whether a lease exists. Reading only committed state is correct, because each grant or revocation is
+    /// committed before the next command runs.
     pub(crate) fn lease_exists(&self, id: i64) -> Result<bool, StoreError> {
         Ok(self.tables.get(Table::Lease, keys::lease_key(self.slot, LEASE, id))?.is_some())
     }

@@ -46,7 +46,7 @@ impl<C: Consensus> EtcdServices<C> {
         let stopped = || Status::unavailable("etcdserver: server stopped");
         let permit =
             self.0.hashing.acquire(Holder::keyspace(keyspace.group()), 1).await.ok_or_else(stopped)?;
-        // The thread holds the permit, because it continues if the client cancels the call.
+        // Move the permit to the blocking thread, because the hashing continues even if the client cancels the call.
         let work = move || {
             let _permit = permit;
             work()

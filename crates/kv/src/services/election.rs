@@ -76,8 +76,8 @@ impl<C: Consensus> Observer<C> {
         }
     }
 
-    /// Returns the election leader's next value, if it has published one. Leaves `following` empty if that
-    /// leader is gone.
+    /// Scans the events from the revision `from` on, and returns the next value that the election's `leader`
+    /// has published, if any. Leaves `self.following` as `None` if that leader is gone.
     async fn follow(&mut self, leader: KeyValue, mut from: i64) -> Result<Option<KeyValue>, Status> {
         while from <= self.keyspace.revision() {
             let page = blocking(&self.keyspace.keyspace, move |keyspace| {

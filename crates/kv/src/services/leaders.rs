@@ -111,8 +111,8 @@ impl<C: Consensus> EtcdServices<C> {
         keyspace: &Keyspace,
         leader_call: &LeaderCall,
     ) -> Result<StoreId, Status> {
-        // A call that another store forwarded here does not wait for a leader. That store looks for the next
-        // leader itself.
+        // If another store forwarded this call here, do not wait for a leader. The forwarding store looks for
+        // the next leader itself.
         let left = leader_call.until.saturating_duration_since(Instant::now());
         let timeout = if leader_call.relays { leader_call.timer.min(left) } else { Duration::ZERO };
         let leader = self.leader_within(keyspace, timeout).await?;

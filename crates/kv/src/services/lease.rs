@@ -33,7 +33,7 @@ use crate::leases::Renewal;
 use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
 
-/// etcd's limit. Larger TTLs overflow the clocks of some clients.
+/// The longest lease TTL, as in etcd. Larger TTLs overflow the clocks of some clients.
 const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
 /// The number of retries with a new random lease id, when the server chooses the id and it is already taken.
@@ -49,11 +49,12 @@ fn ttl_seconds_min(election_timeout: Duration) -> i64 {
     (seconds as i64).max(1)
 }
 
-/// The longest time that a keep-alive waits for the leader.
+/// The longest time that a lease keep-alive waits for the leader: two fifths of the TTL, and at least one
+/// election timeout.
 ///
-/// Clients renew three times per TTL, and wait as long as the stream is open. If this store is partitioned in either
-/// direction, the client needs time to try another store. If it is not, a new leader should be elected within this
-/// time.
+/// Clients renew three times per TTL, and do not time out while their stream is open. If this store is
+/// partitioned in either direction, it must fail the call early enough for the client to try another store. If
+/// it is not partitioned, this time should suffice to elect a new leader.
 fn renewal_max(ttl_seconds: i64, election_timeout: Duration) -> Duration {
     let ttl = Duration::from_secs(u64::try_from(ttl_seconds).unwrap_or(0));
     (ttl * 2 / 5).max(election_timeout)
@@ -350,7 +351,8 @@ mod tests {
         }
     }
 
-    /// A client renews after a third of the TTL, and etcd's clients wait half a second before they try another store.
+    /// The keep-alive must fail before the lease expires, given that a client renews after a third of the TTL,
+    /// and that etcd's clients wait half a second before they try another store.
     #[test]
     fn a_client_of_a_partitioned_store_has_time_to_renew_at_another() {
         for seconds in [4, 10, 60, 600] {

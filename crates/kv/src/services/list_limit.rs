@@ -19,7 +19,8 @@ use crate::limits::responses::Meter;
 use crate::mvcc::range::cost;
 use crate::mvcc::state::Keyspace;
 
-/// Returns the equivalent read of an operation that can return more than one key.
+/// Returns the range read that yields the same keys as the response to `op`. Returns `None` if that response
+/// has at most one key.
 fn read_of(op: &RequestOp) -> Option<RequestOp> {
     let read = match &op.request {
         Some(Request::RequestRange(r)) if !r.range_end.is_empty() => r.clone(),
@@ -86,8 +87,8 @@ async fn check_reads(session: &Session, reads: Vec<TxnRequest>) -> Result<(), St
     };
     match gather(&session.keyspace, false, read).await {
         Err(status) if status.code() == Code::ResourceExhausted => Err(status),
-        // Only the response size is checked here. Any other error, such as a compacted revision, is reported
-        // at apply time too.
+        // Ignore errors other than the response size, such as a compacted revision. The client gets them when
+        // the command is applied.
         _ => Ok(()),
     }
 }

@@ -62,8 +62,9 @@ use crate::limits::shares::{Holder, Permit, SharedPool};
 use crate::limits::stats::{PASSWORD_HASHES, SNAPSHOTS};
 use crate::mvcc::state::Keyspace;
 
-/// The etcd version whose behaviour we implement. Clients check it: etcd's own may reject older servers from 3.7 on,
-/// kubeadm needs at least 3.5.24, and Kubernetes requests watch progress only from some versions.
+/// The etcd version whose behaviour Pontoon implements and reports. Clients check it: etcd's client library may
+/// reject older servers from its release 3.7 on, kubeadm needs at least 3.5.24, and Kubernetes requests watch
+/// progress only from certain etcd versions.
 pub const ETCD_VERSION: &str = "3.6.14";
 
 /// The margin by which a gRPC message may exceed the request size limit and still be decoded.

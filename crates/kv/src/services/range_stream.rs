@@ -22,12 +22,13 @@ use crate::mvcc::state::Keyspace;
 /// large enough to amortize calls and frames, and small enough for many clients to read at once.
 const PART_BYTES: usize = 1 << 20;
 
-/// The size of each response message of a stream that starts while the memory budget for streams is
-/// exhausted. Such a stream is not charged to that budget. The listener charges a message that a large value makes longer.
+/// The message size of a `RangeStream` call that starts while the memory budget for streams is exhausted. Such
+/// a call is not charged to that budget. If a large value makes a message exceed this size, the listener
+/// charges that message.
 const SMALL_PART_BYTES: usize = 32 << 10;
 
-/// The bytes that a `RangeStream` call with full-size messages takes from the streams' memory budget: one
-/// message, plus the key that ends it.
+/// The bytes that a `RangeStream` call with full-size messages takes from the streams' memory budget. It is
+/// twice the message size, because a message's last key and value may overshoot that size.
 const CHARGED_BYTES: usize = 2 * PART_BYTES;
 
 /// Rejects sorting and filtering, which need all keys at once.
@@ -92,7 +93,8 @@ impl<C: Consensus> EtcdServices<C> {
         let read = move |keyspace: &Arc<Keyspace>, meter: &mut Meter| {
             let mut parts = parts.clone();
             let part = parts.next(keyspace, bytes_max)?;
-            // A large value can make a small part large. Charge it until the listener does.
+            // A stream with small messages has reserved no memory, but one large value can make its message
+            // large. Charge that message here, until the listener takes over the accounting.
             if bytes_max == SMALL_PART_BYTES {
                 meter.add(part.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum())?;
             }

@@ -49,7 +49,7 @@ impl Credentials {
         }
     }
 
-    /// Builds a request with the same credentials, which [`by`](Self::by) can read.
+    /// Builds a request that carries `message` and these credentials. [`by`](Self::by) extracts them again.
     pub(super) fn with<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         match self {
@@ -192,7 +192,7 @@ impl<C: Consensus> EtcdServices<C> {
         self.session_in(self.find(metadata.as_ref(), extensions)?, metadata.as_ref(), extensions).await
     }
 
-    /// As [`session`](Self::session), for a keyspace that has been found.
+    /// Authenticates a request's caller like [`session`](Self::session), for a keyspace that was already looked up.
     pub(super) async fn session_in(
         &self,
         keyspace: Arc<Keyspace>,

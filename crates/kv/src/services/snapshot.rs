@@ -31,7 +31,8 @@ use crate::limits::shares::Permit;
 /// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
 pub(super) const SNAPSHOTS_MAX: usize = 4;
 
-/// The maximum number of concurrent snapshot streams of one keyspace. It leaves one for the other keyspaces.
+/// The maximum number of concurrent snapshot streams of one keyspace. It is one below the store's limit, so
+/// that one keyspace cannot block the snapshots of others.
 pub(super) const KEYSPACE_SNAPSHOTS_MAX: usize = SNAPSHOTS_MAX - 1;
 
 /// The maximum number of snapshot chunks that are queued for the client's connection.
@@ -77,7 +78,8 @@ struct Sender {
     version: &'static str,
     hash: Context,
     sent: u64,
-    /// The total length. For our own format, which is read only once, it is an estimate.
+    /// The total length of the snapshot stream. It is only an estimate for Pontoon's own format, which is
+    /// produced in a single pass.
     estimate: u64,
     /// Reports the snapshot stream's progress to operators.
     work: Work,
@@ -124,7 +126,7 @@ impl Sender {
         }
     }
 
-    /// Sends the hash that ends every stream.
+    /// Sends the SHA-256 of all preceding bytes, which ends every snapshot stream.
     fn sum(&mut self) -> Result<(), ()> {
         let sum = self.hash.clone().finish();
         self.blob(Bytes::copy_from_slice(sum.as_ref()), 0)

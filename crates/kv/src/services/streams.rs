@@ -98,7 +98,7 @@ pub(super) fn respond<M: Message + 'static>(
 }
 
 struct EncodedStream<M> {
-    /// `None` once the stream has ended or failed.
+    /// The source of the response messages; `None` once the stream has ended or failed.
     messages: Option<Messages<M>>,
     /// The stream's outcome, until the trailers report it.
     end: Option<Result<(), Box<Status>>>,

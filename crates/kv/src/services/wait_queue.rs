@@ -38,7 +38,8 @@ pub(super) struct QueueEntry {
     pub(super) lease: i64,
     /// The create revision of the entry's key, which determines its position in the queue.
     pub(super) since: i64,
-    /// Whether the key has the value that the caller gave. An existing entry may have another.
+    /// Whether the entry's key holds the value that the caller passed. A key that already existed may hold a
+    /// different value.
     pub(super) has_value: bool,
     /// Whether the current lock or campaign call created the entry's key, rather than finding it.
     pub(super) is_new: bool,
@@ -149,8 +150,8 @@ impl<C: Consensus> EtcdServices<C> {
         let command = if_made_at(&key, 0, Op::RequestPut(put), Some(Op::RequestRange(get)));
         let done: Result<TxnResponse, Status> = self.propose(keyspace, None, command.encode()).await;
         let done = done.map_err(|status| match status.code() {
-            // Match etcd, whose lock and election services call the KV service through a client and so turn
-            // this status code into UNKNOWN.
+            // Report NOT_FOUND as UNKNOWN, as etcd does: its lock and election services call the KV service
+            // through a client, which loses the status code.
             Code::NotFound => Status::unknown(status.message()),
             _ => status,
         })?;
@@ -171,11 +172,10 @@ impl<C: Consensus> EtcdServices<C> {
         Ok((place, Waiting { services: self.clone(), keyspace: keyspace.clone(), key }))
     }
 
-    /// Waits until an entry is at the front of its lock's or election's queue. Returns false if it was
+    /// Waits until an entry is at the front of its lock's or election's queue. Returns false if the entry was
     /// deleted, by a client or with its lease.
     ///
-    /// Waits until the entry is first in its queue. Local reads suffice, because no entry is ever inserted
-    /// ahead of an existing one.
+    /// Reads of the local state suffice, because no entry is ever inserted ahead of an existing one.
     pub(super) async fn wait_until_first(
         &self,
         keyspace: &Session,
@@ -183,7 +183,7 @@ impl<C: Consensus> EtcdServices<C> {
         place: &QueueEntry,
     ) -> Result<bool, Status> {
         let mut revisions = keyspace.subscribe();
-        // Read no values: each waiter would hold a copy of the one ahead of it.
+        // Read only keys. Otherwise each waiter would keep the value of the preceding queue entry in memory.
         let previous = RangeRequest { keys_only: true, ..nearest(name, Some(place.since)) };
         while let Some(ahead) = self.first(keyspace, previous.clone()).await? {
             loop {

@@ -42,15 +42,16 @@ use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
 use crate::mvcc::records::KeyRange;
 use crate::mvcc::state::{Keyspace, QuotaPermit};
 
-/// The bytes of past events that a stream reads at once (a page) for its lagging watchers, or one revision if
-/// that is larger. It is small because each stream may hold one page that is not charged to any pool.
+/// The bytes of past events (one page) that a stream reads at once for its lagging watchers. A page holds at
+/// least one revision, however large. The limit is small because each stream may hold one page outside any
+/// memory budget.
 const PAGE_BYTES: usize = 64 << 10;
 
 /// The maximum number of responses that a watch stream queues for its connection.
 const RESPONSES_MAX: usize = 4;
 
-/// A watcher counts as one more against the store's limit on watchers for each this many bytes of `key` and
-/// `range_end`.
+/// Watchers with long keys weigh more against the store's limit on watchers: one extra for every this many
+/// bytes of `key` and `range_end`.
 const WATCHER_KEY_BYTES: usize = 1 << 10;
 
 /// The approximate size limit of a response to a watcher that accepts fragments.
@@ -205,7 +206,8 @@ impl<C: Consensus> Stream<C> {
 
     async fn create(&mut self, r: WatchCreateRequest) -> Result<(), StreamClosed> {
         let current = self.keyspace.revision();
-        // An empty key means the smallest one, as in etcd. Copied, because a slice would pin the whole request.
+        // As in etcd, an empty key means the smallest key. Copy the key, because a slice would keep the whole
+        // request in memory.
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&r.key) };
         let range_end = Bytes::copy_from_slice(&r.range_end);
         let place = match self.admit(&r, &key, &range_end) {
@@ -323,7 +325,8 @@ impl<C: Consensus> Stream<C> {
     fn follow(&mut self, id: i64, current: i64) {
         let Some(watcher) = self.watchers.get(&id) else { return };
         let follower = &watcher.follower;
-        // The hub may still be reading compacted revisions, but a watcher must not start in them.
+        // Treat a watcher that starts at a compacted revision as lagging, which cancels it. It must not
+        // subscribe to the hub, even if the hub is still distributing that revision.
         let is_compacted = follower.from < self.keyspace.physical.wanted.load(Ordering::Acquire);
         let followed =
             if is_compacted { Followed::Behind } else { self.keyspace.hub.follow(follower, current) };
@@ -398,8 +401,8 @@ impl<C: Consensus> Stream<C> {
         self.cancel_compacted(&page).await?;
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
         for &id in &ids {
-            // Send one lagging watcher's events at a time. Preparing all responses at once could take a copy
-            // of all the events per watcher.
+            // Send one lagging watcher's response at a time. Preparing all responses at once could keep one
+            // copy of the events per watcher in memory.
             let turn = Arc::clone(&self.page_permit).acquire_owned().await;
             charge.record_progress();
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
@@ -494,8 +497,9 @@ impl<C: Consensus> Stream<C> {
             self.progress_requested = None;
         }
         let Some(wanted) = self.progress_requested else { return Ok(()) };
-        // A client must not be sent an older revision than it already has. A watcher that waits for the next revision
-        // still gets the current one, because some clients use progress requests as a liveness check.
+        // Delay the progress response until the keyspace is at most one revision before every watcher's start
+        // revision, so that no client gets an older revision than it already has. A watcher that starts at the
+        // next revision causes no delay, because some clients use progress requests as a liveness check.
         let begun = self.watchers.values().map(|w| w.start_revision - 1).max().unwrap_or_default();
         let Some(revision) = self.settled(wanted.max(begun)) else { return Ok(()) };
         self.progress_requested = None;

@@ -105,7 +105,8 @@ impl Limited {
         }
     }
 
-    /// Whether a limit is cluster-wide, so that usage on other stores counts against it.
+    /// Whether the keyspace has any cluster-wide limit (on requests, bytes, watchers or connections), against
+    /// which usage on other stores counts too.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         let KeyspaceLimits { requests_per_second, bytes_per_second, watches, connections, .. } = self.limits;
@@ -118,7 +119,8 @@ impl Limited {
         self.elsewhere.is_asked.swap(is_asked, Ordering::Relaxed)
     }
 
-    /// Sets this store's fractions of the request and byte rate limits, and the watchers and connections on other
+    /// Applies a result of distributed rate limiting. `requests` and `bytes` are this store's fractions of the
+    /// keyspace's cluster-wide rate limits. `others` has the numbers of watchers and connections on the other
     /// stores.
     pub fn set_part(&self, requests: f64, bytes: f64, others: Demand, now: Instant) {
         let parts = [
@@ -150,7 +152,7 @@ impl Limited {
         self.limits.class() == ServiceClass::Background
     }
 
-    /// The limits.
+    /// The keyspace's configured limits.
     #[must_use]
     pub fn limits(&self) -> &KeyspaceLimits {
         &self.limits

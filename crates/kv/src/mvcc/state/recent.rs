@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 const EPOCH_SECONDS: u64 = 30;
-/// The shortest window. A few writes just after the replica was opened would otherwise give an absurd rate.
+/// The shortest time window over which write rates are computed. A few writes just after the replica was opened
+/// would otherwise give an absurd rate.
 const WINDOW_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -36,7 +37,7 @@ impl Recent {
         self.latest = revision;
     }
 
-    /// Returns the revision at the beginning of the previous epoch, and the time since then.
+    /// Returns the keyspace's revision at the beginning of the previous 30-second epoch, and the time since then.
     pub(super) fn window(&mut self, now: Instant) -> (i64, Duration) {
         self.advance(now);
         let began = self.opened + Duration::from_secs(self.epoch.saturating_sub(1) * EPOCH_SECONDS);
