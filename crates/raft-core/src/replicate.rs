@@ -287,7 +287,8 @@ fn refused(progress: &mut Progress, log: &Log, refusal: &Rejection) -> bool {
         _ => None,
     };
     progress.retransmit.answered(sent_at, now);
-    // Skip back to where the local log may match the follower's hint: at most one round trip per term.
+    // Probe next after the leader's last entry whose index and term do not exceed those in the follower's hint.
+    // Finding where the logs diverge then takes at most one round trip per term, instead of one per entry.
     let (agree, _) = log.terms.last_at_most(hint_index, hint_term);
     progress.become_probe(agree.next().min(prev));
     true
@@ -386,8 +387,9 @@ fn empty_append(progress: &mut Progress, log: &Log) -> AppendEntries {
 fn extent(log: &Log, view: &dyn LogView, start: LogIndex, bytes_max: u64) -> (LogIndex, u64) {
     let fresh = log.handed().next();
     if start < fresh {
-        // The core has already passed these entries to the application, so it does not know their exact
-        // sizes. Count the append as `bytes_max`, which is precise enough for catch-up.
+        // These entries were already handed to the application for storage, so the core no longer knows their
+        // exact sizes. Count the append as `bytes_max`, which is precise enough for a follower that is catching
+        // up.
         let end = view.extent(start..fresh, bytes_max);
         return (end.clamp(start.next(), fresh), bytes_max);
     }

@@ -235,7 +235,8 @@ impl From<ConfigurationError> for ServerChangeError {
             ConfigurationError::WouldLoseQuorum { reachable, voters } => {
                 Self::WouldLoseQuorum { reachable, voters }
             }
-            // These errors are temporary, so they map to `Committing`, which the caller may retry.
+            // These errors are temporary. Report them as `Committing` (another change is still being
+            // committed), so that the caller retries.
             ConfigurationError::Pending { .. }
             | ConfigurationError::NotReady
             | ConfigurationError::Invalid(_) => Self::Committing,

@@ -114,8 +114,8 @@ impl Raft {
         let votes = self.is_voter() && self.log.configuration().is_voter(from) && self.doubt.is_none();
         let RoleState::Follower(follower) = &mut self.role else { return };
         let Some(leader) = follower.leader.filter(|leader| *leader != from) else { return };
-        // Allow a quarter of a heartbeat interval of delay before this follower considers its own contact
-        // with the leader lost.
+        // This follower counts as connected to the leader if it heard from it within the last heartbeat
+        // interval, plus a quarter of an interval for delays.
         let hears = now <= follower.heard_at().saturating_add(heartbeat + heartbeat / 4);
         if !self.config.stand_in || !votes || !hears {
             return;

@@ -137,7 +137,8 @@ pub struct FollowerStatus {
     pub inflight_messages: usize,
     /// The bytes of the appends that this follower has not yet acknowledged.
     pub inflight_bytes: u64,
-    /// Milliseconds since the follower's last response in this term, excluding the time since the group quiesced.
+    /// Milliseconds since the follower's last response in this term. The count stops while the group is
+    /// quiesced (idle, without heartbeats).
     pub silent_ms: Option<u64>,
     /// The follower rejected an index that it had acknowledged. Its disk lost data, and it must be replaced.
     pub lost_acknowledged: bool,

@@ -82,7 +82,8 @@ fn drive(host: &mut Host, now: u64, network: &mut VecDeque<Packet>) {
         }
         let served = host.readers.extract_if(.., |(index, _)| *index <= host.applied);
         host.told.extend(served.map(|(_, context)| format!("read {context}: served")));
-        // 5. An overwritten command may be proposed again under the same id (`Attempt` decides when).
+        // 5. Report the commands whose log entries were overwritten. A host may propose them again under the
+        // same id (`Attempt` decides when).
         for Dropped { id, term, status } in dropped {
             host.told.push(format!("command {id} of term {term}: {status}"));
         }

@@ -9,8 +9,8 @@ use crate::stats::Stats;
 pub const DEFAULT_PROBE_INTERVAL_MS: u64 = 5000;
 
 /// Added to the Raft election timeout to get the keep-alive probe interval of a connection between replicas.
-/// It is the range by which Open vSwitch randomizes the start of an election. With that range, a probe never
-/// fails before the election that would make it unnecessary.
+/// Open vSwitch delays an election by a random time of up to this much. Adding it ensures that followers start
+/// an election before a probe of an unresponsive leader can fail.
 pub const ELECTION_RANGE_MS: u64 = 1000;
 
 /// The probe interval of a replica that is joining a group. It does not know the election timer yet, and its
@@ -40,8 +40,8 @@ pub struct Reconnect {
     state: State,
     /// The time at which `state` was entered. `enter` sets both.
     entered: u64,
-    /// The current back-off. In `Backoff` it never exceeds `limits.max_ms()`. It can be below the minimum if
-    /// it is 0 or if the minimum was raised later.
+    /// The current back-off. In the state `Backoff` it never exceeds `limits.max_ms()`. It is below the
+    /// configured minimum only if it is 0 (no back-off), or if the minimum was raised after it was computed.
     backoff_ms: u64,
     limits: BackoffLimits,
     /// Idle time after which a keep-alive probe is sent; 0 disables probes.

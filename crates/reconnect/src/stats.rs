@@ -35,8 +35,8 @@ pub struct Stats {
     pub last_disconnected: Option<u64>,
     /// Remaining connection tries before the machine disables itself. `None` is unlimited.
     pub max_tries: Option<u64>,
-    /// One more than the number of upcoming connection failures that skip the back-off. 0 and 1 are
-    /// equivalent.
+    /// The number of consecutive connection attempts that may start without back-off, including the first one.
+    /// The first attempt never has a back-off, so 0 and 1 are equivalent.
     pub free_tries: u64,
     /// Whether the machine is in passive mode, in which it waits for the peer to connect.
     pub passive: bool,

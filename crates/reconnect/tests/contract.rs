@@ -137,8 +137,8 @@ fn times_outgrow_32_bits() {
 /// Edge cases where implementations tend to differ, and which the specification's examples do not cover.
 #[test]
 fn corner_cases() {
-    // `reset-backoff` allows one extra attempt without back-off while connected, even if the sum exceeds the
-    // script's number limit.
+    // While connected, `reset-backoff N` allows N + 1 attempts without back-off, even if N is already the
+    // largest number that a script can contain.
     let lines = run_well("connected\nreset-backoff 2147483647\n");
     assert_eq!(lines[1]["free_tries"], 2_147_483_648u64);
     // A running back-off is capped at the new maximum, but not raised to the new minimum.
@@ -151,8 +151,8 @@ fn corner_cases() {
     let lines = run_well("activity\nenable\nconnect-failed\nadvance 500\nconnected\ndisconnected\n");
     assert_eq!(lines[0]["state"], "VOID");
     assert_eq!(lines[5]["backoff_ms"], 2000);
-    // When the last allowed try ends, the disconnect is recorded, but the back-off and `free_tries` stay
-    // unchanged.
+    // When the last connection that `set-max-tries` allows ends, the machine records the disconnect and
+    // disables itself. The back-off and `free_tries` stay unchanged.
     let lines =
         run_well("set-max-tries 1\nenable\nset-backoff-free-tries 5\nconnected\ndisconnected\nenable\n");
     assert_eq!(lines[4]["state"], "VOID");

@@ -168,8 +168,8 @@ proptest! {
         }
     }
 
-    /// Liveness: a caller that performs each action gets the next one at the deadline, and a deadline is
-    /// already due at most once per action.
+    /// Liveness: if the caller performs every action, the machine returns the next one at the deadline. The
+    /// caller never busy-loops on deadlines that have already passed.
     #[test]
     fn every_deadline_makes_progress(
         start in 0..1_000_000u64,
@@ -213,7 +213,8 @@ proptest! {
             }
             let in_the_past = machine.next_deadline(now).is_some_and(|deadline| deadline <= now);
             if in_the_past && now != u64::MAX {
-                // Only a skipped back-off or a forced reconnect is due immediately.
+                // After the caller has performed an action, the next one is due immediately only if it is a
+                // connection attempt that skips the back-off.
                 prop_assert_eq!(machine.state(), State::Backoff);
                 prop_assert_eq!(machine.backoff_ms(), 0);
                 prop_assert!(seqno % 2 == 1 || machine.seqno() == seqno);

@@ -441,7 +441,8 @@ impl Store {
         let StartupSteps { progress, mut reconciler, machine, registry_lost, known, others, joins_as } =
             startup_steps;
         let (node, engine, registry) = (&self.node, &self.engine, &self.registry);
-        // No replica may vote or acknowledge entries before this handshake: see `pontoon_node::lineage`.
+        // The handshake lets the peers reject a wiped, rolled-back or cloned data directory
+        // (`pontoon_node::lineage`), so no replica may vote or acknowledge entries before it.
         node.handshake(&others).await?;
         progress.send_replace(StartupStage::Opening);
         open_meta(node, &known, joins_as, machine).await?;
@@ -449,8 +450,9 @@ impl Store {
             states::fetch_registry(node).await;
         }
         if joins_as.is_some() {
-            // A joining store starts with the cluster's initial registry. It must not open or destroy
-            // replicas according to the registry until its copy has caught up.
+            // A joining store's copy of the cluster's metadata (the registry) starts in the cluster's initial
+            // state. Wait until it has caught up, so that the store does not open or destroy replicas based on
+            // stale metadata.
             tokio::select! {
                 () = self.is_member() => {}
                 () = leads_meta(node) => {}
@@ -521,7 +523,8 @@ impl Store {
             registry.stores.get(&self.own.store).is_some_and(|s| s.state() != StoreState::Joining)
         };
         if self.registry.clone().wait_for(is_member).await.is_err() {
-            // The registry's state machine is gone, so the meta group has stopped and the store is stopping too.
+            // The channel of registry updates is closed, so the Raft group of the cluster's metadata has
+            // stopped. The store is stopping too, so wait until this future is dropped.
             std::future::pending::<()>().await;
         }
     }

@@ -222,7 +222,8 @@ pub(crate) struct Config {
     pub(crate) cluster_token: String,
     /// The peers through which a new data directory joins a running cluster. If empty, it bootstraps a new one.
     pub(crate) join: Vec<HostPort>,
-    /// The peers to join through if the cluster refuses this initial member's empty directory. If empty, the store stops instead.
+    /// The peers through which to join as a new member, if this store is in `--initial-cluster` but the running
+    /// cluster rejects its empty data directory. Without such peers, the rejected store exits.
     pub(crate) rejoin: Vec<String>,
     /// The store's zone, and the delay after which a lost store's replicas are rebuilt.
     pub(crate) placement: placement::PlacementArgs,
@@ -277,7 +278,8 @@ fn state_directory() -> Option<&'static str> {
     FIRST.as_deref()
 }
 
-/// Parses `--snapshot-rate`. A snapshot times out after 30 minutes, and the minimum rate moves 14 GiB in that time.
+/// Parses `--snapshot-rate`. The rate has a minimum because a snapshot transfer times out after 30 minutes; at
+/// 8 MiB/s, that is enough for 14 GiB.
 fn snapshot_rate(text: &str) -> Result<u64, String> {
     match units::size(text.strip_suffix("/s").unwrap_or(text))? {
         1..0x80_0000 => Err("it must be 8MiB or more, or 0 for no limit".into()),

@@ -71,7 +71,8 @@ async fn release_free_memory() -> Infallible {
     let allocate = |bytes| drop(std::hint::black_box(Vec::<u8>::with_capacity(bytes)));
     loop {
         tokio::time::sleep(Duration::from_secs(4)).await;
-        // Allocations above 1 KiB take the slow path, and one of 1 MiB gets a page of its own.
+        // Allocations above 1 KiB take mimalloc's slow path, so 10,000 of them trigger its scan for empty
+        // pages. A 1 MiB allocation gets a page of its own, so freeing it triggers a purge.
         (0..10_000).for_each(|_| allocate(2 << 10));
         allocate(1 << 20);
     }

@@ -205,8 +205,8 @@ fn a_store_that_does_not_answer_is_named() {
 fn dev_names_a_port_in_use_before_it_starts_anything() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data = dir.path().join("data");
-    // Occupy the lowest free port that is valid as a base port. The store would use it and the ports after
-    // it.
+    // Occupy the lowest free port that is valid for `--base-port`. `pontoon dev` would assign that port and the
+    // following ones to its store.
     let (_taken, port) = (3000..5500)
         .find_map(|port| Some((TcpListener::bind(("127.0.0.1", port)).ok()?, port.to_string())))
         .expect("a free port");

@@ -110,7 +110,7 @@ fn lost_update_is_rejected() {
     // Two transactions swap the same old value.
     rejects(&[put(1, 0, 1, 1), swapped(2, 2, 6, 1, 2), swapped(3, 3, 7, 1, 3)]);
     accepts(&[put(1, 0, 1, 1), swapped(2, 2, 6, 1, 2), not_swapped(3, 3, 7, 1, 3, Some(2))]);
-    // An acknowledged write that no later read shows, and that nothing overwrote.
+    // Two overlapping puts are acknowledged, but a later read still returns the value from before both.
     rejects(&[put(1, 0, 1, 1), put(2, 2, 9, 2), put(3, 3, 8, 3), get(1, 10, 11, Some(1))]);
 }
 
@@ -176,8 +176,8 @@ fn swap_on_the_revision_of_an_unknown_write() {
     accepts(&[first.clone(), lost.clone(), read.clone(), swap(12, written)]);
     rejects(&[first.clone(), lost.clone(), read.clone(), swap(11, written)]);
     rejects(&[first.clone(), lost.clone(), read, swap(12, seen(Some((2, 12))))]);
-    // Without a preceding read, the write with an unknown outcome may have any revision after the first
-    // write's.
+    // If no read reveals the revision of the write with an unknown outcome (`lost`), it may be any revision
+    // after that of `first`.
     accepts(&[first.clone(), lost.clone(), swap(11, written)]);
     accepts(&[first.clone(), lost.clone(), swap(11, seen(Some((2, 12))))]);
     rejects(&[first, lost, swap(10, seen(Some((1, 10))))]);

@@ -96,7 +96,8 @@ struct Checkpoint<'a> {
 struct RateLimiter {
     /// Time of the checkpoint's last write to sled.
     since: Instant,
-    /// Delay from the last write to the next one, while the journal is within its size limit.
+    /// The delay that the rate limit requires between the last write to sled and the next one. It is shortened
+    /// when the journal is far over its size limit.
     rest: Duration,
 }
 
@@ -252,8 +253,9 @@ impl<'a> Checkpoint<'a> {
             for part in garbage.chunk_by(|a, b| a.group == b.group) {
                 let id = part[0].group;
                 if let Some(group) = state.groups.get_mut(&id) {
-                    // Write the group's current metadata before the deletions (`first`). Also put it in the
-                    // buffered changes, which are written later and may hold an older version of it.
+                    // Put the group's current metadata into `first`, the batch that goes to sled before the
+                    // group's obsolete entries are deleted. Also put it into `self.changes`, which is written
+                    // later and could otherwise overwrite it with an older version.
                     put_meta(&mut self.changes, id, group, self.as_of);
                     put_meta(&mut first, id, group, self.as_of);
                 } else if let Some(tomb) = state.tombs.get(&id) {
@@ -349,9 +351,9 @@ impl<'a> Checkpoint<'a> {
                 m.start_segment = start_segment;
                 m.start_batch = start_batch;
                 m.checkpoint = checkpoint;
-                // `reached` must be a write batch that is known to be durable. That rules out `start_batch`,
-                // the first batch of the next segment, which may not be synced yet if the writer has just
-                // switched to that segment.
+                // `reached` records in `MARKER` a write batch that is known to be durable. Do not use
+                // `start_batch`, the first batch of the next segment: it may not be synced yet if the writer
+                // has just switched to that segment.
                 m.reached = m.reached.max(durable);
             })
             .map_err(io("writing MARKER"))?;

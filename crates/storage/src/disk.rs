@@ -186,9 +186,11 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
             }
         }
         match File::open(outer).and_then(|outer| outer.sync_all()) {
-            // The parent of an existing directory may be unreadable, or on a file system without directory sync.
+            // Ignore the error if the directory already existed: its parent may be unreadable, or on a file
+            // system that cannot sync directories.
             Err(_) if !is_new => {}
-            // The parent can be writable but not readable. Fall back to a global sync.
+            // A parent that is writable but not readable cannot be opened for syncing, so sync all file systems
+            // instead.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => rustix::fs::sync(),
             outcome => outcome?,
         }

@@ -137,8 +137,8 @@ impl GroupIndex {
         group
     }
 
-    /// Returns a copy without spare capacity. Many groups have identical snapshot metadata, so the copy
-    /// shares it through the set `bases`.
+    /// Returns a copy of this group's index without spare capacity. Many groups have identical snapshot
+    /// metadata, so the copy shares one allocation of it with them, interned in `bases`.
     pub(crate) fn packed(&self, bases: &mut HashSet<Arc<[u8]>>) -> Self {
         let base = bases.get(&self.base).cloned().unwrap_or_else(|| {
             bases.insert(Arc::clone(&self.base));
@@ -311,8 +311,8 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Applies a change that passed [`check`](Self::check). `batch` is the number of its write batch, and
-    /// `batch_at` is the batch's offset in the buffer that the change's entry offsets refer to.
+    /// Applies a change that passed [`check`](Self::check). `batch` is the number of its write batch. The
+    /// change's entry offsets are relative to a buffer in which that batch starts at offset `batch_at`.
     pub(crate) fn apply(
         &mut self,
         change: &Change<'_>,
@@ -499,7 +499,8 @@ mod tests {
         let meta = SnapshotMeta { configuration, ..SnapshotMeta::default() };
         let entries = (0..3).map(|_| (EntryLocation::cold(LenAndKind::MISSING), Term(1)));
         let group = GroupIndex::recovered(replica(1), HardState::default(), LogIndex(3), &meta, entries);
-        // The group map has up to 16 buckets per 7 groups, each holding an id and a pointer.
+        // Compute one group's share of the hash map of groups. The map has up to 16 buckets per 7 groups, and
+        // each bucket holds an id, a pointer and a control byte.
         let table = (size_of::<(GroupId, Box<GroupIndex>)>() + 1) * 16 / 7;
         let bytes = table + size_of::<GroupIndex>() + group.heap_bytes();
         assert!(bytes <= 500, "{bytes} bytes");

@@ -97,7 +97,7 @@ mod properties {
     enum Step {
         /// An append of this many entries and bytes.
         Add(u64, u64),
-        /// An acknowledgement of this many eighths of all entries sent so far.
+        /// `Free(n)`: the follower acknowledges the first `n`/8 of all entries sent so far.
         Free(u64),
         Clear,
     }

@@ -21,8 +21,9 @@ pub(crate) enum SendState {
         sent_at: Option<u64>,
         /// Whether the next probe carries no entries, because the previous probe was lost or the follower is slow.
         retry: bool,
-        /// Set after the transport reported lost messages. Probing then ends only with the response to the
-        /// next probe, not with one that was already in flight.
+        /// Set after the transport reported lost messages, until the next probe is due. While it is set, an
+        /// acknowledgement does not end probing, because it belongs to an append that was sent before the loss
+        /// was reported.
         paced: bool,
     },
     /// The leader pipelines appends optimistically, up to the limit on appends in flight.

@@ -28,7 +28,8 @@ pub(super) struct Host {
     pub(super) ledgers: BTreeMap<(u64, u64), relay::Ledger>,
     /// This host's incarnation number, unique across all hosts.
     pub(super) life: u64,
-    /// The stored term at startup, or the maximum term if the replica may have lost its log tail.
+    /// The highest term in which this host may have accepted forwarded commands before its last restart: the
+    /// stored term at startup, or the maximum term if the replica may have lost its log tail.
     pub(super) restored: Term,
     /// The term of the last applied entry.
     pub(super) applied_term: Term,

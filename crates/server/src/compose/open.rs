@@ -139,7 +139,8 @@ pub(super) async fn join(
         let config = config.clone();
         tokio::task::spawn_blocking(move || to_join(&config, log)).await??
     };
-    // A directory that was prepared to join already records the store's peer address.
+    // A data directory that was prepared for joining records the store's peer address. Use that one if
+    // `--advertise-peer` is a wildcard.
     let prepared_at = note.as_ref().and_then(|note| note.peer_address.parse().ok());
     let advertised_peer =
         Some(&config.advertise_peer).filter(|told| !told.is_unspecified()).or(prepared_at.as_ref());
@@ -271,7 +272,8 @@ impl Opened {
             peer_address: config.advertise_peer.to_string(),
             client_address: config.advertise_client.to_string(),
             features: pontoon_transport::FEATURES,
-            // The data-directory id and the start counter are set once the node has started.
+            // The remaining fields, the data directory's id and its count of starts, are filled in once the
+            // node has started.
             ..StoreRecord::default()
         };
         let granted = note.and_then(|note| note.granted);

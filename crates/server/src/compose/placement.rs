@@ -16,7 +16,8 @@ pub(super) fn site(config: &Config) -> Site {
         let own = &listener.address;
         let address =
             if own.is_unspecified() { config.advertise_client.with_port(own.port()) } else { own.clone() };
-        // Other machines cannot reach a loopback listener, unless the whole cluster is on this one.
+        // Do not publish a loopback listener, which other machines cannot reach. The exception is a store that
+        // advertises a loopback address, because its whole cluster then runs on this machine.
         let is_reachable = !address.is_loopback() || config.advertise_client.is_loopback();
         Some((listener.keyspace.clone().filter(|_| is_reachable)?, address.to_string()))
     });

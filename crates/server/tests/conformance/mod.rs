@@ -27,11 +27,11 @@ use script::Script;
 /// Selects the server under test, and whether its responses are compared or recorded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// Compare Pontoon's responses.
+    /// Compare Pontoon's responses with the recorded ones.
     Check,
     /// Record Pontoon's responses to requests marked `differs`.
     Differences,
-    /// Compare etcd's responses.
+    /// Compare a real etcd's responses with the recorded ones.
     CheckEtcd,
     /// Record etcd's responses.
     Record,

@@ -41,7 +41,7 @@ struct World {
     authority: Authority,
     ca: PathBuf,
     peer_ca: PathBuf,
-    /// A certificate of the peer CA.
+    /// A certificate signed by the CA that the stores use to authenticate each other.
     peer: Certificate,
 }
 

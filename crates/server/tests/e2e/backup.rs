@@ -157,7 +157,8 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     let status = kv.put(of("zz-guarded", PutRequest { key: "k".into(), ..Default::default() })).await;
     assert!(status.expect_err("no user").message().contains("user name is empty"));
 
-    // A conflicting group is reported and left unchanged.
+    // If the target cluster's copy of a log or keyspace conflicts with the backup, the restore reports that and
+    // leaves the copy unchanged.
     done(&other, &["log", "append", "orders", "one more"]);
     let (code, _, error) = run(&other, &["restore", shown, "--user", USER]);
     assert!(code == Some(1) && error.contains("log orders") && error.contains("more entries"), "{error}");

@@ -25,10 +25,12 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const LARGE_VALUE_BYTES: usize = 1_500_000;
 
-/// The cap for a test that fills one pool of 256 MiB. It has a margin for the allocator.
+/// The memory growth allowed for the store in a test that fills one of its 256 MiB memory pools. It includes a
+/// margin for allocator overhead.
 const POOL_CAP_MIB: u64 = 384;
 
-/// Replaces [`POOL_CAP_MIB`] for JSON requests, whose buffers grow by doubling.
+/// The memory growth allowed for the store in tests with JSON requests. It exceeds [`POOL_CAP_MIB`] because
+/// their buffers grow by doubling.
 const JSON_CAP_MIB: u64 = 512;
 
 fn put_request(bytes: usize) -> PutRequest {
@@ -81,7 +83,7 @@ async fn assert_all_served(cluster: &Cluster, bytes: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_without_bodies_leave_slots_for_others_and_time_out() {
     let cluster = single_store().await;
-    // 50,000 requests of at most 6 KiB each.
+    // The store may grow by 300 MiB, which allows for 50,000 pending requests of at most 6 KiB each.
     let cap = MemoryCap::new(&cluster, 0, 300);
     let mut clients: Vec<_> = (0..6).map(|_| RawClient::connect(&cluster.endpoint(0))).collect();
     for client in &mut clients {

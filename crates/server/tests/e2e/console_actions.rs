@@ -209,8 +209,8 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     assert_eq!(pontoon(&cluster, &admin, &["get", "a", "--keyspace=copy"]), "good\n");
     assert_eq!(expect(200, ask(port, "keyspace?keyspace=copy", &admin))["closed"], true);
     expect(409, post(port, "keyspace/restore", &olga, &restore));
-    // In the backup, the deleted keyspace `cafe` is always open (public). The live keyspace of that name
-    // decides whether a restored copy is closed.
+    // The backup records the keyspace `cafe` as open (public). After `cafe` is deleted and recreated as closed
+    // (private), a restored copy must be closed too: it follows the live keyspace of that name.
     pontoon(&cluster, &admin, &["keyspace", "create", "cafe"]);
     pontoon(&cluster, &admin, &["put", "a", "old", "--keyspace=cafe"]);
     let restore = json!({"from": "cafe", "name": "cafe-open", "at": {"revision": 2}});
@@ -247,7 +247,7 @@ async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
     let confirmed = json!({"dry_run": dry_run["job"], "confirm": "shop"});
     expect(404, post(port, apply, &olga, &confirmed));
     expect(400, post(port, apply, &owner, &json!({"dry_run": dry_run["job"]})));
-    // The dry run did not see these writes, so the rewind must keep them.
+    // These writes come after the rewind's dry run, so applying the rewind must not undo them.
     shop(&["put", "b", "newer"]);
     shop(&["put", "c", "newer"]);
     let done = expect(200, run_job(port, apply, &owner, &confirmed).await);
@@ -347,7 +347,8 @@ async fn keys_fold_into_counted_folders_across_batches_and_pages() {
             .await
             .expect("written");
     }
-    // In base64: `/a/`, `/b`, `/b/`, `/c` and `/d/`.
+    // The expected listing, with a key count for each folder. The names are `/a/`, `/b`, `/b/`, `/c` and `/d/`
+    // in base64.
     let expected =
         [("L2Ev", Some(2)), ("L2I=", None), ("L2Iv", Some(450)), ("L2M=", None), ("L2Qv", Some(250))];
     let expected =

@@ -125,7 +125,8 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
         assert!(put.contains(&format!(r#""revision":"{}""#, store + 2)), "all three are one keyspace: {put}");
     }
 
-    // The credentials of one control plane do not read, name or disturb another one or the cluster.
+    // One control plane's credentials must not let it read, discover or change another control plane's
+    // keyspace, or change the cluster.
     let (own, other) = ("control-a.n1.db.example", "control-b.n1.db.example");
     let peer_urls = format!(r#"{{"peerURLs":["https://127.0.0.1:{}"]}}"#, free_ports(1)[0]);
     for (host, path, body) in [
@@ -138,8 +139,8 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
         let refused = ask(host, 0, path, body);
         assert!(refused.contains("bound to the keyspaces control-a"), "{path}: {refused}");
     }
-    // Naming another or a nonexistent keyspace in the metadata reveals nothing, and the member list names no
-    // other keyspace.
+    // Naming another keyspace in the gRPC metadata gives the same error whether or not that keyspace exists,
+    // and the member list names no other keyspace.
     let named = |name: &str| {
         let header = format!("Grpc-Metadata-Pontoon-Keyspace: {name}");
         curl(own, 0, "/v3/kv/range", &["-H", &header, "-d", r#"{"key":"Zm9v"}"#]).replace(name, "NAME")

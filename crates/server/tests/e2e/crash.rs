@@ -134,7 +134,8 @@ async fn acknowledged_writes_survive_kill_minus_9_of_any_store_and_of_all() {
     let second = load.end().await;
     cluster.restart_all();
     cluster.leader(&[0, 1, 2]).await;
-    // The second round of writers wrote the first round's keys again, at later revisions.
+    // Merge the acknowledged writes of both load phases. The second phase overwrote keys of the first, so its
+    // revisions take precedence.
     let mut all = acknowledged;
     all.extend(second);
     // Below, accept a later revision than the acknowledged one: a write whose response was lost may have

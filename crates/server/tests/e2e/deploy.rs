@@ -139,7 +139,8 @@ fn the_page_on_kubernetes_uses_commands_that_exist() {
     }
 }
 
-/// The Debian package's configuration is valid as a single store, and with its example lines as one of three stores.
+/// The Debian package's configuration file is valid both as shipped, for a single store, and with its example
+/// lines uncommented, for one of three stores.
 #[test]
 fn the_example_configuration_has_keys_that_exist() {
     let text = file("deploy/systemd/pontoon.toml");

@@ -103,7 +103,8 @@ async fn a_dormant_keyspace_is_opened_only_on_demand() {
     put(&cluster, 1, "t5", "by two").await;
     assert_eq!(get(&cluster, 0, "t5", false).await.as_deref(), Some("by two"));
     cluster.kill(1);
-    // The groups without a leader are the remaining keyspaces, `default` and the registry's group.
+    // With two of three stores down, no group has a leader. The count is the created keyspaces minus the
+    // deleted one, plus `default` and the group of the cluster's metadata.
     until_metric(&cluster, &[0], "pontoon_groups_without_leader", KEYSPACES + 1).await;
 }
 

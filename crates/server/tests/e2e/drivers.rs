@@ -81,8 +81,8 @@ fn play_of(step: DriverStep) -> Option<Play> {
         S::ClaimKeyspace | S::FillKeyspace => Play::Restore,
         S::GiveUpRestore | S::DeleteUnfinished => Play::RestoreAgain,
         S::SaveGroup | S::WriteManifest | S::RestoreGroup => Play::Backup,
-        // `recover apply` writes the record of the recovery in the same batch as `RecoverRegistry`, so no
-        // crash can fall between the two.
+        // This step has no crash scenario. `recover apply` writes it in the same atomic batch as the step
+        // `RecoverRegistry`, so no crash can fall between the two.
         S::RecordRecovery => return None,
     })
 }
@@ -127,7 +127,8 @@ impl Stage {
         // Wait for the crash: the effect of the step at the crash point may be visible before the process has
         // exited.
         self.until("somebody has died", |stage| stage.deaths > 0).await;
-        // Other stores may not have reached the point yet. A store that dies before it is disarmed restarts unarmed.
+        // Disarm every store, because some may not have reached the crash point yet. If one dies in the
+        // meantime, it restarts with the crash point disarmed.
         for i in self.wanted.clone() {
             self.until("it is told", |stage| stage.try_at(i, &["failure-test", "clear"]).is_ok()).await;
         }
@@ -378,7 +379,8 @@ async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
             stage.disarm().await;
         }
     }
-    // The registry drops the groups before every store has destroyed their logs and states.
+    // Deleted groups leave the cluster's metadata (the registry) before every store has destroyed their logs
+    // and states, so also wait until no store reports leftovers.
     stage
         .until("everything is gone", |stage| {
             (0..3).all(|i| {
@@ -427,7 +429,8 @@ async fn etcd_member_calls_survive_a_crash_at_each_step() {
         stage.cluster.add(i);
         let (name, peer) = (stage.cluster.stores[i].name.clone(), stage.cluster.stores[i].peer);
         let url = format!("http://127.0.0.1:{peer}");
-        // Crashed stores restart concurrently, so each call is repeated until the registry shows its effect.
+        // Stores crash and restart during the membership calls below, so each call is repeated until the member
+        // list shows its effect.
         stage.arm(point).await;
         let mut id = 0;
         let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()], is_learner: true };
@@ -581,8 +584,9 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
         assert_eq!(cluster.range(1, "w/", false).await.kvs.len(), 1, "{point}");
         cluster.put(0, "w/b", "2").await;
         for n in 0..4 {
-            // After the recovery, each keyspace either has a replica on a survivor that can lead, or has none
-            // on this store until its replicas are placed again.
+            // After the recovery, this store must either be able to take the keyspace's leadership, or report
+            // that it has no replica of the keyspace. The latter lasts until the keyspace's replicas are placed
+            // again.
             let name = format!("k{n}");
             retry("it serves", || async {
                 let (code, out, err) = keyspaces::pontoon(&cluster, &["take-leadership", &name]);

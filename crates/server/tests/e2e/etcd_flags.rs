@@ -61,7 +61,8 @@ async fn the_file_and_the_environment_take_the_spellings_of_etcd() {
     let addresses: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let [client, peer, metrics] = &addresses[..] else { unreachable!() };
     let (file, log) = (directory.path().join("pontoon.toml"), directory.path().join("log"));
-    // The https URLs would be errors without a certificate, but a variable and a flag override them.
+    // The file's https URLs would be rejected, because no certificate is configured. An environment variable
+    // and a flag override them, so the store must start.
     let settings = format!(
         "name = 'a'\nlisten-client-urls = ['https://127.0.0.1:1']\nlisten_metrics_urls = 'https://127.0.0.1:1'\n\
          listen_peer_urls = 'http://{peer}'\ninitial_cluster = ['a=http://{peer}']\nelection_timeout = 1000\n\
@@ -133,7 +134,8 @@ fn flags_that_would_change_the_meaning_are_refused_with_a_hint() {
 fn the_manual_lists_every_translated_flag() {
     let (table, manual) =
         (include_str!("../../src/config/etcd/table.rs"), include_str!("../../../../docs/src/etcd-flags.md"));
-    // The first string of each entry holds the flag's names.
+    // Parse the source of the `FLAGS` table. The first string literal of each row lists etcd flag names,
+    // separated by spaces.
     let entries = table.split_once("const FLAGS").expect("the table").1.split("\n    (").skip(1);
     let names: Vec<_> =
         entries.filter_map(|entry| entry.split('"').nth(1)).flat_map(str::split_whitespace).collect();

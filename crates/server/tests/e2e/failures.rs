@@ -65,8 +65,9 @@ async fn crash_points(points: &[(&str, bool)]) {
             clients.push(cluster.kv(i).await);
         }
         arm(&cluster, victim, test);
-        // The writers have failed over from earlier victims, and may all use one store. Send a put to every store, because the
-        // crash point may need a command from the victim's own clients, or one relayed by another store.
+        // Send a put to every store, because a crash point may trigger only on a command from the victim's own
+        // clients, or only on one that another store forwards. The background writers do not suffice: after
+        // earlier failovers, they may all use the same store.
         let asked = clients.into_iter().map(|mut kv| {
             tokio::spawn(async move {
                 let put = PutRequest { key: "asked".into(), ..PutRequest::default() };
@@ -181,7 +182,8 @@ async fn leaderships_are_handed_over_and_elections_held_back_as_asked() {
         .await;
         arm(&cluster, leader, "clear");
     }
-    // No leader is elected while no store requests votes. One store that does is enough.
+    // While neither surviving store sends vote requests, no leader is elected. As soon as one of them sends
+    // them again, an election succeeds.
     let leader = cluster.leader(&[0, 1, 2]).await;
     let others: Vec<_> = (0..3).filter(|i| *i != leader).collect();
     for i in &others {

@@ -86,7 +86,8 @@ async fn a_wiped_store_is_refused_and_the_others_go_on() {
         refused(&mut cluster, victim, "not the one that the store ran on");
         load.progress(50).await;
     }
-    // The wiped store exits as soon as one peer rejects it, so the other peer may never have seen it.
+    // The wiped store exits as soon as one peer rejects it, so only one of the two peers is certain to report
+    // it as fenced.
     let states: Vec<_> = others.iter().map(|other| state_of(&cluster, *other, victim)).collect();
     assert!(states.iter().any(|(state, why)| state == "fenced" && why.contains("lineage")), "{states:?}");
     assert_eq!(state_of(&cluster, others[0], others[1]), ("member".to_owned(), String::new()));

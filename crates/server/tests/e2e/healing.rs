@@ -49,7 +49,8 @@ async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
         if log.contains("restarting after a back-off") { Ok(()) } else { Err(log) }
     })
     .await;
-    // The restarted process may already have quarantined the damaged files. It then fetches the states from its peers.
+    // Put the engine's files back, unless the restarted process has already quarantined the damaged directory.
+    // In that case it fetches the keyspaces' states from its peers.
     if fs::remove_file(&files).is_ok() {
         fs::rename(&away, &files).expect("renamed");
     }
@@ -103,8 +104,8 @@ async fn come_back_wrong(cluster: &mut Cluster, store: usize) {
     copy(&kv, &wrong);
     falsify(&wrong);
     cluster.restart(store);
-    // Write more entries. The forged entry takes the place of the first of these puts in the stopped store's
-    // state.
+    // Write more entries. The falsified copy of the state has the forged put in place of the first of these, so
+    // the store diverges once it restarts on that copy.
     for n in 0..5 {
         cluster.put(store, "a", &format!("right {n}")).await;
     }

@@ -57,7 +57,9 @@ async fn keyspaces_are_named_by_host_by_metadata_and_kept_apart() {
         let revision = answer.into_inner().header.expect("a header").revision;
         assert_eq!(revision, 2, "the first write of a keyspace of its own");
     }
-    // A client that follows the member list stays in its keyspace, even through a store without a replica.
+    // The member list keeps the host name that selects the client's keyspace, so a client that switches to the
+    // listed URLs stays in that keyspace. This also holds if the store that it asks has no replica of the
+    // keyspace.
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "far", "--replicas", "1"]);
     assert_eq!(code, Some(0), "{out}{err}");
     for i in 0..3 {

@@ -330,7 +330,8 @@ async fn play(mut server: ApiServer, seed: u64) -> ApiServer {
         assert_eq!(seen, writes, "every write was told once");
         let to = server.revision - 10;
         server.compact(to).await;
-        // A compaction affects only this keyspace. The old revisions of the others are read at the end.
+        // The revisions before `to` must be gone in this keyspace. The end of the test checks that compactions
+        // did not affect another keyspace.
         let old = RangeRequest { key: PREFIX.into(), revision: to - 1, ..RangeRequest::default() };
         let refused = server.range(old).await.expect_err("compacted");
         assert_eq!(refused.message(), "etcdserver: mvcc: required revision has been compacted");

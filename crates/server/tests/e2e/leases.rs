@@ -77,7 +77,7 @@ async fn leases_outlive_their_leader_and_end_in_time() {
         }
     }
 
-    // A lease that is kept alive while its leader dies.
+    // Grant two short leases before the leader dies. Lease 10 is kept alive, and lease 11 is not.
     grant(&cluster, others[0], 10, 3).await;
     grant(&cluster, others[0], 11, 3).await;
     let last = Instant::now();

@@ -493,12 +493,14 @@ fn a_lock_that_is_held_twice_is_found() {
     ];
     let well = [held("l/a", 3, 1, 3), held("l/b", 5, 3, 4)];
     assert_eq!(held_twice(&history, &well), Vec::<String>::new());
-    // Violations: a grant before the client headed the queue, overlapping grants, and a write while another client headed it.
+    // Check that three violations are detected: a lock granted before its client headed the wait queue, two
+    // overlapping grants, and a write while another client headed the queue.
     assert_eq!(held_twice(&history, &[held("l/b", 4, 3, 4)]).len(), 1);
     assert_eq!(held_twice(&history, &[held("l/a", 3, 1, 3), held("l/b", 5, 2, 4)]).len(), 1);
     history.push(event(7, "under/l", "l/a", 4, false));
     assert_eq!(held_twice(&history, &well).len(), 1);
-    // The end of a fault restarts the expiry period, but does not extend it further.
+    // After a fault, a lease has one full expiry period from the fault's end. Faults before its last renewal or
+    // after its deadline do not count.
     let allowed = TTL + 2 * ELECTION_TIMEOUT + SLACK;
     assert_eq!(due(at(0), &[]), at(0) + allowed);
     assert_eq!(due(at(10), &[(at(2), at(4)), (at(11), at(13)), (at(500), at(501))]), at(13) + allowed);

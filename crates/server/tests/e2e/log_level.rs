@@ -24,7 +24,8 @@ async fn the_log_filter_changes_at_run_time_and_lines_name_groups_and_entries() 
     assert!(err.contains("loud") && err.contains("level"), "{err}");
     let (code, out, _) = pontoon(&cluster, &["log-level"]);
     assert!(code == Some(0) && out.starts_with("the log filter is info,"), "{out}");
-    // A filter change is logged once and not as an error, even if the old or the new filter would hide the line.
+    // Each change of the log filter is itself logged exactly once, and not at error level, even if the old or
+    // the new filter would hide that line.
     let before = changed(&cluster, 2).await.lines().count();
     cluster.put(0, "w/z", "1").await;
     for (filter, times) in [("error", 3), ("info", 4)] {

@@ -126,8 +126,8 @@ async fn new_watches_wait_for_the_next_leader() {
 /// the new leader, and not hang for as long as the old connection seems alive.
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_calls_to_a_lost_leader_go_to_the_next_one() {
-    // Use a long TTL. With a shorter one, the store would end the stream so that the client tries another
-    // store.
+    // Use a long lease TTL. With a short one, the follower would end the keep-alive stream during the election,
+    // to make the client try another store.
     const TTL: i64 = 60;
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;

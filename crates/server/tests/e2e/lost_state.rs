@@ -140,7 +140,8 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
                 for revision in (2..).take(SOME) {
                     let key = format!("large/0/{}", (revision - 2) % 4).into();
                     let past = RangeRequest { key, revision, serializable: true, ..RangeRequest::default() };
-                    // One of these reads fails, with a corruption error or because the store is about to restart.
+                    // Ignore the result: one of these reads hits the corruption and fails, either with a
+                    // corruption error or because the store is about to restart.
                     let _ = kv.range(past).await;
                 }
             } else {
@@ -175,7 +176,8 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
     cluster.kill_and_check();
 }
 
-/// The store never discards a state that has no other replica. It reports what to do, and changes nothing.
+/// The store never discards a damaged state machine if no other replica could restore it. It tells the operator
+/// what to do, and changes nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_replica_of_a_state_is_left_as_it_is() {
     let mut cluster = Cluster::start(1, &[]);

@@ -213,7 +213,7 @@ async fn the_leader_and_a_follower_leave_and_never_come_back() {
     let last = (0..3).find(|i| cluster.runs(*i)).expect("one is left");
     let error = refused(&cluster, last, &["leave"]);
     assert!(error.contains("last one"), "{error}");
-    // Clients of the stores that left get errors. Clients of the last store do not.
+    // Writes through the stores that left have failed, but the last store must have every acknowledged write.
     let acknowledged = load.end().await;
     all_there(&cluster, &[last], &acknowledged).await;
     assert_eq!(states(&cluster, last).len(), 1);
@@ -254,7 +254,8 @@ async fn a_dead_store_is_kicked_and_replaced_by_a_new_directory() {
     let acknowledged = load.end().await;
     all_there(&cluster, &[0, 1, 2], &acknowledged).await;
     cluster.equal_hashes().await;
-    // The old directory learns that its store was removed, although its address now belongs to another store.
+    // A process started on the kicked store's old data directory learns that it was removed, although the
+    // store's former address now belongs to its replacement.
     let mut back = cluster.spawn_elsewhere(&old);
     assert_eq!(back.wait_exit(), Some(2), "{}", back.log());
     assert!(back.log().contains("kicked"), "{}", back.log());
@@ -379,8 +380,8 @@ async fn a_leave_resumes_after_a_restart_of_the_leaving_store() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     cluster.put(0, "w/a", "1").await;
     assert_eq!(json(&cluster, 2, &["leave", "--detach"])["state"], "leaving");
-    // Replica removal starts a second after the request. By then two of three voters are up, but only one of the two that would
-    // remain, so the leave waits.
+    // The removal of n3's replicas starts a second after the request, and by then n2 is down. Of the two voters
+    // that would remain, only n1 is up, so the leave waits until n2 restarts.
     cluster.kill(1);
     cluster.kill(2);
     cluster.restart(2);

@@ -117,8 +117,8 @@ async fn a_running_etcd_is_followed_until_the_cut_over() {
         .await;
     };
     follows(53).await;
-    // Changes while the import replicates the source's live writes: new values, a range deletion, and leases
-    // that are granted, reassigned and revoked.
+    // While the import is following the source etcd, change the source: write new values, delete a range, and
+    // grant, reassign and revoke leases.
     etcd.put(0, "k1", "later").await;
     let range =
         DeleteRangeRequest { key: "k2".into(), range_end: "k5".into(), ..DeleteRangeRequest::default() };
@@ -260,7 +260,7 @@ async fn an_etcd_is_kept_up_to_date() {
         done(&cluster, &export);
         assert_eq!(hash(&etcd, 0, "default").await, hash(&cluster, 0, "default").await);
     }
-    // A write by another client stops the export.
+    // If another client has written to the target etcd, the export fails.
     etcd.put(0, "k000", "mine").await;
     cluster.put(0, "k000", "yours").await;
     let (code, _, err) = pontoon(&cluster, &export);

@@ -80,7 +80,7 @@ async fn every_caller_must_log_in_once_an_admin_exists() {
         refused(&run(i, &viewer, &["operator", "list"]), "this call needs an admin");
         done(&pontoon(at, &[], &["--token-file", secret, "operator", "list"]));
     }
-    // The call is forwarded to the leader, whichever store that is.
+    // Every store accepts a leadership transfer, and forwards it to the keyspace's leader if necessary.
     for i in 0..3 {
         done(&run(i, &admin, &["transfer-leadership", "tenant-a", "n1"]));
         done(&run(i, &admin, &["transfer-leadership", "tenant-a", "n2"]));
@@ -152,7 +152,8 @@ async fn the_admin_api_can_have_an_address_of_its_own() {
     assert_eq!(asked.code(), Code::PermissionDenied);
     let at: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     done(&pontoon(&at[0], &[], &["keyspace", "create", "tenant-a"]));
-    // A store accepts forwarded admin calls on its client address.
+    // Clients must use the admin listener, but an admin call that one store forwards to another is accepted on
+    // the client address.
     for to in ["n1", "n2", "n1"] {
         for at in &at {
             done(&pontoon(at, &[], &["transfer-leadership", "tenant-a", to]));

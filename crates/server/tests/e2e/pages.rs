@@ -67,8 +67,8 @@ async fn the_page_on_disasters_recovers_a_cluster() {
             ("/var/lib/pontoon", dir.as_str()),
             ("10.0.0.3:2379", &endpoint),
             ("give-up-2-9f31c0aa", &words),
-            // The manual's example for a single group assumes a larger cluster, so substitute a store that
-            // exists.
+            // The manual's example of recovering a single group names the stores n4 and n5. This cluster lacks
+            // them, so substitute stores that exist.
             ("n4", "n1"),
             ("n5", "n2"),
             ("orders", "default"),

@@ -100,7 +100,8 @@ async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
     };
     maintenance.alarm(to_tenant(disarm)).await.expect("disarms");
     retry("raised again", || async {
-        // A store that has not applied the disarm yet rejects the put because of the old alarm, and raises no new one.
+        // Retry the put until it raises the NOSPACE alarm again. A store that has not applied the alarm's
+        // deactivation yet rejects the put because of the old alarm, and raises no new one.
         assert_no_space(cluster.kv(0).await.put(to_tenant(put("k"))).await);
         match alarms(&cluster, 2, true).await {
             raised if raised == [nospace] => Ok(()),

@@ -154,7 +154,7 @@ pub(crate) fn kill_a_restore(
 async fn a_restore_that_was_killed_is_run_again() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
-    // Large enough that the test can observe the restore in progress.
+    // Use large values, so that the restore takes long enough for the test to observe it in progress.
     let value = "x".repeat(500_000);
     for n in 0..100 {
         cluster.put(n % 3, &format!("k{n}"), &format!("{n} {value}")).await;

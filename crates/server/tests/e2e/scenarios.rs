@@ -27,8 +27,8 @@ enum Who {
 
 use Who::{Follower2, Follower3, Leader};
 
-/// `through` is the store that the client uses first, `victim` the store that dies and its crash point, and `late` the store
-/// whose election is delayed.
+/// One crash scenario. The client first sends its transaction to the store `through`. The store `victim` dies
+/// at the crash point `point`, and the store `late`, if any, delays its election.
 struct Scenario {
     title: &'static str,
     through: Who,
@@ -271,7 +271,8 @@ async fn disruptive_server() {
 /// heartbeats, although the network was fine.
 #[tokio::test(flavor = "multi_thread")]
 async fn disruptive_server_that_slept() {
-    // The election timeout allows for a loaded machine, where a late leader would be legitimately deposed.
+    // Keep the election timeout long enough for a loaded machine. Otherwise late heartbeats could cause a
+    // legitimate election and fail the test.
     let cluster = Cluster::start(3, &["--enable-failure-injection", "--election-timeout", "500ms"]);
     cluster.put(0, "w/x", "1").await;
     let term = agreed(&cluster).await;
@@ -411,7 +412,8 @@ async fn torture(n: usize) {
         cluster.restart(*victim);
         load.progress(10).await;
     }
-    // A restarted store immediately knows its peers, so no store was ever refused as unknown.
+    // A restarted store knows its peers from the start, so it must never have refused a peer's connection as
+    // coming from an unknown store.
     for store in &there {
         assert!(!cluster.log(*store).contains("REFUSAL_UNKNOWN_STORE"), "{}", cluster.log(*store));
     }
@@ -427,7 +429,8 @@ async fn torture(n: usize) {
         cluster.spawn_joining(new, &there);
         cluster.wait_ready(new);
         there.push(new);
-        // The writers know only the addresses of the initial stores.
+        // The writers know only the addresses of the initial stores, so they make progress only while one of
+        // those remains.
         if there.iter().any(|i| *i < n) {
             load.progress(10).await;
         }

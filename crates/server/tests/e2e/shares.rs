@@ -53,7 +53,7 @@ async fn watchers(cluster: &Cluster, keyspace: &str, wanted: usize) -> (usize, i
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_leaves_watchers_for_others() {
     let cluster = with_other_keyspace(&[]).await;
-    // One connection's share of the watchers has 109 MiB of keys.
+    // The store may grow by 192 MiB. The keys of as many watchers as one connection may create take 109 MiB.
     let cap = MemoryCap::new(&cluster, 0, 192);
     let (created, _held) = watchers(&cluster, "default", usize::MAX).await;
     cap.check();
@@ -71,8 +71,8 @@ async fn unread_large_responses_leave_memory_for_other_connections_and_keyspaces
         let put = PutRequest { key: "large".into(), value: vec![7; 1 << 20].into(), ..PutRequest::default() };
         cluster.kv(0).await.put(addressed(put, keyspace)).await.expect("puts");
     }
-    // Four responses take half of the response memory, which is one connection's share. The connection's
-    // other requests wait for them.
+    // Open a connection that never reads its responses. Four of them take half of the response memory, which is
+    // the most that one connection may hold, so its other requests wait.
     let hoard = || {
         let mut client = RawClient::connect(&cluster.endpoint(0));
         for _ in 0..20 {

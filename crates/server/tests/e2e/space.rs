@@ -219,7 +219,8 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
             .ok_or_else(|| "missing".to_owned())
     })
     .await;
-    // Another process fills the disks at once, so the followers may notice before the leader does.
+    // Fill all disks at once, as another process could. The followers may then detect the lack of space before
+    // the leader does.
     disks.iter().for_each(|disk| disk.fill(16 * MIB));
     until_rejected(&cluster).await;
     disks.iter().for_each(|disk| disk.fill(0));

@@ -397,7 +397,8 @@ async fn member_lists_name_the_keyspace_at_each_store() {
     .await;
 }
 
-/// `tests/golden/registry-3` is the `meta/` of a single store with a zone, a bound listener and a keyspace with settings.
+/// The fixture `tests/golden/registry-3` holds the cluster's metadata (the `meta/` directory) in format 3. It
+/// is from a single store with a zone, a listener bound to a keyspace, and a keyspace with settings.
 #[test]
 fn a_registry_of_version_3_opens_with_all_its_data() {
     use pontoon_node::meta::{Registry, RegistryMachine};
@@ -415,7 +416,8 @@ fn a_registry_of_version_3_opens_with_all_its_data() {
     );
 }
 
-/// `tests/golden/registry-4` is the `meta/` of one of four stores in three zones.
+/// The fixture `tests/golden/registry-4` holds the cluster's metadata (the `meta/` directory) in format 4. It
+/// is from one of four stores in three zones.
 #[test]
 fn a_registry_of_the_fourth_version_keeps_its_demoted_voter() {
     use pontoon_node::meta::{Registry, RegistryMachine};

@@ -152,7 +152,8 @@ async fn a_connection_serves_request_after_request_in_every_form_of_http() {
     connection.write(GET);
     assert!(connection.answer(usize::MAX).body().contains(found));
 
-    // A streaming call that is used like a unary one ends once all its requests have a response.
+    // If a streaming call gets all its requests in one complete POST body, its response ends after the last
+    // request is answered.
     connection.post("/v3/lease/grant", r#"{"TTL":60,"ID":777}"#);
     let renewed = connection.post("/v3/lease/keepalive", "{\"ID\":\"777\"}{\"ID\":777}\n{\"ID\":\"4242\"}");
     let ttls = renewed.body().lines().map(|line| line.contains(r#""TTL":"60""#)).collect::<Vec<_>>();

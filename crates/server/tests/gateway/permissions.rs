@@ -14,14 +14,16 @@ enum Who {
     Anybody,
     /// Any authenticated user.
     Users,
-    /// Users with permission for the affected keys. In this test the keys belong to another user.
+    /// Only users with permission for the keys that the call affects. The test's user bob lacks that
+    /// permission.
     Owners,
     Root,
 }
 
 use Who::{Anybody, Owners, Root, Users};
 
-/// Lease 5 has the key `x`. The user bob has access to the prefix `r/`.
+/// Each API path, with a request body and the callers that may use it. The key `x` is attached to lease 5, and
+/// the user bob has access only to the prefix `r/`.
 const CALLS: &[(&str, &str, Who)] = &[
     ("kv/range", r#"{"key":"eA=="}"#, Owners),
     ("kv/put", r#"{"key":"eA==","lease":5}"#, Owners),

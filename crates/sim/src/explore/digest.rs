@@ -159,7 +159,8 @@ mod tests {
         out
     }
 
-    /// The names of the core's fields and parameters that have the type of a timestamp.
+    /// Scans the Raft core's sources in `dir`, and adds to `names` the fields and parameters of type `u64` or
+    /// `Option<u64>`, any of which could be a timestamp.
     fn numeric_fields(dir: &std::path::Path, names: &mut Vec<String>) {
         for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {

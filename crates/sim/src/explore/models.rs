@@ -128,8 +128,8 @@ pub const MODELS: &[Model] = &[
         name: "figure-8",
         about: "two alternating leaders, connected only through a third replica, send entries one by one: entries of old terms must not commit by counting (thesis 3.7)",
         bounds: Bounds { timeouts: 5, crashes: 1, ..NOTHING },
-        // Replica 3 first campaigns in term 1 and loses, because replica 2 has already voted for replica 1.
-        // So it has to campaign twice in a row.
+        // Replica 3 appears twice in a row because it loses its first election, in term 1: replica 2 has
+        // already voted for replica 1.
         campaigners: &[1, 3, 3, 1, 3],
         dead_links: &[(1, 3), (3, 1)],
         term_max: 4,

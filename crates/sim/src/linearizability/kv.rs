@@ -269,8 +269,8 @@ impl Model for KvModel {
             .then(|| revision * 2 + u64::from(!output.wrote()))
     }
 
-    /// The key state `general` accepts every later history that `special` does if it has the same value, and
-    /// its constraints on revisions are the same or weaker.
+    /// Whether every later history that is valid from the key state `special` is also valid from `general`.
+    /// That holds if both have the same value, and `general` constrains revisions no more than `special` does.
     fn covers(&self, general: &KvState, special: &KvState) -> bool {
         general.floor <= special.floor
             && match (general.value, special.value) {
@@ -319,9 +319,9 @@ impl Model for KvModel {
         }
         match (operation.input.action, operation.output()) {
             (Action::Get, None) => false,
-            // An unconditional write cannot observe `input`, because it does not depend on the key's value.
-            // Nor does it matter that `input` would consume a revision: every response remains possible with
-            // fewer preceding writes.
+            // An unconditional write behaves the same whether or not the operation `input` precedes it. It does
+            // not depend on the key's value, and any revision that it can return after `input` is also possible
+            // without `input`.
             (Action::Put(_), _) | (Action::Delete, None) => false,
             (_, Some(&KvOutput::Got { seen, .. } | &KvOutput::NotSwapped { seen, .. })) => {
                 explains(input.action, seen)

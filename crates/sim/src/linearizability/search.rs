@@ -58,8 +58,9 @@ struct Configuration<S> {
     /// The earliest invoked completed operation that is not yet linearized. All completed operations invoked
     /// before it are linearized.
     frontier: u32,
-    /// A bit set of the linearized operations: first those with an unknown outcome, then the completed ones,
-    /// starting at the word that contains `frontier`.
+    /// A bit set of the linearized operations. It has the bits of all operations with an unknown outcome,
+    /// followed by those of the completed ones. The latter omit the 64-bit words before the one that contains
+    /// `frontier`, because all their bits are set.
     done: Mask,
     state: S,
     /// If the last linearized operation has an unknown outcome, the state before it. The next operation must
@@ -75,8 +76,9 @@ enum Cursor {
     /// A position in the list of call and return events, during the second pass over the candidates. That
     /// pass considers all completed operations.
     Answered(u32),
-    /// An index into the list of operations with an unknown outcome, which are tried last, and the time of
-    /// the first remaining return event.
+    /// A position during the last pass over the candidates, which considers the operations with an unknown
+    /// outcome. Holds an index into their list, and the earliest response time of the remaining completed
+    /// operations. An operation that was invoked after that time cannot be linearized next.
     Unknown(u32, u64),
     /// No more operations remain that could be linearized next.
     End,
@@ -331,8 +333,8 @@ impl<'a, M: Model> Search<'a, M> {
                 self.unmark(frame.chosen, frame.highest_done);
                 state = frame.state;
                 before_unknown = frame.before_unknown;
-                // A read that was valid in this state can be linearized first in every valid order, so there
-                // is no need to try the alternatives.
+                // When backtracking over a read that was valid in this state, skip the other candidates. Any
+                // valid order stays valid with that read moved here, so the other candidates would fail too.
                 cursor = match frame.chosen {
                     Cursor::Fitting(_) => Cursor::End,
                     chosen => self.after(chosen),

@@ -50,8 +50,8 @@ impl fmt::Display for Window {
     }
 }
 
-/// The maximum number of linearizability searches in the last phase of minimizing a counterexample. It only
-/// has to be readable, not minimal.
+/// The maximum number of linearizability searches in the last phase of minimizing a counterexample. Stopping
+/// early is acceptable, because a counterexample only has to be readable, not minimal.
 const TRIES_MAX: usize = 1_000;
 
 /// The step limit of each search while minimizing a counterexample. A search that reaches it counts as
@@ -86,8 +86,8 @@ pub fn shrink<M: Model>(
     let end = first(times.len(), |index| fails(&until::<M>(&all, times[index])));
     let draft = until::<M>(&all, times.get(end).copied().unwrap_or(u64::MAX));
 
-    // Drop the reads and make the writes' outcomes unknown, in the longest prefix for which the history is
-    // then still not linearizable.
+    // Weaken as long a prefix of the history as possible while it stays non-linearizable. Weakening drops the
+    // reads and makes the outcomes of the writes unknown.
     let forget = |draft: &Draft<M>, positions: &[usize]| {
         let mut draft = draft.clone();
         for &position in positions {

@@ -28,8 +28,8 @@ const LINKS_EVERY_MS: u64 = 300;
 /// resumes each time it checks its connections.
 const RESUMED_PER_CHECK: usize = 30;
 
-/// Each group raises the two event limits above, `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, by these amounts,
-/// because it adds its own load.
+/// The amounts that each Raft group adds to the limits `EVENTS_AT_ONCE_MAX` and `EVENTS_MAX`, respectively,
+/// because more groups generate more events.
 const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
 
 /// An event that is scheduled on the simulation's clock.
@@ -37,18 +37,21 @@ const EVENTS_PER_GROUP: (u64, u64) = (500, 100_000);
 pub(super) enum Event {
     /// A replica's timer fires. Carries the deadline on the store's clock.
     Tick(StoreId, GroupId, u64),
-    /// The store processes a replica's `Ready`.
+    /// The store processes a replica's `Ready`. The number is the store's incarnation; the event is dropped if
+    /// the store has restarted since.
     Flush(StoreId, GroupId, u64),
     /// The disk completes a group commit.
     Synced(StoreId, u64),
-    /// An append leaves the sender's queue and is encoded, which reads its entries from the sender's log.
+    /// An append leaves the sender's queue and is encoded, which reads its entries from the sender's log. The
+    /// number is the sender's incarnation, which changes when it restarts.
     Frame(u64, GroupId, Message),
     /// A Raft message arrives at its receiver.
     Arrive(GroupId, Message),
     /// A complete snapshot arrives at its receiver. The number is the sender's incarnation, which changes
     /// when it restarts.
     Snapshot(u64, GroupId, Message, Box<Machine>),
-    /// The sender learns the result of its snapshot transfer.
+    /// The sender learns the result of its snapshot transfer. Fields: the sender, its incarnation (which
+    /// changes when it restarts), the group, the receiver, and whether the transfer succeeded.
     SnapshotSent(StoreId, u64, GroupId, StoreId, bool),
     /// The first store detects that the second has died.
     LinkDown(StoreId, StoreId),

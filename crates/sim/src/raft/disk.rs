@@ -43,7 +43,7 @@ pub struct Content {
     pub commit: LogIndex,
     /// The snapshot after which the log begins.
     pub snapshot: SnapshotMeta,
-    /// The saved state machine, at or above the snapshot's index.
+    /// The saved state machine. It has applied at least the entries up to the index of `snapshot`.
     pub machine: Machine,
     /// The log entries after the snapshot.
     pub entries: VecDeque<Entry>,

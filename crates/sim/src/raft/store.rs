@@ -24,7 +24,7 @@ pub struct Replica {
     pub tick_at: Option<u64>,
     /// The commands with a client waiting here, each with the term of its proposal.
     pub waiting: BTreeMap<EntryId, Term>,
-    /// The reads that wait for their read index to be applied.
+    /// The reads that wait for their read index to be applied, as (read index, read id).
     pub reads: BTreeSet<(LogIndex, u64)>,
     /// The received snapshots that are not installed yet.
     pub arrived: BTreeMap<LogIndex, Machine>,
@@ -220,8 +220,9 @@ impl Store {
         }
     }
 
-    /// Simulates a power failure, which loses unsynced writes. Returns the in-flight entries that survived.
-    /// If `doubts` is set, a torn record makes the replicas restart in recovery mode (`InitialState::doubt`).
+    /// Simulates a power failure, which loses unsynced writes. Returns, per group, the unsynced entries that
+    /// reached the disk nevertheless. If `doubts` is set and a record was torn, the replicas restart knowing
+    /// that they may have lost their log tail (`InitialState::doubt`).
     pub fn crash(&mut self, rng: &mut Rng, doubts: bool) -> BTreeMap<GroupId, Vec<Written>> {
         self.up = false;
         self.incarnation += 1;

@@ -317,8 +317,9 @@ impl Walk<'_> {
     }
 
     fn append(&mut self, life: &mut ReplicaState, first: LogIndex, entries: &[EntryMark]) {
-        // The last match arm starts a new log at `first`. It covers two cases: these are the first entries
-        // that the history shows, or there is a gap before them, which recovery rejects anyway.
+        // Entries normally extend the log or overwrite its tail. Otherwise, start a new log at `first`: either
+        // these are the first entries in the recorded history, or there is a gap before them. A gap is not
+        // reported here, because opening the store rejects it.
         match life.log.last() {
             Some(last) if first == last.next() => {}
             Some(last) if first <= last => life.log.truncate(first),

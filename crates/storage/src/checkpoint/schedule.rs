@@ -100,8 +100,8 @@ impl Scheduler {
     }
 
     /// Returns whether the segment's live bytes (`needed`) are shrinking fast enough to postpone its
-    /// checkpoint. `much` is the caller's threshold at which a segment is retained even without shrinking. A
-    /// segment with at most a sixteenth of that is not worth waiting for.
+    /// checkpoint. `much` is the number of live bytes at which the caller retains a segment even if they do not
+    /// shrink. Returns `false` if `needed` is at most `much / 16`, because so little data is cheap to copy.
     fn shrinks(&mut self, segment: u32, needed: usize, much: usize) -> bool {
         if needed <= much / 16 {
             return false;

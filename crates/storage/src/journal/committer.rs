@@ -345,8 +345,8 @@ mod tests {
         most
     }
 
-    /// On an overloaded machine, checkpoints can fall behind even if each small write is delayed by 20 ms.
-    /// The journal must stay bounded even then.
+    /// The journal's size must stay bounded even on an overloaded machine, where a fixed backpressure delay of
+    /// 20 ms per small write would not let checkpoints keep up.
     #[test]
     fn the_journal_keeps_to_its_bound_however_slow_checkpoints_are() {
         assert!(peak_excess(0.03) <= 4);

@@ -4,8 +4,8 @@
 pub(super) enum Meaning {
     /// The named flag of `pontoon serve` has the same meaning and takes the same value.
     Renamed(&'static str),
-    /// etcd's flag is a list of URLs, and `flag` takes their addresses. It takes more than one only if `many`
-    /// is set.
+    /// etcd's flag takes a list of URLs. `flag` is the equivalent flag of `pontoon serve`, which takes their
+    /// addresses. The list may have more than one URL only if `many` is set.
     Urls {
         flag: &'static str,
         many: bool,

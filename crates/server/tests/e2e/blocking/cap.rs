@@ -10,9 +10,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) struct MemoryCap {
     growth_mib_max: u64,
-    /// Dropping it stops the sampler.
+    /// Dropping this sender stops the thread that samples the store's memory.
     stop: mpsc::Sender<()>,
-    /// Returns the peak growth in MiB.
+    /// The thread that samples the store's memory. It returns the peak growth in MiB.
     sampler: JoinHandle<u64>,
 }
 

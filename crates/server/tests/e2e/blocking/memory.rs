@@ -30,7 +30,7 @@ use crate::gateway::http::Connection;
 use crate::health::page;
 use crate::keyspaces::addressed;
 
-/// With this flag the three response pools of the services have 45 MiB together.
+/// With this flag, the store's three memory pools for responses total 45 MiB.
 const SMALL_POOLS: [&str; 2] = ["--answers-bytes-max", "16MiB"];
 const SMALL_POOLS_CAP_MIB: u64 = 160;
 
@@ -52,7 +52,8 @@ fn get() -> RangeRequest {
     RangeRequest { key: "k".into(), ..RangeRequest::default() }
 }
 
-/// Watches all keys from the first revision that [`single_store`] has not written.
+/// Returns a request to watch all keys from revision 3, the first one after the setup writes of
+/// [`single_store`].
 fn watch_history() -> WatchRequest {
     let (key, range_end) = (vec![0].into(), vec![0].into());
     let create = WatchCreateRequest { key, range_end, start_revision: 3, ..WatchCreateRequest::default() };
@@ -197,7 +198,8 @@ async fn idle_watchers_observers_and_lock_waiters_keep_no_copy_of_a_large_value(
         observer.message().await.expect("goes on").expect("the leader");
         streams.push((observer, read_large_event(channel.clone(), "default").await));
     }
-    // Calls with the same lease share one queue entry, so all of them wait directly behind the leader.
+    // Lock calls with the same lease share one entry in the wait queue. All 200 therefore wait directly behind
+    // the election's leader, whose key has the large value.
     let grant = LeaseGrantRequest { ttl: 600, id: 7 };
     LeaseClient::new(channel).lease_grant(grant).await.expect("a lease");
     let (entries, mut client) =
@@ -210,7 +212,7 @@ async fn idle_watchers_observers_and_lock_waiters_keep_no_copy_of_a_large_value(
     cap.check();
 }
 
-/// Takes 30 s, which is the time that a client has to read.
+/// This test takes 30 s, which is the timeout for a client to read a response.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_readers_lose_their_memory_on_every_protocol() {
     let cluster = single_store_with(&SMALL_POOLS).await;
@@ -235,7 +237,8 @@ async fn stalled_readers_lose_their_memory_on_every_protocol() {
     grpc.send(stream, &message(&watch_history()));
     await_metric(&cluster, "pontoon_admission_used{pool=\"large_response_bytes\"}", 10 << 20).await;
 
-    // This list needs all the memory of its keyspace. Each attempt waits for 5 s.
+    // This range request needs all the response memory that its keyspace may use, so it competes with the
+    // stalled readers. Each attempt waits up to 5 s for that memory.
     let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..RangeRequest::default() };
     let attempts = tokio::spawn(async move {
         loop {
@@ -269,7 +272,8 @@ async fn unread_pages_hold_bounded_memory_on_the_client_and_metrics_listeners() 
     };
     let scraper = flood(&metrics, "/metrics", 1);
     assert_eq!(scraper.reset.len(), 1_000 - 16);
-    // These errors take no request slot.
+    // A GET of this POST-only path returns an error without taking one of the slots for concurrent requests.
+    // Only the limit on response memory bounds these unread errors.
     let clients = [(); 2].map(|()| flood(&cluster.endpoint(0), "/v3/kv/range", 10));
     await_metric(&cluster, "pontoon_admission_rejected_total{pool=\"response_bytes\"}", 1).await;
     cap.check();

@@ -241,8 +241,8 @@ async fn a_new_lease_does_not_upload_the_others_again() {
         lessor.clone().lease_revoke(of("tenant", LeaseRevokeRequest { id: n })).await.expect("revoked");
         scene.put_and_wait(2).await;
     }
-    // The uploads must be incremental. A lease takes 20 bytes, so a single list of all leases would be larger
-    // than these uploads together.
+    // The uploads must contain only the changed leases. A lease takes 20 bytes, so uploading the full list of
+    // leases even once would exceed this bound.
     let requests = scene.proxy.take_requests();
     assert!(requests.puts >= 3 && requests.bytes < 20 * LEASES as usize, "{requests:?}");
     scene.restore_as("copy", &[]);

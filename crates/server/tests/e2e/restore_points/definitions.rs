@@ -1,5 +1,5 @@
-//! One-off backups use the cluster's authority instead of a tenant's, and restores preserve the keyspaces'
-//! settings.
+//! A one-off backup runs with the cluster's permissions instead of a tenant's login and limits, and a restore
+//! preserves each keyspace's settings.
 
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::SaveRequest;
@@ -136,7 +136,7 @@ async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name()
     cli.done(&["keyspace", "create", "namesake"]);
     put(&cluster, &cli, "namesake", "other").await;
     cli.refused(&["restore", &url, "--keyspace=tenant", "--rename=namesake"], "exists already");
-    // The cluster has one store, so it cannot create the keyspace's three replicas yet.
+    // The restored keyspace keeps its target of three replicas, although this cluster has only one store.
     cli.done(&["restore", &url, "--keyspace=tenant", "--rename=copy"]);
     assert_eq!(cli.definition("copy")[1], 3);
     drop(cluster);

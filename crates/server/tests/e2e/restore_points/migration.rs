@@ -106,7 +106,8 @@ async fn an_import_does_not_continue_from_another_etcd() {
     let import =
         |from: &str, why| cli.refused(&["keyspace", "import", "copy", "--cut-over", "--from", from], why);
     import(&other.endpoint(0), "imported from another etcd");
-    // Bootstrapped again with the same flags, the source has the same cluster id.
+    // Wipe the source etcd and bootstrap it again with the same flags. It gets the same cluster id, but the
+    // import must still recognize it as another etcd.
     etcd.kill(0);
     std::fs::remove_dir_all(etcd.data_dir(0)).expect("wiped");
     etcd.restart_all();

@@ -139,7 +139,8 @@ async fn the_directory_of_a_killed_member_has_its_last_write_or_is_refused() {
             Ok(file) => assert_eq!(sum(file), 4, "{write}"),
             Err(error) => assert!(matches!(error, FileError::Behind { changes: 1 }), "{write}: {error}"),
         }
-        // Follow the error's advice: after a start and a clean stop of etcd, its directory has the write.
+        // Do what the `Behind` error advises: start etcd and stop it cleanly. Its database file must then
+        // contain the write.
         etcd.start().await;
         etcd.shut_down().await;
         assert_eq!(sum(EtcdFile::open(&etcd.directory).expect(write)), 4, "{write}");
@@ -200,7 +201,8 @@ async fn an_export_revokes_a_lease_with_more_keys_than_a_transaction_has_operati
     cluster.put(0, "first", "").await;
     let mut leases = LeaseClient::new(cluster.channel(0).await);
     leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.expect("grants");
-    // Attach every second key to the lease, so that no single range deletion can express its revocation.
+    // Attach every second key to the lease. Revoking the lease then deletes keys that no single range deletion
+    // could cover.
     for first in [0, 100, 200] {
         let put =
             |n: i64| PutRequest { key: format!("k{n:03}").into(), lease: n % 2 * 7, ..PutRequest::default() };

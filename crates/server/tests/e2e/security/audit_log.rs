@@ -40,7 +40,7 @@ async fn a_change_whose_caller_timed_out_is_recorded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bulk_change_is_recorded_with_every_name_and_outcome() {
-    // The records below exceed this quota, which must not apply to the audit log.
+    // The audit records of this test exceed this storage quota, which must not apply to the audit log.
     let cluster = Cluster::start(1, &["--quota-backend-bytes=2MiB"]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     admin.run(&["keyspace", "create", "real"]);
@@ -133,8 +133,8 @@ async fn an_operator_reading_a_closed_keyspace_is_recorded() {
     assert_eq!(admin.audit().iter().filter(|record| record["outcome"] == "Allowed").count(), 1);
 }
 
-/// A plain log that already has the audit keyspace's name cannot take audit records. It simulates any audit
-/// keyspace that cannot be written.
+/// To simulate an audit keyspace that cannot be written, the test first creates a plain replicated log under
+/// that keyspace's name. Audit records cannot be stored in such a log.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_its_record_a_change_is_refused_except_on_the_unix_socket() {
     let mut cluster = Cluster::new(1, &[]);

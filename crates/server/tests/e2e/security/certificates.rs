@@ -96,7 +96,7 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_issued_certificate_serves_its_keyspace_until_it_is_revoked() {
-    // The keyspace has one replica, so one of the two stores forwards.
+    // The keyspace will have one replica, so one of the two stores has to forward its requests to the other.
     let scene = Scene::start(2, &[]);
     let (admin, nobody) = (&scene.admin, Cli::at(""));
     assert!(admin.fail(&["keyspace", "credentials", "tenant-a", "--print=secret"]).contains("--create"));
@@ -109,7 +109,8 @@ async fn an_issued_certificate_serves_its_keyspace_until_it_is_revoked() {
     for store in 0..2 {
         let channel = scene.accepted(store, &files(&dir), "").await;
         assert_eq!(put(&channel, "default").await.expect_err("bound").code(), Code::PermissionDenied);
-        // An etcd client gets a snapshot in etcd's format, although only its certificate names the keyspace.
+        // The snapshot request names no keyspace; the client's certificate selects it. The snapshot must still
+        // be in etcd's file format.
         let snapshot = MaintenanceClient::new(channel.clone()).snapshot(SnapshotRequest::default()).await;
         let first = snapshot.expect("a stream").into_inner().message().await.expect("bytes").expect("bytes");
         assert_eq!(first.blob[16..20], 0xED0C_DAED_u32.to_le_bytes(), "the magic number of bbolt");
@@ -135,7 +136,8 @@ async fn an_issued_certificate_serves_its_keyspace_until_it_is_revoked() {
     );
     admin.record("RevokeCertificate", "tenant-a", "Ok").await;
 
-    // Another tenant that gets the same name later does not inherit the certificate.
+    // If the keyspace is deleted and a new one gets the same name, the old certificate gives no access to the
+    // new one.
     let open = scene.accepted(0, &files(&dir), "").await;
     let id = scene.json(&["keyspace", "describe", "tenant-a"])["id"].as_str().expect("an id").to_owned();
     admin.run(&["keyspace", "delete", "tenant-a", "--id", &id]);
@@ -210,8 +212,8 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     );
     scene.admin.run(&["backup", text(&backup)]);
 
-    // Restore into a cluster with different CAs: from the full backup, and from one file into an existing
-    // keyspace.
+    // Restore into a cluster with different CAs in two ways: from the whole backup directory, and from the
+    // keyspace's file into an existing keyspace.
     let (other, file) = (Scene::start(1, &[]), backup.join("keyspace-tenant"));
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant"]);
     other.admin.run(&["keyspace", "create", "prepared"]);

@@ -123,8 +123,9 @@ async fn a_certificate_of_the_peer_ca_is_a_credential_to_join() {
     admin.record("Membership/Join", "n2", "Ok").await;
 }
 
-/// Peers and clients share one CA, and there is no admin at first. Only the tenant certificate's restriction
-/// to its keyspace protects the cluster.
+/// Peers and clients share one CA, and at first no admin exists, so no login is required. A tenant's
+/// certificate is bound to its keyspace, and that alone must keep the tenant from acting as a peer or changing
+/// the membership.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bound_certificate_is_no_peer_and_changes_no_members() {
     let ca = Ca::new("shared");

@@ -188,7 +188,8 @@ async fn kamaji_sets_up_migrates_and_removes_a_tenant() {
         assert_eq!(elsewhere.code(), Code::PermissionDenied);
     }
 
-    // A migration reads the whole prefix without pages, and writes one key at a time.
+    // Kamaji migrates a tenant to another `DataStore` by reading its whole prefix in one request, and then
+    // writing one key at a time.
     for pair in source.kv.range(list()).await.expect("lists").into_inner().kvs {
         target
             .kv

@@ -137,7 +137,7 @@ fn catch_up(cluster: &Cluster, admin: &Cli, i: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_sent_after_its_credential_ended_is_refused() {
-    // The keyspace has one replica, so one of the two stores forwards.
+    // The keyspace will have one replica, so one of the two stores has to forward its requests to the other.
     let cluster = Cluster::start(2, &[]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     let channels = [cluster.channel(0).await, cluster.channel(1).await];
@@ -237,7 +237,7 @@ async fn streams_end_on_revocation_removal_and_expiry() {
     admin.run(&["keyspace", "close", "tenant-a"]);
     let owner = |name: &str| admin.login(&["operator", "add", name, "--role=owner", "--owns=tenant-a"]);
     let (revoked, removed) = (owner("rita"), owner("remy"));
-    // These watches select their keyspace only through their login.
+    // These watch requests name no keyspace, so each goes to the keyspace that its logged-in user owns.
     let watches = [watch(channel.clone(), &revoked, "").await, watch(channel.clone(), &removed, "").await];
     let kept = watch(channel.clone(), &admin, "tenant-a").await;
 

@@ -15,8 +15,8 @@ struct Elected {
     /// Whether the leader was the only voter, so that no other replica knows of the election.
     alone: bool,
     last: LogIndex,
-    /// The first index and the term of each run of entries with one term in the leader's log. Earlier entries
-    /// are compacted.
+    /// The terms of the leader's log, run-length encoded as (first index, term). Entries before the first run
+    /// were compacted.
     runs: Vec<(LogIndex, Term)>,
 }
 

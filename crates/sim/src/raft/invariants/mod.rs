@@ -82,7 +82,8 @@ impl Invariants {
         let mut index = known.next();
         while index <= group.commit_index() {
             if let Some(term) = group.entry_term(index) {
-                // The leader is the first to observe a commit, and commits in its own term.
+                // The first replica to know of a commit is the leader that made it, so the entry was committed
+                // in this replica's current term.
                 let commit = Commit { term, committed_in: group.term() };
                 self.leader_completeness.commits(index, commit)?;
                 self.committed.insert(index, commit);
@@ -155,7 +156,8 @@ impl Invariants {
         self.vote_durability.lost(id, disk);
     }
 
-    /// Resets what the invariant checkers remember about a replica and does not hold across its restart.
+    /// Called when replica `id` restarts. Discards the checkers' records about it that are not valid across a
+    /// restart.
     pub fn restarted(&mut self, id: ReplicaId) {
         self.commit_monotonicity.restarted(id);
         self.pre_vote.restarted(id);

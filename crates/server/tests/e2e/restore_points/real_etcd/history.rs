@@ -28,7 +28,8 @@ pub(super) const TENANTS: [&str; 2] = ["/a/", "/b/"];
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
-/// A keyspace or an etcd. An etcd ignores the keyspace's name.
+/// A connection to the server under test, which is either a Pontoon store or a real etcd. Requests name the
+/// keyspace `KEYSPACE`, which etcd ignores.
 pub(super) struct Server(pub(super) Channel);
 
 /// The name of the keyspace.
@@ -203,8 +204,9 @@ impl Model {
         self.history = self.history.split_off(&revision);
     }
 
-    /// Reduces the model to the contents of a keyspace that imported only the first tenant, and began to
-    /// serve at `revision`. That keyspace may have more of the source's leases than its keys need.
+    /// Reduces the model to what `keyspace` holds after it imported only the first tenant from the source etcd,
+    /// and began to serve at `revision`. The import may also have copied leases to which none of that tenant's
+    /// keys is attached.
     pub(super) async fn keep_first_tenant(&mut self, keyspace: &Server, revision: i64) {
         for keys in self.history.values_mut() {
             keys.retain(|key, _| key.starts_with(TENANTS[0].as_bytes()));

@@ -21,7 +21,7 @@ pub(super) fn is_available() -> bool {
     found
 }
 
-/// Runs `etcdctl snapshot`, which needs no server for these subcommands.
+/// Runs an offline subcommand of `etcdctl snapshot`, such as `status` or `restore`, which must succeed.
 pub(super) fn snapshot_tool(args: &[&str]) {
     let output = Command::new("etcdctl").arg("snapshot").args(args).output().expect("runs");
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));

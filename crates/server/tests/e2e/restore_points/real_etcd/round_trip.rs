@@ -88,7 +88,8 @@ impl Run {
         }
     }
 
-    /// Runs the command with the flags that make it finish, until it does.
+    /// Kills the running import or export command, and reruns it with `flags` until it completes. `flags` must
+    /// make the command exit instead of following further changes.
     fn finish(&mut self, flags: &[&str]) {
         self.kill_command();
         let start = Instant::now();
@@ -213,8 +214,8 @@ async fn round_trip(seed: u64) {
         run.members = vec![etcd];
     }
     run.export(&mut model).await;
-    // The test reruns the command after a failure, which could hide a wrong result. Check that no run
-    // reported one.
+    // The test reruns a failed import or export command, which could hide an error about inconsistent data or a
+    // panic. Check that no run logged one.
     let log = run.log();
     assert!(!["other changes than", "another etcd", "panicked"].iter().any(|error| log.contains(error)));
     eprintln!(

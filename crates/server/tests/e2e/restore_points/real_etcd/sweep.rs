@@ -26,8 +26,9 @@ use crate::restore_points::text;
 
 /// A value of this size fills one leaf page of a bbolt file.
 const LEAF_VALUE_BYTES: usize = 3000;
-/// The most leaf pages of key revisions that fit under one level of branch pages, and under two. A branch
-/// page has room for 123 children. When it is full, its last child moves to the next branch page.
+/// The maximum number of leaf pages in bbolt's key bucket with one level of branch pages (`TWO_LEVELS_MAX`:
+/// with two). A branch page has room for 123 children. When it is full, its last child moves to the next branch
+/// page.
 const ONE_LEVEL_MAX: usize = 123;
 const TWO_LEVELS_MAX: usize = 123 * 122 + 1;
 /// The number of leases that the test revokes: more than fit in one leaf page.
@@ -124,8 +125,9 @@ impl Shape {
     }
 }
 
-/// Finds the sizes at which a file grows by a page. For each `n` in `more_pages`, returns the smallest shape
-/// whose file has `n` more pages than that of `shape(1)`, and the largest shape that has fewer.
+/// Finds the sizes at which a bbolt file grows by a page. `shape` maps a size to the file's contents. For each
+/// `n` in `more_pages`, returns the contents just below and at the size where the file first has `n` more pages
+/// than at size 1.
 fn boundaries(shape: fn(usize) -> Shape, more_pages: RangeInclusive<u64>) -> Vec<Shape> {
     let mut sizes = Vec::new();
     for pages in more_pages.map(|more| shape(1).pages() + more) {
