@@ -164,7 +164,8 @@ struct ClusterDocument {
     verdict: Verdict,
 }
 
-/// The health summary, which `--problems` also prints.
+/// Whether the cluster is healthy, and its problems. It is part of the JSON output of `status`, with or
+/// without `--problems`.
 #[derive(Serialize)]
 struct Verdict {
     healthy: bool,

@@ -33,7 +33,8 @@ fn parse(directives: &str) -> Result<Targets, UsageError> {
     let mut targets = Targets::new();
     let all = LIBRARIES.split(',').chain(directives.split(',')).map(str::trim);
     for directive in all.filter(|directive| !directive.is_empty()) {
-        // `EnvFilter`'s span and field selectors in brackets are accepted, and apply to the whole target.
+        // Accept the span and field selectors that `EnvFilter` allows in brackets, but ignore them: the level
+        // applies to the whole target.
         let (target, level) = match directive.split_once('[') {
             Some((target, rest)) => {
                 let (_, level) = rest.rsplit_once(']').ok_or_else(|| refuse("a bracket is not closed"))?;
@@ -74,7 +75,8 @@ pub fn set_filter(directives: &str) -> Result<(String, String), UsageError> {
     let mut current = state.current.lock().unwrap_or_else(PoisonError::into_inner);
     let log_change =
         || tracing::info!(before = current.as_str(), filter = directives, "changing the log filter");
-    // Log the change under whichever filter enables INFO, so that the log explains its own change in verbosity.
+    // Log the filter change before it takes effect if the old filter enables INFO, and otherwise afterwards.
+    // The log then shows why its verbosity changed.
     let was_enabled = tracing::enabled!(tracing::Level::INFO);
     if was_enabled {
         log_change();

@@ -210,7 +210,8 @@ fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, row
         })
         .collect();
     let rate = |g: &GroupRow| g.entries_per_second.unwrap_or(0.0);
-    // A read-only keyspace applies no entries, so break ties by whether its requests wait in the fair queue.
+    // Groups are ranked by entries applied per second, which is zero for a keyspace that is busy with reads
+    // only. So among equals, put first those whose requests wait in the fair queue.
     let queues = |g: &GroupRow| g.queue_wait_p99_us.is_some();
     groups.sort_by(|a, b| {
         rate(b).total_cmp(&rate(a)).then_with(|| (queues(b), a.group_id).cmp(&(queues(a), b.group_id)))

@@ -23,7 +23,7 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a grace period; 0 needs no unit.
+/// Parses a grace period: a duration with a unit, or a bare `0`.
 pub(crate) fn grace(text: &str) -> Result<Duration, String> {
     if text.trim() == "0" { Ok(Duration::ZERO) } else { duration(text) }
 }

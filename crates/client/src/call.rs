@@ -62,8 +62,8 @@ enum Verdict {
     Unknown,
     /// The attempt was rejected, and a retry would be rejected too.
     Refused,
-    /// The attempt was rejected for good, and the server confirms that this is the result of all attempts
-    /// with this idempotency key.
+    /// The write was rejected permanently, and the server confirms that no earlier attempt with this
+    /// idempotency key was executed either.
     Settled,
 }
 
@@ -176,8 +176,8 @@ impl Caller {
             let asked = retry_after(&status);
             match classify(&status) {
                 Verdict::Refused if unknown.is_none() => return Err(CallError::Refused(Box::new(status))),
-                // An earlier attempt with an unknown outcome may have been executed and so caused this
-                // rejection, for example by creating what this attempt finds to exist already. So the call's
+                // This attempt was rejected, but an earlier one has an unknown outcome and may be the cause:
+                // for example, it may have created the keyspace that now "already exists". So the call's
                 // outcome stays unknown.
                 Verdict::Refused => break,
                 Verdict::NotLeader => {

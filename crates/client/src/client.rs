@@ -13,8 +13,8 @@ use crate::idempotency::IdempotencyKeys;
 use crate::keyspace::Keyspace;
 use crate::session::Session;
 
-/// At this number of keyspaces, the idempotency-key state of those without a live [`Keyspace`] handle is
-/// evicted. The next write to an evicted keyspace costs one small extra call.
+/// When the client has idempotency-key state for this many keyspaces, it evicts the state of those without a
+/// live [`Keyspace`] handle. The next write to an evicted keyspace costs one small extra call.
 const KEYSPACES_KNOWN_MAX: usize = 1024;
 
 /// A client for one cluster. It holds the list of stores and the sessions to them. Cheap to clone.

@@ -249,7 +249,8 @@ async fn check_suitable(
                 lock(remotes).suggest(remote, standing.leader);
                 return Err(AttemptError::NotLeader { remote: name.to_owned() });
             }
-            // The store is responsive but does not know this RPC or keyspace. Let the actual calls report that.
+            // The store responds, but does not know the status RPC or the keyspace. Accept the store, and let
+            // the user's own calls report any such error.
             (Err(status), false) if !is_unavailable(&status) => return Ok(()),
             (Err(status), _) => {
                 return Err(AttemptError::Unwell { remote: name.to_owned(), status: Box::new(status) });
@@ -373,9 +374,9 @@ impl Connection for SessionConnection {
                 } else if self.link.worked.load(Ordering::Relaxed) {
                     liveness.mark_unsuitable();
                 } else {
-                    // This store answered "not leader", and no call has ever succeeded on it. Disconnect with
-                    // back-off. If all stores behaved like that, the session would otherwise cycle through
-                    // them forever without a pause.
+                    // This store answered "not leader", and no call has ever succeeded on it, so disconnect
+                    // with back-off. Without the back-off, the session would cycle through the stores in a
+                    // tight loop if all of them answered that way.
                     liveness.mark_sick("is not the leader".to_owned());
                 }
                 continue;

@@ -143,7 +143,8 @@ async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
     assert!(cluster.accepted().iter().sum::<usize>() > 6);
 }
 
-/// The brief period without a leader during an election must not use up the attempts that have no back-off.
+/// After a working session, the client tries each store once without back-off. The brief period without a
+/// leader during an election must not use up those attempts.
 #[tokio::test]
 async fn an_election_is_waited_for_without_back_off() {
     let cluster = Cluster::start(3);
@@ -161,7 +162,8 @@ async fn an_election_is_waited_for_without_back_off() {
     assert!(stats.attempts - before <= 4, "{} attempts", stats.attempts - before);
 }
 
-/// Measures the time without the right connection per leader change. `PONTOON_LEADER_MOVES_S=60` gives a long run.
+/// Measures how long the client is not connected to the leader after each leader change. Set
+/// `PONTOON_LEADER_MOVES_S=60` for a long run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_that_moves_every_300_ms() {
     let seconds = std::env::var("PONTOON_LEADER_MOVES_S").ok().map_or(4, |s| s.parse().unwrap());

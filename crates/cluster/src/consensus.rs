@@ -207,8 +207,8 @@ impl Consensus for NodeConsensus {
         if self.registry.borrow().sites.in_use {
             return Ok(());
         }
-        // Propose an empty settings change. Its only effect is to upgrade the registry to format version 3,
-        // which also happens when a keyspace starts to record the authors of writes.
+        // Upgrade the registry to format version 3, by proposing a settings change that changes nothing else.
+        // That keeps out stores of older releases, which cannot read key versions that record their authors.
         let configure =
             meta_command::ConfigureGroup { group: group.0, change: Default::default(), restores: true };
         let why = match change_registry(&self.node, meta_command::Change::ConfigureGroup(configure)).await {

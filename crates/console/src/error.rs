@@ -50,8 +50,8 @@ impl From<pontoon_archive::Error> for ApiError {
         use pontoon_archive::Error;
         let code = match &error {
             Error::Usage(_) => Code::InvalidArgument,
-            // Avoid HTTP 401, on which the page logs the operator out: the expired token may be that of an
-            // etcd user.
+            // Return HTTP 403 instead of 401, which would make the web page log the operator out. The
+            // rejected token may be that of an etcd user, not the operator's.
             Error::Rejected { code: Code::Unauthenticated, .. } => Code::PermissionDenied,
             Error::Rejected { code, .. } => *code,
             Error::Unavailable(_) => Code::Unavailable,

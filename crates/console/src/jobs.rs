@@ -19,8 +19,9 @@ use crate::error::ApiError;
 /// The maximum number of background jobs (restores and rewinds) that a store's console runs concurrently.
 /// Each takes a thread, and memory or temporary disk space.
 const RUNNING_MAX: usize = 2;
-/// The number of jobs that a store remembers, and the lifetime of a result.
+/// The most jobs, running or finished, that a store remembers.
 const JOBS_MAX: usize = 64;
+/// How long the result of a finished job is kept.
 const RESULT_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The jobs of one store, oldest first. `T` is the result of a successful job.

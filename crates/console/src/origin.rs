@@ -21,11 +21,11 @@ const CSRF_HEADER: &str = "x-pontoon-console";
 /// Headers that show that the connection's peer is a proxy, not the user.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
-/// The exposure of a listener, compared with the client port.
+/// Whether a listener that serves the console may be reachable by more clients than the store's client port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerExposure {
-    /// The listener has the same clients and certificates as the client port. Everything that the admin API
-    /// and the keyspaces allow is available.
+    /// The listener is reachable by the same clients as the client port, and requires the same certificates.
+    /// The console then offers everything that the admin API and the keyspaces allow.
     AsClients,
     /// The listener may be more exposed than the client port, as the metrics listener is. Without a login,
     /// reading keys and making changes are allowed only from this machine. If the client port requires
@@ -38,7 +38,8 @@ pub enum ListenerExposure {
 pub(crate) struct Origin {
     /// Whether the request's host is safe from DNS rebinding by another site.
     pub(crate) has_trusted_host: bool,
-    /// The client can also reach the client port.
+    /// Whether the sender of the request can also reach the store's client port, so that the console gives it
+    /// no additional access.
     pub(crate) reaches_client_port: bool,
 }
 

@@ -58,11 +58,13 @@ pub struct Parts {
     pub service: Service,
     /// Opens gRPC connections to the other stores.
     pub dialer: StoreDialer,
-    /// The store's host names, in addition to IP addresses and `localhost`.
+    /// The host names under which a browser may address this store, in addition to IP addresses and
+    /// `localhost`.
     pub names: Vec<String>,
     /// Whether clients need certificates.
     pub asks_for_certificates: bool,
-    /// The admin API has its own listener (`--listen-admin`), which other local users may be unable to reach.
+    /// Whether the admin API has its own listener (`--listen-admin`). A user on this machine who can reach
+    /// the console may then be unable to reach the admin API.
     pub admin_is_apart: bool,
 }
 
@@ -200,7 +202,8 @@ struct Identified {
     registry: Arc<Registry>,
 }
 
-/// The state of the HTTP handlers: the console, and the exposure of the listener that serves it.
+/// The state of the HTTP handlers: the console, and whether its listener may be reachable by more clients
+/// than the client port.
 #[derive(Clone, Debug)]
 struct Site {
     console: Console,
@@ -212,7 +215,8 @@ impl Site {
         &self.console.0.parts.service
     }
 
-    /// Whether the admin API requires no login, because there is no admin.
+    /// Returns whether the admin API accepts calls without a login, as it does until the cluster has an
+    /// admin.
     async fn is_open(&self, caller: &Caller) -> bool {
         let request = caller.anonymous().admin(api::StatusRequest { group: "meta".to_owned() });
         match rpc::admin(self.service()).status(request).await {

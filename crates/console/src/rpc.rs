@@ -69,7 +69,8 @@ impl Caller {
         }
     }
 
-    /// The same connection without any credentials. A client certificate can identify an operator, so it is removed too.
+    /// Returns a copy of the caller with its connection details but no credentials. The client certificate is
+    /// removed too, because it can identify an operator.
     pub(crate) fn anonymous(&self) -> Self {
         let connection =
             self.connection.clone().map(|connection| ConnectionInfo { certificate: None, ..connection });
@@ -137,42 +138,43 @@ pub(crate) fn admin(service: &Service) -> AdminClient<Service> {
     AdminClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// A store's reports for the console.
+/// Returns a client of the service through which a store reports on itself to the consoles.
 pub(crate) fn console(service: &Service) -> ConsoleClient<Service> {
     ConsoleClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Bulk creation, deletion and undeletion of keyspaces.
+/// Returns a client of the service that creates, deletes and undeletes keyspaces in bulk.
 pub(crate) fn keyspaces(service: &Service) -> KeyspacesClient<Service> {
     KeyspacesClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Operators, and the closing and opening of keyspaces.
+/// Returns a client of the service that manages operators, and makes keyspaces private (closed) or public
+/// (open).
 pub(crate) fn operators(service: &Service) -> OperatorsClient<Service> {
     OperatorsClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// The client certificates of keyspaces.
+/// Returns a client of the service that manages the client certificates of keyspaces.
 pub(crate) fn credentials(service: &Service) -> CredentialsClient<Service> {
     CredentialsClient::new(service.clone())
 }
 
-/// Keyspace settings and store drains.
+/// Returns a client of the service that changes keyspace settings and drains stores.
 pub(crate) fn placement(service: &Service) -> PlacementClient<Service> {
     PlacementClient::new(service.clone())
 }
 
-/// The limits of keyspaces.
+/// Returns a client of the service that manages the limits of keyspaces.
 pub(crate) fn limits(service: &Service) -> LimitsClient<Service> {
     LimitsClient::new(service.clone())
 }
 
-/// The KV service, which forwards to a store with a replica.
+/// Returns a client of etcd's KV service. A store without a replica of the keyspace forwards the calls.
 pub(crate) fn kv(service: &Service) -> KvClient<Service> {
     KvClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// The users of a keyspace.
+/// Returns a client of etcd's Auth service, which manages the users of a keyspace.
 pub(crate) fn auth(service: &Service) -> AuthClient<Service> {
     AuthClient::new(service.clone())
 }

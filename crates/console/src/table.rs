@@ -113,7 +113,7 @@ pub(crate) enum SortColumn {
 }
 
 impl SortColumn {
-    /// Parses the page's name of a column.
+    /// Parses the name of a sort column, as the web page sends it.
     pub(crate) fn named(name: &str) -> Option<Self> {
         Some(match name {
             "" | "name" => Self::Name,

@@ -41,7 +41,7 @@ pub enum FileError {
     /// A record of a bucket does not decode.
     #[error("a record of the bucket {bucket} is damaged: {what}; use another copy")]
     Record {
-        /// The bucket.
+        /// The name of the bucket that holds the damaged record.
         bucket: &'static str,
         /// A description of the record's defect.
         what: &'static str,
@@ -57,7 +57,7 @@ pub enum FileError {
          SIGTERM, or take a snapshot with `etcdctl snapshot save`, or accept the loss by restoring member/snap/db with --skip-hash-check"
     )]
     Behind {
-        /// The number of missing changes.
+        /// The number of changes that are in the WAL but not in the database.
         changes: usize,
     },
     /// The directory contains no `member/snap/db`.

@@ -35,8 +35,8 @@ impl EtcdFile {
                     continue;
                 }
             }
-            // Some etcd versions remove tombstones at the compacted revision, and others keep them for watchers that start
-            // there.
+            // Leave tombstones at the compacted revision out of the hash. Some etcd versions remove them, and
+            // others keep them for watchers that start at that revision.
             if deleted && revision.main == compacted {
                 continue;
             }

@@ -18,8 +18,8 @@ use crate::wal;
 
 mod unapplied;
 
-/// Every page size is a multiple of this. So a file's length modulo this is the size of its trailing
-/// checksum, if it has one.
+/// Every bbolt page size is a multiple of this. Any remainder of the file's length divided by this is
+/// therefore the checksum that etcd appends to a snapshot.
 const BLOCK_BYTES: u64 = 512;
 
 /// One change of one key.
@@ -46,7 +46,7 @@ pub struct Auth {
     pub roles: Vec<Role>,
 }
 
-/// The database of an etcd.
+/// An open etcd database file: a snapshot, or a member's `member/snap/db`.
 #[derive(Debug)]
 pub struct EtcdFile {
     database: Database,
@@ -93,8 +93,8 @@ impl EtcdFile {
         }
         let opened = Self::new(Database::open(file, pages)?, rest > 0)?;
         let wal = path.join("member/wal");
-        // Check for changes that are only in the WAL. That is impossible if the member keeps its WAL outside
-        // its data directory.
+        // Check for changes that are only in the WAL. The check is skipped if the member keeps its WAL
+        // outside its data directory.
         if is_member && wal.is_dir() {
             let changes = unapplied::count(&opened, wal::commands_after(&wal, opened.applied()?)?)?;
             if changes > 0 {
@@ -119,7 +119,8 @@ impl EtcdFile {
                 .ok_or(FileError::Record { bucket: schema::META, what: "a compaction has no revision" })?;
             Ok(revision.main)
         };
-        // The scheduled revision is the logical compaction, and the finished one is the progress of its physical removal.
+        // etcd records a compaction twice: as scheduled when it takes effect for clients, and as finished
+        // when the old versions have been physically removed. Use the later of the two revisions.
         let compact_revision =
             compaction(schema::SCHEDULED_COMPACTION)?.max(compaction(schema::FINISHED_COMPACTION)?);
         let keys = database.bucket(schema::KEY)?.ok_or(FileError::Foreign)?;

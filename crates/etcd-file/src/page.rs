@@ -59,7 +59,7 @@ pub(crate) enum BadMeta {
     Damaged,
 }
 
-/// FNV-1a with 64 bits.
+/// Returns the checksum of a meta page's bytes, which is their 64-bit FNV-1a hash.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes
         .iter()

@@ -11,7 +11,8 @@ use crate::page::{
     PAGE_BYTES_MAX, PAGE_BYTES_MIN, VERSION, u16_at, u32_at, u64_at,
 };
 
-/// The size limit of a page with its overflow pages. A value never spans more, and no etcd request is this large.
+/// The size limit of a page with its overflow pages. A larger one is corrupt: it would hold a value larger
+/// than any etcd request.
 const SPAN_BYTES_MAX: u64 = 1 << 30;
 
 /// The limit on a tree's depth. Even with two entries per page, a deeper tree would not fit in any file.
@@ -64,8 +65,8 @@ impl Database {
             file.read_exact_at(&mut page[..available], offset).map(|()| Meta::decode(&page[..available]))
         };
         let first = meta_at(0)?;
-        // The second meta page is at an offset of one page. If the first is invalid, try each page size until a meta page
-        // confirms it.
+        // The second meta page starts one page into the file. If the first is invalid, the page size is
+        // unknown, so try each size until a meta page at that offset states the same size.
         let second = match first {
             Ok(meta) => meta_at(meta.page_bytes.into())?,
             Err(_) => {

@@ -34,7 +34,7 @@ pub const AUTH_ROLES: &str = "authRoles";
 
 /// In `meta`: the index of the last applied Raft entry.
 pub const CONSISTENT_INDEX: &str = "consistent_index";
-/// In `meta`: that entry's term.
+/// In `meta`: the term of the last applied Raft entry.
 pub const TERM: &str = "term";
 /// In `meta`: the revision of the last completed compaction.
 pub const FINISHED_COMPACTION: &str = "finishedCompactRev";
@@ -55,7 +55,8 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Encodes the revision as in keys, and in the values of `meta`.
+    /// Encodes the revision as etcd stores it in the keys of the bucket `key` and in the values of the bucket
+    /// `meta`.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 17] {
         let mut bytes = [b'_'; 17];
@@ -90,7 +91,7 @@ impl Revision {
 /// A lease.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Lease {
-    /// Its id.
+    /// The lease's id.
     #[prost(int64, tag = "1")]
     pub id: i64,
     /// The granted TTL in seconds.

@@ -171,8 +171,9 @@ impl<W: Write> DatabaseWriter<W> {
         let value_bytes = u32::try_from(value.len()).map_err(too_large)?;
         let more = ELEMENT_BYTES + key.len() + value.len();
         let node = &self.levels[level];
-        // bbolt panics when it rebalances below a branch with one child. So a full branch moves its last child to the next
-        // page, which gets its second child at once, and keeps at least two itself.
+        // bbolt panics when it rebalances below a branch page with one child, so every branch needs two. A
+        // branch is therefore split only once it has three children. It keeps at least two, and its last
+        // child starts the next page together with the child that is being added.
         let elements_min = if level == 0 { 1 } else { 3 };
         if node.elements.len() >= elements_min && node.bytes() + more > PAGE_BYTES as usize {
             let first = node.first_key();

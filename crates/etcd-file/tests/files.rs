@@ -98,7 +98,8 @@ fn unapplied_writes_of_a_killed_member_are_detected() {
         fs::copy(of_etcd(from), to).expect("copied");
     }
     match EtcdFile::open(dir.path()) {
-        // The WAL ends with a transaction whose executed branch is empty, and a put.
+        // The WAL ends with two commands that the database lacks. Only the put counts as a change, because
+        // the other is a transaction whose executed branch is empty.
         Err(FileError::Behind { changes: 1 }) => {}
         other => panic!("{other:?}"),
     }
@@ -136,12 +137,12 @@ fn a_write_beyond_the_commit_index_of_the_log_is_detected() {
     assert!(matches!(opened, Err(FileError::Behind { changes: 1 })), "{opened:?}");
 }
 
-/// Mutates real files where their structure is: page headers, element tables and the log's records. Reading must end, with a
-/// result or an error. `PONTOON_SEED=N` chooses other mutations.
+/// Corrupts the structural bytes of real files: page headers, element tables and WAL records. Reading such a
+/// file must end with a result or an error. `PONTOON_SEED=N` chooses other mutations.
 #[test]
 fn mutated_files_never_panic() {
     let mut state: u64 = std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    // SplitMix64.
+    // Returns a pseudo-random number below `bound`, using the SplitMix64 generator.
     let mut below = |bound: usize| {
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -207,7 +208,8 @@ fn one_root_is_enough() {
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Writes buckets in two passes, as for a stream.
+/// Returns a bbolt file with these buckets. It takes two passes, as for an output that cannot seek: the first
+/// computes the file's layout, and the second writes the file.
 fn written(buckets: &[(&'static str, Entries)]) -> Vec<u8> {
     let write = |layout: Option<Layout>| {
         let mut writer = DatabaseWriter::new(Vec::new(), layout).expect("memory");
@@ -242,8 +244,8 @@ fn branch_sizes(bytes: &[u8]) -> Vec<u16> {
 /// produce such a page.
 #[test]
 fn no_branch_page_has_a_single_child() {
-    // Each entry fills a leaf page. A branch page holds 123 keys of a revision's length, or very few long
-    // keys, which gives deep trees.
+    // Each entry fills a leaf page. A branch page holds 123 keys of 17 bytes (the length of an encoded
+    // revision), but very few of the longer keys, which therefore produce deep trees.
     for (key_bytes, leaves_max) in [(17, 260), (1000, 100), (3000, 40)] {
         for leaves in 1..=leaves_max {
             let key = |n: u32| [&n.to_be_bytes()[..], &vec![0; key_bytes - 4]].concat();

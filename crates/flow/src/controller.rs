@@ -62,7 +62,8 @@ pub struct Controller {
     mean_bytes: u64,
     /// For each priority class, whether commands are waiting for flow-control tokens.
     pub(crate) waits: PerClass<bool>,
-    /// The number of followers that had a backlog when regular commands last had to wait, or 0 if none waits.
+    /// The number of followers that had a backlog of unsent entries when regular commands last had to wait; 0
+    /// if no command waits. The group is woken as soon as fewer followers have one.
     pub(crate) awaited_backlogs: usize,
     /// Time at which entries were last sent, or a follower last reported entries as admitted (durable and
     /// within its apply backlog limit).
@@ -346,9 +347,9 @@ impl Controller {
         self.next
     }
 
-    /// Returns the longest range of entries of unknown size that is about to wait for send tokens, usually
-    /// `None`. These entries were in the log before replication to their follower began, so the caller must
-    /// supply their mean size.
+    /// Returns the longest range of entries that is about to wait for send tokens and whose sizes the
+    /// controller does not know, because they were in the log before replication to their follower began. The
+    /// caller must supply their mean size. The result is usually `None`.
     #[must_use]
     pub fn unsized_backlog(&self, pools: &Pools) -> Option<Range<LogIndex>> {
         let queues = self.links.iter().filter_map(|(replica, link)| match link {

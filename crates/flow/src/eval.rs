@@ -99,8 +99,9 @@ impl Controller {
             };
         }
         let mut without: Vec<_> = stores().filter(|store| tokens(*store) == 0).collect();
-        // A regular command whose followers all have tokens waits only for their backlogs, and `settle` wakes
-        // the group when one ends. A store's queue would wake it immediately, in a busy loop.
+        // If all followers' stores have tokens, a regular command is waiting only for a follower's backlog of
+        // unsent entries to drain, and `settle` wakes the group then. It must not join a store's wait queue,
+        // which would wake it immediately and cause a busy loop.
         if without.is_empty() && class == Class::Elastic {
             // Every follower's store has tokens, so this background command waits only for the rate limit.
             // The rate limit has no wait queue of its own. Join the queue of any one store, which wakes the

@@ -32,9 +32,9 @@ mod window;
 /// A request is *light*, and bypasses the fair queue, while its tenant's queued and running requests of the
 /// same kind have less than this total cost.
 pub const LIGHT_COST: u32 = 4;
-/// Health checks bypass the queue while their tenant has less than this cost of them outstanding, as other
-/// requests do below `LIGHT_COST`. The allowance is finite, so that a tenant cannot bypass the queue by
-/// sending all its reads to the health-check key.
+/// A tenant's health checks bypass the queue while the total cost of its outstanding ones is below this. (For
+/// other requests, that threshold is `LIGHT_COST`.) The allowance is finite, so that a tenant cannot bypass
+/// the queue by sending all its reads to the health-check key.
 const LIGHT_PROBES: u32 = 32;
 /// Maximum cost of one request. It is small, so that the concurrency window always holds enough requests to
 /// be divided among tenants by weight.
@@ -51,7 +51,8 @@ const EPOCH_US: u64 = 15_000_000;
 /// After a tenant has run several range scans at once, it counts as scan-heavy for this long. The caller runs
 /// such a tenant's scans at low CPU priority.
 const SCAN_HEAVY_US: u64 = 1_000_000;
-/// Bound on the bytes of all queued requests. A tenant may queue as much as is still free, so one tenant gets half.
+/// Limit on the total bytes of all queued requests. A tenant's queued bytes may not exceed the space that is
+/// still free, so a single tenant can fill at most half.
 pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
 /// Bytes that each queued request counts against `QUEUED_BYTES_MAX` in addition to the size of its message.
 const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;

@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 
 use pontoon_raft_core::types::LogIndex;
 
-/// Size from which a command is large, in bytes. It occupies a 10 MB/s link for more than 6 ms.
+/// A command of at least this many bytes counts as large. Sending it occupies a 10 MB/s link for more than 6
+/// ms.
 pub const LARGE_BYTES: u64 = 64 << 10;
 /// Target for the delay that large commands add to small ones, in milliseconds. With a shorter target, slow links idle
 /// between large commands. With a longer one, small commands are noticeably delayed.

@@ -481,7 +481,8 @@ impl Pools {
         }
     }
 
-    /// Wakes `group` without giving it a turn at any store's tokens.
+    /// Makes `take_wakes` return `group`. Unlike a wake from a store's wait queue, this does not make other
+    /// groups wait behind it.
     pub(crate) fn wake(&mut self, group: GroupId) {
         self.wakes.insert(group);
     }

@@ -20,12 +20,12 @@ const SAMPLE_MS_MIN: u64 = 100;
 const SAMPLE_COMMANDS_MIN: u64 = 32;
 /// Maximum sampling interval after which the rate limit of background work is adapted, in milliseconds.
 const SAMPLE_MS_MAX: u64 = 1_000;
-/// Minimum rate of background work while followers have a backlog of unsent entries, in bytes per second.
-/// 1.25 times the backlog's growth rate is added to it.
+/// Minimum rate of background work while followers have a backlog of unsent entries, in bytes per second. So
+/// that the backlog shrinks, this floor is raised by 1.25 times the rate at which the backlog grows.
 const RATE_MIN: u64 = 512 << 10;
-/// The minimum rate of background work also includes the size of the followers' backlogs of unsent entries,
-/// divided by this time. The backlog then decays exponentially, by 63 % in each such period. A follower that
-/// lacks a GiB reduces fault tolerance, and must not do so for hours.
+/// Sets how fast lagging followers catch up at the least. The minimum rate of background work is raised by
+/// the size of their backlogs of unsent entries divided by this time, so a backlog shrinks by 63 % in each
+/// such period. A follower that lacks a GiB reduces fault tolerance, and must not do so for hours.
 const BACKLOG_SECONDS: u64 = 300;
 /// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to
 /// rejecting them. Beyond it, catch-up is slowed: `BACKLOG_SECONDS` grows in proportion to the latency.
@@ -174,9 +174,9 @@ impl ElasticRateLimit {
         }
     }
 
-    /// Returns the rate of background work after `steps` periods of 100 ms in which regular commands did not
-    /// slow down. A store with few commands has longer sampling intervals, so it takes several steps at once,
-    /// always at the fast growth rate.
+    /// Returns the rate of background work, raised once for each of `steps` periods of 100 ms in which
+    /// regular commands did not slow down. On a store with few commands, one sampling interval spans several
+    /// periods, and each step uses the larger increase (1/8 instead of 1/64).
     fn grown(&self, steps: u64) -> u64 {
         let fast = |rate| rate < self.threshold || self.commands < SAMPLE_COMMANDS_MIN;
         let step = |rate: u64, _| (rate + rate / if fast(rate) { 8 } else { 64 }).min(RATE_MAX);
@@ -193,9 +193,9 @@ impl ElasticRateLimit {
             if self.commands > 0 {
                 self.threshold = less;
             }
-            // Lower the rate of background work in any case. The slow-start `threshold` stays unchanged if no
-            // regular command completed: the commands are then either stuck or the load has stopped, and
-            // neither says which rate is safe.
+            // Regular commands slowed down, so lower the rate of background work. If none completed, the
+            // slow-start `threshold` was left unchanged above: the commands are stuck or the load has
+            // stopped, and neither says which rate is safe.
             less
         } else if self.short {
             self.grown(judged_ms / SAMPLE_MS_MIN)

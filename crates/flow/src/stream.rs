@@ -111,8 +111,8 @@ impl Stream {
             let without = self.initial.clamp(range.start, old_end).0 - range.start.0;
             let with = old_end.0 - range.start.0 - without;
             let queue = fresh_start.0.saturating_sub(range.start.max(self.initial).0);
-            // Only the total size of the follower's backlog is stored, not each entry's. Count the mean size
-            // per entry, and give the last entry whatever remains.
+            // Only the total size of the follower's backlog is stored, not each entry's. So charge the sent
+            // entries at the backlog's mean entry size, or charge all that remains if they empty the backlog.
             let eval = if with == queue { self.queued } else { share(self.queued, with, queue) };
             self.queued -= eval;
             cost.waited = eval.saturating_add(without.saturating_mul(mean_bytes));

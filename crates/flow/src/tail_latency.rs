@@ -6,8 +6,8 @@
 /// Minimum fraction of requests that exceed the tail-latency estimate. The actual fraction is typically 1 %,
 /// because the estimate falls ever faster while no request exceeds it.
 const SLOW_FRACTION_MIN: f64 = 0.005;
-/// While no request exceeds the tail-latency estimate, it falls at an increasing speed. This is the increase
-/// for each slow request that was statistically expected but did not occur.
+/// Sets how much the fall of the tail-latency estimate speeds up while no request exceeds it. The fall gains
+/// this multiple of its base speed for every `1 / SLOW_FRACTION_MIN` such requests.
 const FALL_ACCELERATION: f64 = 4.0;
 /// Each slow request raises the logarithm of the tail-latency estimate by this much.
 const STEP: f64 = 0.15;
@@ -30,8 +30,9 @@ const BOUND_FACTOR_MAX: f64 = 16.0;
 struct Estimate {
     mean: f64,
     bound: f64,
-    /// Requests since the last one that exceeded the tail-latency estimate. The estimate falls faster as this
-    /// grows, because the value from a store's first seconds is far too high.
+    /// The number of requests since the last one that exceeded the tail-latency estimate. The estimate falls
+    /// faster as this grows, so that it recovers quickly from the very slow requests of a store's first
+    /// seconds.
     within: f64,
 }
 

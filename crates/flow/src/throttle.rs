@@ -39,13 +39,14 @@ const LIMIT_MIN: f64 = 0.005;
 const LIMIT_MAX: f64 = 64.0;
 /// The concurrency limit when throttling starts, as a fraction of the heaviest tenant's load.
 const INITIAL_LIMIT_FRACTION: f64 = 0.05;
-/// Maximum concurrency limit when throttling starts. A limit that starts too low costs heavy tenants a few
-/// seconds, but one that starts too high is corrected only after more requests of light tenants have been
-/// slow.
+/// Maximum concurrency limit of heavy tenants when throttling starts. Starting too low only slows the heavy
+/// tenants for a few seconds. Starting too high is worse, because more requests of light tenants are slow
+/// before the limit has fallen.
 const INITIAL_LIMIT_MAX: f64 = 0.25;
-/// Each slow request of a light tenant lowers the logarithm of the concurrency limit by this much.
-/// `STEP_MORE` is added in proportion to the fraction of slow requests.
+/// Each slow request of a light tenant lowers the concurrency limit of heavy tenants by the factor
+/// `exp(-STEP)`, about 18 %.
 const STEP: f64 = 0.2;
+/// This value times the recent fraction of slow requests is added to `STEP`.
 const STEP_MORE: f64 = 0.5;
 /// The concurrency limit of heavy tenants falls this many times faster in the first `STEEP_INTERVALS`
 /// sampling intervals of throttling. Until the limit is low enough, light tenants keep having slow requests,
@@ -56,11 +57,13 @@ const STEEP_INTERVALS: u32 = 20;
 const SLOW_MICROS_MIN: f64 = 2000.0;
 /// Fraction of slow requests among light tenants at which the concurrency limit stays constant.
 const SLOW_FRACTION_TARGET: f64 = 0.012;
-/// Maximum number of requests counted per sampling interval, because on a store that serves thousands of
-/// requests, one hiccup makes a hundred of them slow. `DECREASE_MAX` and `INCREASE_MAX` bound the limit's
-/// change per interval.
+/// At most this many requests per sampling interval count towards a change of the concurrency limit. On a
+/// store that serves thousands of requests, one hiccup would otherwise count as a hundred slow ones.
 const COUNTED_MAX: f64 = 8.0;
+/// The smallest factor by which the concurrency limit is multiplied in one sampling interval, except during
+/// the steep fall when throttling starts.
 const DECREASE_MAX: f64 = 0.5;
+/// The largest factor by which the concurrency limit is multiplied in one sampling interval.
 const INCREASE_MAX: f64 = 1.05;
 /// Throttling starts once light tenants have had this many more slow requests than `TOLERATED_SLOW_FRACTION`
 /// allows.
@@ -70,9 +73,9 @@ const TOLERATED_SLOW_FRACTION: f64 = 0.05;
 const PEER_REPORT_DELAY_INTERVALS: u32 = 10;
 /// A peer store's report of a heavy tenant expires after this many sampling intervals.
 const PEER_REPORT_TTL_INTERVALS: u32 = 20;
-/// Number of requests that the throttle's per-request moving averages cover. `SMOOTHING` is the smoothing
-/// factor of the averages that are updated once per sampling interval.
+/// Number of requests that the throttle's per-request moving averages cover.
 const AVERAGE_REQUESTS: f64 = 16.0;
+/// Smoothing factor of the throttle's moving averages that are updated once per sampling interval.
 const SMOOTHING: f64 = 0.2;
 /// Smoothing factor of the long-term moving average of the heaviest tenant's load (mean requests in flight).
 const SLOW_SMOOTHING: f64 = 0.02;
@@ -82,8 +85,9 @@ const LOADED_LEARNING_RATE: f64 = 1.0 / 32.0;
 /// A heavy tenant (one with many requests in flight) counts as inactive after this many sampling intervals
 /// without a request.
 const HEAVY_IDLE_INTERVALS_MAX: u32 = 5;
-/// A throttled tenant counts as inactive after this many sampling intervals without a request. It replaces
-/// `HEAVY_IDLE_INTERVALS_MAX`, because throttling can pause the tenant for over a second.
+/// A throttled tenant counts as inactive after this many sampling intervals without a request. That is longer
+/// than for other heavy tenants (`HEAVY_IDLE_INTERVALS_MAX`), because throttling can pause it for over a
+/// second.
 const THROTTLED_IDLE_INTERVALS_MAX: u32 = 15;
 /// After this many sampling intervals without requests from light tenants, the concurrency limit starts to
 /// rise.
@@ -151,8 +155,8 @@ pub struct Shares {
     held: BTreeMap<GroupId, Throttled>,
     /// Moving average of the heaviest tenant's load (mean requests in flight), per unit of weight.
     most: f64,
-    /// Like `most`, the heaviest tenant's load, but averaged over seconds, because a throttled tenant is
-    /// served only intermittently.
+    /// The heaviest tenant's load (mean requests in flight), averaged over several seconds. The period is
+    /// longer than that of `most`, because a throttled tenant is served only intermittently.
     uses: f64,
     /// Recent fraction of slow requests among light (low-load) tenants. `slow_most` is its peak since
     /// throttling began.
@@ -161,19 +165,19 @@ pub struct Shares {
     /// The number of slow requests beyond the tolerated fraction, accumulated while no tenant is throttled.
     /// Throttling starts when it is high enough.
     evidence: f64,
-    /// Consecutive sampling intervals without requests from light (low-load) tenants. The next fields count
-    /// the intervals in which the heavy tenants' concurrency limit was underused, and those in which even its
-    /// minimum did not reduce slow requests.
+    /// Consecutive sampling intervals without requests from light (low-load) tenants.
     light_idle: u32,
+    /// Sampling intervals in which the heavy tenants underused their concurrency limit.
     underused: u32,
+    /// Sampling intervals in which even the minimum concurrency limit did not reduce slow requests.
     ineffective: u32,
     /// Sampling intervals since the throttling of heavy tenants began.
     age: u32,
     /// Consecutive sampling intervals in which the heavy tenants' concurrency limit was at or near its
     /// minimum.
     least: u32,
-    /// Number of further sampling intervals without a heavy (high-load) tenant before the other tenants'
-    /// latency counts as unaffected by one.
+    /// A countdown of sampling intervals that restarts whenever a heavy (high-load) tenant is active. At
+    /// zero, the other tenants' latency counts as unaffected by heavy tenants.
     disturbed: u32,
     /// Remaining sampling intervals for which tenant throttling is suspended, because it did not help.
     suspended_for: u32,
@@ -460,7 +464,8 @@ impl Waits {
         }
     }
 
-    /// Returns by how many the slow requests exceed the fraction `part` of all requests.
+    /// Returns the number of slow requests minus the number that is tolerated, which is the fraction `part`
+    /// of all requests.
     fn slow_beyond(self, part: f64) -> f64 {
         self.slow as f64 - part * self.requests as f64
     }

@@ -34,9 +34,9 @@ pub(crate) struct Window {
     fits: [u64; INTERVALS_KEPT],
     /// Index of the oldest sample in the ring buffer `fits`.
     at: usize,
-    /// Start time of the current sampling interval. The next field counts the bytes that the store has
-    /// ingested since then.
+    /// Start time of the current sampling interval.
     since: u64,
+    /// Bytes that the store has ingested in the current sampling interval.
     admitted: u64,
 }
 
@@ -153,8 +153,8 @@ mod tests {
             store.simulate(5_000, 4 * rate);
             store.simulate(20_000, 4 * rate);
             assert!(store.admitted >= 20 * rate / 100 * 98, "{} at {rate}", store.admitted);
-            // At a slow store, the queueing delay is the time that it needs for the minimum window of bytes
-            // in flight, which can exceed the target delay.
+            // The limit on bytes in flight never falls below `WINDOW_BYTES_MIN`. A slow store can need longer
+            // than the target delay to ingest even that much, so allow for that time.
             let most = (3 * TARGET_MS / 2).max(WINDOW_BYTES_MIN * 1000 / rate + 2 * STEP_MS);
             assert!(store.longest_ms <= most, "{} ms at {rate}", store.longest_ms);
         }

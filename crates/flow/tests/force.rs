@@ -83,7 +83,8 @@ fn flushing_by_force_has_one_cap_for_all_groups() {
     assert_eq!(pools.unaccounted(), 0);
 }
 
-/// Each wake makes the host process the group, so a wake after every round is a busy loop.
+/// A group whose command waits for a follower's backlog must be woken only when that backlog has been sent.
+/// Each wake makes the store process the group, so a wake after every round would be a busy loop.
 #[test]
 fn a_command_that_waits_for_a_backlog_is_woken_only_when_the_backlog_is_sent() {
     let mut pools = Pools::new(Mode::All, Limits::default());
@@ -98,7 +99,8 @@ fn a_command_that_waits_for_a_backlog_is_woken_only_when_the_backlog_is_sent() {
         group.settle(&mut pools);
         pools.take_wakes().contains(&GroupId(7))
     };
-    // The first round may grant tokens to the backlog.
+    // Ignore the result of the first round, which may wake the group by granting tokens to the follower's
+    // backlog.
     is_woken_after(0);
     assert!(!is_woken_after(0), "nothing has changed");
     assert!(is_woken_after(10));

@@ -155,8 +155,8 @@ fn slow_quorum(rate: u64, length_ms: u64) {
     let (sum, squares) = done.iter().fold((0.0, 0.0), |(s, q), n| (s + *n as f64, q + (*n as f64).powi(2)));
     let fairness = sum * sum / (done.len() as f64 * squares);
     assert!(fairness > 0.9, "Jain's index is {fairness}: {done:?}");
-    // Bound on the bytes in flight to each of the two followers: the token limit, plus the cap on sends
-    // without tokens. One group's batch of sends (`round`) may exceed each of the two.
+    // Each of the two followers may have in flight the token limit plus the cap on sends without tokens. One
+    // group's batch of sends (`round`) may overshoot that limit, and another that cap.
     let round = 100 * ENTRY_BYTES;
     let most = 2 * (limits.regular_bytes + limits.forced_bytes + 2 * round);
     assert!(under_way <= most, "{under_way} bytes are in flight");

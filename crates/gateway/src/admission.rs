@@ -31,8 +31,9 @@ pub(crate) use pool::{Charge, Pool};
 
 use connections::Slot;
 
-/// The capacity of each memory pool. It is four times the node's budget for pending proposals, because not
-/// every request is a proposal.
+/// The capacity of each of the two memory pools, for requests and for responses. It is four times the node's
+/// memory budget for pending Raft proposals, because the pools also hold requests that propose nothing, such
+/// as reads.
 const POOL_BYTES: usize = 256 << 20;
 
 /// A connection that holds at most this many bytes counts as *light*, and may exceed its tenant's usual share
@@ -100,8 +101,9 @@ impl Account {
         Self::for_accepted(None, None)
     }
 
-    /// Like [`Account::for_connection`], for a connection that a listener has accepted. Before it serves a
-    /// keyspace, it must get a share of the connection pool `pool`.
+    /// Like [`Account::for_connection`], for a connection that a listener has accepted. The connection may
+    /// serve a keyspace only after it has obtained a place in `pool`, which limits the number of such
+    /// connections.
     pub(crate) fn for_accepted(
         eviction_handle: Option<Arc<EvictionHandle>>,
         pool: Option<Arc<Pool>>,
@@ -158,7 +160,8 @@ impl Account {
         slot.zip(self.keyspace()).is_none_or(|(slot, keyspace)| slot.claim(keyspace.into()))
     }
 
-    /// Returns whether the account has a tenant. Accounts without one do not limit each other, so they must not hold much.
+    /// Returns whether the account has been assigned to a tenant. No tenant's share limits the total that
+    /// unassigned accounts hold, so each of them must be allowed only a small amount.
     pub(crate) fn is_assigned(&self) -> bool {
         self.tenant() != Tenant::UNASSIGNED
     }

@@ -142,7 +142,7 @@ struct Upstream {
 
 /// The routing decision for a request.
 enum Route {
-    /// This store serves the request, from this keyspace if the request addresses one.
+    /// This store serves the request. The value is the keyspace that the request addresses, if any.
     Local(Option<FoundKeyspace>),
     /// The request is forwarded to another store.
     Remote(Upstream),
@@ -316,8 +316,9 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     if request.uri().path() == "/etcdserverpb.Maintenance/Snapshot"
         && !request.headers().contains_key(SNAPSHOT_FORMAT)
     {
-        // Fix the snapshot format here. The default depends on whether the client sent keyspace metadata,
-        // which the next store cannot see because this store always sets it.
+        // Choose the snapshot format before forwarding. The default format depends on whether the client sent
+        // keyspace metadata. The next store cannot tell, because this store adds that metadata to every
+        // forwarded request.
         let by_client = request.headers().contains_key(KEYSPACE);
         let format = if by_client { SNAPSHOT_FORMAT_PONTOON } else { SNAPSHOT_FORMAT_ETCD };
         request.headers_mut().insert(SNAPSHOT_FORMAT, HeaderValue::from_static(format));
@@ -361,7 +362,8 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
             let charge = RESPONSE_BYTES.charge(Account::current());
             response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)))
         }
-        // The request may have arrived before the connection broke, so do not mark it as not executed.
+        // The other store may have received the request before the connection broke, so the error must not
+        // tell the client that the request was not executed.
         Err(error) => rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
     }
 }
@@ -405,7 +407,8 @@ where
             }
             early @ (Route::Starting | Route::Unknown(_) | Route::NotOpen(_)) => early,
         };
-        // The service that was polled ready handles the request, not its clone.
+        // tower requires that the instance that was polled ready handles the request, so move it out and keep
+        // the clone.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let shared = Arc::clone(&self.shared);

@@ -21,7 +21,7 @@ use crate::setup::key_files::{read, write, write_pair};
 /// The file names of the client CA and the peer CA.
 const CAS: [&str; 2] = ["ca", "peer-ca"];
 
-/// The common name of the CA with this file name.
+/// Returns the X.509 common name of the CA whose files are named `ca`, such as `peer-ca`.
 pub(crate) fn ca_name(ca: &str) -> String {
     format!("pontoon-{ca}")
 }

@@ -137,7 +137,7 @@ pub(crate) struct Setup<'a> {
     pub(crate) lifetime: Duration,
 }
 
-/// A TOML string.
+/// Converts `text` to a TOML string value, which is printed with quotes and escapes.
 fn quoted(text: impl std::fmt::Display) -> toml::Value {
     text.to_string().into()
 }
@@ -220,7 +220,9 @@ impl Setup<'_> {
         write(&dir.join(CONFIG), &(text + &domain))
     }
 
-    /// The directory that a store reads its files from. A store on a loopback address runs on this machine, so nothing is copied.
+    /// Returns the directory from which a store reads its files. A store on a loopback address runs on this
+    /// machine and uses the generated files in place. For other stores, the user copies them to
+    /// `INSTALL_DIR`.
     fn install_dir(&self, store: &Store) -> PathBuf {
         if store.client.is_loopback() { Self::store_dir(self.dir, &store.name) } else { INSTALL_DIR.into() }
     }

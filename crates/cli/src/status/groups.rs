@@ -43,7 +43,8 @@ impl GroupFilter {
             self.find.as_ref().is_none_or(|pattern| matches(pattern, &group.group))
                 && on.is_none_or(|store| group.replicas.contains(&store))
                 && led_by.is_none_or(|store| group.leader == Some(store))
-                // A store does not know the leader of a group of which it has no replica.
+                // Count a group as leaderless only if the contacted store has a replica of it (`applied` is
+                // set). Otherwise that store cannot know the leader.
                 && (!self.leaderless || (group.leader.is_none() && group.applied.is_some()))
         };
         status.groups.retain(is_wanted);

@@ -12,18 +12,20 @@ use crate::paint::{Paint, Tone};
 
 /// The maximum number of stores listed. Healthy stores are omitted first.
 pub(crate) const STORES_MAX: usize = 8;
-/// The height of a small terminal.
+/// The number of lines that the overview should fit in: the height of a small terminal.
 const ROWS: usize = 24;
-/// Limits on the evidence lines of the first problem, on further problems (first sentence only), and on the busiest groups.
+/// The most lines of evidence shown for the first problem.
 const EVIDENCE_MAX: usize = 3;
+/// The most further problems shown, each with only its first sentence.
 const OTHERS_MAX: usize = 4;
+/// The number of busiest groups shown.
 const BUSIEST_MAX: usize = 3;
 
 /// Formats the overview.
 pub(super) fn page(health: &HealthResponse, problems: &[Problem], paint: Paint) -> String {
     let (verdict, groups) = (verdict(problems, paint), groups(health, paint));
-    // Besides the summary and the groups, reserve five lines: two blank ones, the store table's header and
-    // last line, and the shell prompt.
+    // Count the screen lines that are not available for stores: the summary, the groups and five more (two
+    // blank lines, the store table's header and last line, and the shell prompt).
     let others = verdict.lines().count() + groups.lines().count() + 5;
     let stores = stores(health, ROWS.saturating_sub(others).clamp(1, STORES_MAX));
     format!("{verdict}\n\n{stores}\n\n{groups}")

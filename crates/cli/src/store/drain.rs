@@ -104,8 +104,9 @@ pub(crate) async fn can_stop(store: &str, global: &Global) -> anyhow::Result<()>
     struct Verdict {
         name: String,
         safe: bool,
-        /// The number of groups that would lose their quorum, and some of their names.
+        /// The number of groups that would lose their quorum if the store stopped.
         unavailable: u64,
+        /// The names of some of those groups.
         groups: Vec<String>,
         reasons: Vec<String>,
     }

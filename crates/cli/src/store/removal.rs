@@ -86,7 +86,8 @@ pub(crate) async fn leave(args: LeaveArgs, global: &Global) -> anyhow::Result<()
     let answer =
         ask(global, Retry::IfNotConnected, async |client| client.leave(LeaveRequest {}).await).await?;
     let others = stores.stores.iter().filter(|s| s.store != answer.store);
-    // Keep `--endpoints` too, because the advertised client addresses may be unreachable from this machine.
+    // Follow the removal through the other stores' advertised client addresses. Keep `--endpoints` as a
+    // fallback, because those addresses may be unreachable from this machine.
     let known = others.filter_map(|s| s.client.parse::<HostPort>().ok()).map(Endpoint::from);
     let endpoints = known.chain(global.endpoints.iter().cloned()).collect();
     let others = Global { endpoints, ..global.clone() };
@@ -114,8 +115,8 @@ fn removal_prompt(store: &StoreSummary, stores: &[StoreSummary]) -> String {
     let replicas = match store.replicas {
         0 => "It has no replicas.".to_owned(),
         n if stay >= REPLICAS_DEFAULT => format!("Its {n} replicas move to the {stay} others."),
-        // Too few stores remain: each already holds a replica of a default-sized keyspace, so there is
-        // nowhere to move one.
+        // Fewer stores remain than a keyspace has replicas by default. Each already holds a replica of such a
+        // keyspace, so the removed store's replica has nowhere to move.
         n => format!(
             "It has {n} replicas, and {stay} other stores are left: keyspaces with a replica on every store will lose one."
         ),

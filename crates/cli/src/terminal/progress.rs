@@ -1,7 +1,8 @@
 //! Progress output on standard error: a bar on a terminal, and otherwise a periodic line.
 //!
-//! indicatif is not used because it draws nothing when standard error is not a terminal, so the periodic lines for CI
-//! and service logs would stay here. It would add four crates to replace the 20 lines that draw the bar.
+//! The indicatif crate is not used. It draws nothing when standard error is not a terminal, so this module
+//! would still have to print the periodic lines for CI and service logs. It would add four crates to replace
+//! the 20 lines that draw the bar.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
@@ -11,8 +12,9 @@ use crate::screen;
 
 /// The width of the bar.
 const BAR: u64 = 24;
-/// The minimum intervals between redraws of the bar, and between lines.
+/// The minimum interval between redraws of the bar on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum interval between progress lines when the output is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A progress indicator. Dropping it erases the bar.

@@ -10,8 +10,9 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let missing = facts.missing();
     let members = facts.members().count();
     let led = facts.health.groups_without_leader == 0;
-    // Not every store votes, so half of the stores may be down while every group still has a quorum.
-    // `registry_zone` is set only while the registry's Raft group has a quorum.
+    // Not every store votes, so half of the stores may be down while every group still has a quorum. Look for
+    // evidence of one in the report: `registry_zone` is set only while the registry's Raft group has a
+    // quorum.
     let has_quorum = facts.health.replication.as_ref().is_some_and(|replication| {
         replication.registry_zone.is_some()
             || (led && replication.unavailable.as_ref().is_some_and(|sample| sample.count == 0))
@@ -108,13 +109,15 @@ fn without_leader(facts: &Facts<'_>, missing: &[u64]) -> Problem {
     problem.because(doubtful).of(names)
 }
 
-/// Returns the group's unresponsive stores if the rest are not a majority; otherwise none.
+/// Returns the group's unresponsive stores if the group has no majority without them, and otherwise an empty
+/// list.
 fn lost_stores(group: &GroupHealth, missing: &[u64]) -> Vec<u64> {
     let lost: Vec<_> = group.stores.iter().copied().filter(|id| missing.contains(id)).collect();
     if lost.len() * 2 >= group.stores.len() { lost } else { Vec::new() }
 }
 
-/// Returns the group's stores whose disks hang, if they and the unresponsive stores together leave no majority; otherwise none.
+/// Returns the group's stores whose disks hang, if the group has no majority without them and its
+/// unresponsive stores. Otherwise returns an empty list.
 pub(super) fn stuck_stores(facts: &Facts<'_>, group: &GroupHealth) -> Vec<u64> {
     let missing = facts.missing();
     let stuck: Vec<_> = group.stores.iter().copied().filter(|id| pending(facts, *id).is_some()).collect();
@@ -184,7 +187,8 @@ fn cut_off(facts: &Facts<'_>, missing: &[u64], problems: &mut Vec<Problem>) {
             report.unreached.iter().filter(|id| !missing.contains(id) && facts.report(**id).is_some());
         pairs.extend(others.map(|id| (report.store, *id)));
     }
-    // A store that cannot write is also reported as unreachable, but the cause is then its disk.
+    // Peers also report a store as unreachable when its disk hangs. Exclude such stores, because the cause is
+    // not a network partition.
     let hangs = |id| {
         let disk = facts.report(id).and_then(|report| report.disk.as_ref());
         disk.is_some_and(|disk| disk.sync_pending_ms > 500)

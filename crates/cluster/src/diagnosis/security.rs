@@ -3,10 +3,10 @@
 use super::facts::{Facts, listed};
 use super::{Problem, Severity};
 
-/// The prefix of a health report's warning that the peer port accepts connections from others than stores.
+/// The prefix of a health report's warning that anyone, not only stores, can connect to the peer port.
 pub const PEER_PORT_OPEN: &str = "the peer port is open";
-/// A phrase that the warning about an open peer port (`PEER_PORT_OPEN`) includes if the cluster has an admin,
-/// and so relies on logins.
+/// A phrase in the warning about an open peer port (`PEER_PORT_OPEN`). It is present if the cluster has an
+/// admin, because the open port then bypasses the cluster's logins.
 pub const BYPASSES_LOGINS: &str = "without a login";
 /// The prefix of a health report's warning about the expiry of the last admin token.
 pub const LAST_ADMIN_TOKEN: &str = "the last admin token";

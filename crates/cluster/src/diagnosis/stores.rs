@@ -14,7 +14,8 @@ const SYNC_HANGS_MS: u64 = 1000;
 const SYNC_SLOW_US: u64 = 100_000;
 /// The minimum number of disk syncs in the last minute for a store's sync latency to be meaningful.
 const SYNCS_MIN: u64 = 20;
-/// The clock skew that is reported. Logins, certificate validation and log timestamps depend on the clocks.
+/// Clock skew above this is reported as a problem. Logins, certificate validation and log timestamps depend
+/// on the clocks.
 const CLOCK_SKEW_MS: u64 = 2000;
 /// The diagnosis reports a store's restart for this long after it happened.
 const RESTART_REPORTED_MS: u64 = 3_600_000;
@@ -25,7 +26,8 @@ const CERTIFICATE_DAYS: u64 = 30;
 const DAY_MS: u64 = 86_400_000;
 /// The usage of a limit, in percent, above which it is reported.
 const NEAR_LIMIT_PERCENT: u64 = 90;
-/// The lag of a continuous backup that is reported. A healthy backup lags by about a second.
+/// A continuous backup that lags by at least this much is reported as a problem. A healthy backup lags by
+/// about a second.
 const BACKUP_BEHIND_MS: u64 = 30_000;
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {

@@ -280,8 +280,8 @@ fn a_store_that_is_down_outranks_the_alarms_of_a_tenant() {
         ReplicaHealth { store: 1, alarms, corrupt_by_client: true, ..Default::default() };
     assert_eq!(names(&health), ["store-down", "alarm-raised"]);
     assert!(problems(&health)[1].next.contains("alarm disarm"));
-    // If a client's alarm has no member id, it looks like one that the stores raised. The advice must still
-    // not be to remove a store.
+    // A `CORRUPT` alarm that a client raised without a member id looks like one that the stores raised. Even
+    // then, the diagnosis must not advise removing a store.
     health.unwell[0].replicas[0].corrupt_by_client = false;
     assert!(!problems(&health)[0].next.contains("remove"));
 }

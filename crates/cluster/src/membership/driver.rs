@@ -44,8 +44,8 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
-/// The throttle for the groups' membership changes: the adaptive pause between them (`MoveThrottle`), driven by a
-/// real clock.
+/// Throttles the groups' membership changes. It drives `MoveThrottle`, which computes an adaptive pause
+/// between changes, with the real clock.
 struct StepThrottle {
     origin: Instant,
     pace: MoveThrottle,
@@ -118,7 +118,8 @@ impl Members {
         self.run_with(Downtime::default(), stop)
     }
 
-    /// Like [`Self::run`]. Keeps `downtime` current, and rebuilds the replicas of the stores that it declares lost.
+    /// Like [`Self::run`], and also tracks in `downtime` how long other stores have been down. The replicas
+    /// of a store that `downtime` declares lost are rebuilt on other stores.
     pub fn run_with(self, downtime: Downtime, stop: CancellationToken) -> BoxFuture<'static, ()> {
         self.follow(downtime, stop).boxed()
     }
@@ -253,8 +254,8 @@ impl Members {
         let drains = replica.state() == ReplicaState::Removing
             && !pace.is_drained(group.id(), id)
             && (id == core.id || is_responsive(core, id));
-        // A membership change in progress completes by itself. A new one starts only when the throttle allows
-        // it.
+        // Start no membership change for this replica while it finishes its requests, while a change for it
+        // is already in progress, or while the throttle pauses. Repairs skip the throttle.
         let waits = drains
             || core.server_changes.iter().any(|(changing, _)| *changing == id)
             || !(pace.may_step() || is_repair(group, &observed(&self.node).alive));

@@ -33,9 +33,11 @@ pub use service::{JoinAttempt, JoinAudit, MembershipService};
 
 /// The interval between join requests to each known store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of a join request. The other store may have to wait for its cluster's disks.
+/// The timeout of a join request. The store that handles it must commit a registry change, which waits for
+/// the disks of a quorum.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
-/// A joining store logs an unchanged reason for waiting again after this many rounds of join requests.
+/// While a joining store keeps waiting for the same reason, it logs that reason once per this many rounds of
+/// join requests.
 const LOG_EVERY_ATTEMPTS: u64 = 10;
 /// The most peer addresses that a joining store collects from the responses to its join requests. A join
 /// never needs more.
@@ -188,7 +190,8 @@ fn granted(reply: JoinReply) -> Granted {
     }
 }
 
-/// Initialises the data directory of an admitted store. The header is written last, so the whole step is repeated after a crash.
+/// Initialises the data directory of a store that the cluster has admitted. The log's header, which marks the
+/// directory as initialised, is written last, so the whole step is repeated after a crash.
 ///
 /// # Errors
 /// The directory cannot be written.

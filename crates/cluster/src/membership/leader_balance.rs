@@ -12,12 +12,13 @@ use crate::net::liveness::{leads, reached};
 
 /// The leader balancer always tolerates a difference of up to this many leaderships between two stores.
 const DIFFERENCE_MIN: usize = 8;
-/// A difference of up to the store's leader count divided by this is also tolerated.
+/// The leader balancer also tolerates a difference between two stores' leader counts of up to the higher
+/// count divided by this.
 const DIFFERENCE_DIVISOR: usize = 4;
 /// The minimum batch size of leadership transfers. It is small because each transfer briefly stalls its group.
 const BATCH_MIN: usize = 4;
-/// A batch of leadership transfers grows to the store's leader count divided by this, because scanning many
-/// groups costs more than the transfers.
+/// On a store that leads many groups, a batch of leadership transfers has the store's leader count divided by
+/// this. Larger batches need fewer scans of all groups, and such a scan costs more than the transfers.
 const BATCH_DIVISOR: usize = 256;
 /// The number of consecutive checks that must find uneven leader counts before leaderships are transferred,
 /// because leaders move by themselves after a restart.
@@ -114,7 +115,8 @@ fn choose(
             *n += 1;
         }
     }
-    // The local count misses groups without a local replica, but is fresher than the reported count. Use the larger one.
+    // This store's own count of another store's leaderships misses the groups without a local replica, and
+    // the count that the other store reported may be stale. Use the larger of the two.
     for (store, reported) in reported {
         if let Some(n) = led.get_mut(store).filter(|_| *store != own) {
             *n = (*n).max(*reported);
@@ -180,8 +182,8 @@ mod tests {
         assert!(led.values().all(|n| (70..=130).contains(n)), "{led:?}");
     }
 
-    /// Two stores that share one group must not pass its leadership back and forth because neither sees the other's remaining
-    /// groups.
+    /// A store sees only the groups of which it has a replica. Despite that partial view, two stores that
+    /// share one group must not pass its leadership back and forth.
     #[test]
     fn leaderships_converge_where_stores_share_few_groups() {
         let stores: Vec<_> = (1..=9).collect();

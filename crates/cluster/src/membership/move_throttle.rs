@@ -17,10 +17,10 @@ const SAMPLE_MS_MAX: u64 = 1_000;
 /// The shortest non-zero pause between two steps of replica moves or leadership transfers.
 const PAUSE_MS_MIN: u64 = 20;
 /// The longest pause between two steps of replica moves or leadership transfers, so that moves progress
-/// however busy the clients are. It is short because a store leads hundreds of groups, and an operator who
-/// adds a store waits for their moves. Also, on a machine of varying speed, latency exceeds the baseline half
-/// of the time. With a limit four times as high, clients see the same p99, and the moves take more than three
-/// times as long.
+/// however busy the clients are. It is short because an operator who adds a store waits for hundreds of
+/// groups to move. Also, on a machine of varying speed, latency exceeds the baseline half of the time, which
+/// lengthens the pause even if moves are not the cause. With a limit four times as high, clients see the same
+/// p99, and the moves take more than three times as long.
 const PAUSE_MS_MAX: u64 = 250;
 
 /// One store's throttle for moves. See the module documentation.

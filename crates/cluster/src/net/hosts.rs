@@ -31,8 +31,8 @@ pub fn meaning(registry: &Registry, host: &str) -> Option<HostMeaning> {
         return Some(HostMeaning::Cluster);
     }
     if let Some(group) = registry.groups.aliased(&host) {
-        // The alias belongs to a soft-deleted keyspace, whose name another keyspace may have taken by now.
-        // Change the name so that it cannot match that one.
+        // If the alias belongs to a soft-deleted keyspace, another keyspace may have taken its name by now.
+        // Append a suffix, so that the alias cannot select that other keyspace.
         let name =
             if group.retired.is_some() { format!("{} (deleted)", group.name) } else { group.name.clone() };
         return Some(HostMeaning::Keyspace(name.into()));
@@ -87,9 +87,10 @@ pub fn is_ambiguous(registry: &Registry, keyspace: &str, host: &str) -> bool {
         && registry.stores.values().all(|store| sibling(registry, keyspace, &host, store).is_none())
 }
 
-/// Returns the address of `store` to put in the member list of a client that reached the keyspace through
-/// `dialled`. `dialled` is either a host name that selects the keyspace, or the `HOST:PORT` of a listener
-/// that is bound to it. Returns `None` if the registry knows of no address but the dialled one.
+/// Returns the address at which a client can reach the keyspace on `store`, for the client's member list.
+/// `dialled` is how the client reached it here: a host name that selects the keyspace, or the `HOST:PORT` of
+/// a listener that is bound to the keyspace. Returns `None` if the registry knows of no address but the
+/// dialled one.
 pub(crate) fn member_address(
     registry: &Registry,
     group: &GroupRecord,
@@ -119,11 +120,14 @@ pub(crate) async fn resolve(host: String) -> BTreeSet<IpAddr> {
     tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten().unwrap_or_default()
 }
 
-/// For a client that dialled a name which all stores share, finds a name of the keyspace at the store `own`:
-/// `KEYSPACE.STORE.DOMAIN` or `KEYSPACE.ADVERTISED-HOST`. Returns `None` if the stores' addresses are distinct anyway.
+/// Finds a host name that leads to the keyspace on this particular store (`own`), for the member list of a
+/// client that dialled a name which all stores share. The name is `KEYSPACE.STORE.DOMAIN` or
+/// `KEYSPACE.ADVERTISED-HOST`. Returns `None` if the dialled name already gives each store a distinct
+/// address.
 ///
-/// Clients replace their endpoints with the member list, so a wrong guess would cut them off. A name is therefore used only if the
-/// store's certificate covers it, and it resolves to an address of this store or of the dialled name.
+/// Clients replace their endpoints with the member list, so a wrong guess would cut them off. A name is
+/// therefore used only if the store's certificate covers it, and it resolves to an address of this store or
+/// of the dialled name.
 pub(crate) async fn own_host<F: Future<Output = BTreeSet<IpAddr>>>(
     registry: &Registry,
     group: &GroupRecord,

@@ -16,7 +16,8 @@ const ATTEMPTS_MAX: usize = 64;
 /// A follower that lags by more than this many entries is not offered the leadership: writes would wait until
 /// it had caught up.
 const LAG_MAX: u64 = 256;
-/// A group's back-off doubles from `BACKOFF_MIN` to `BACKOFF_MAX`, because each failed transfer stalls its writes.
+/// The delay between attempts to transfer a group's leadership doubles from `BACKOFF_MIN` to `BACKOFF_MAX`,
+/// because each failed transfer stalls the group's writes.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// A scan of the groups for leaders on the wrong store is followed by a pause of this many times its

@@ -22,7 +22,7 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval over which read and write rates are measured. The keyspaces' weights (their size and load,
 /// for balancing) are reported at most this often.
 const WEIGHT_INTERVAL: Duration = Duration::from_secs(60);
-/// The delay after the store has reported its zone, free space and load to the registry, or has failed to.
+/// The minimum pause between two attempts to report this store's zone, free space and load to the registry.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Groups below this weight are not reported, and are balanced by replica count alone. A group's weight is
 /// its size in MiB plus its load in writes per second.
@@ -35,7 +35,8 @@ const WEIGHTS_MAX: usize = 32;
 const NEARLY_FULL_DIVISOR: u64 = 20;
 const NEARLY_FULL_BYTES_MAX: u64 = 5 << 30;
 
-/// Returns the free space below which a file system counts as nearly full. A store stops taking writes at `reserve_bytes`.
+/// Returns the free space below which a file system counts as nearly full. It is at least twice
+/// `reserve_bytes`, the free space at which a store stops taking writes.
 #[must_use]
 pub fn nearly_full_below(total_bytes: u64, reserve_bytes: u64) -> u64 {
     (total_bytes / NEARLY_FULL_DIVISOR).min(NEARLY_FULL_BYTES_MAX).max(2 * reserve_bytes)
@@ -123,9 +124,9 @@ impl SiteReporter {
         tokio::task::spawn_blocking(check).await.unwrap_or(was_full)
     }
 
-    /// Returns the weights of the heaviest open keyspaces that could move, because they have fewer voters
-    /// than there are stores. `counters` holds each keyspace's read and write counts from `elapsed` ago, and
-    /// is updated.
+    /// Returns the weights (size and load) of the heaviest open keyspaces among those that can move to
+    /// another store, which are those with fewer voters than there are stores. `counters` holds each
+    /// keyspace's read and write counts from `elapsed` ago, and is updated.
     fn weigh(
         &self,
         registry: &Registry,

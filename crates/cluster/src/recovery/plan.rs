@@ -18,7 +18,7 @@ use crate::startup::data_dir::is_gone;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GroupFate {
-    /// A majority of its voters survives, so it needs no change.
+    /// A majority of the group's voters survives, so the group needs no change.
     Intact,
     /// The group has lost its quorum, and gets a new configuration with only the surviving voters.
     Forced,
@@ -41,19 +41,22 @@ pub struct GroupSummary {
     pub fate: GroupFate,
     /// The surviving store with the group's most up-to-date log.
     pub from: Option<String>,
-    /// The index of the last entry in that store's log.
+    /// The index of the last entry in the most up-to-date surviving log.
     pub last_index: Option<u64>,
     /// The term of the last entry in the most up-to-date surviving log.
     pub last_term: Option<u64>,
-    /// The number of entries above that store's commit index. Recovery commits them.
+    /// The number of entries in the most up-to-date surviving log that are above its commit index. Recovery
+    /// commits them.
     pub uncertain: Option<u64>,
-    /// Whether writes after the last entry may have been acknowledged. Recovery loses such writes.
+    /// Whether the group may have acknowledged writes that are in no surviving log. Recovery loses such
+    /// writes.
     pub may_lose: bool,
     /// The stores that vote in the new configuration.
     pub voters: Vec<String>,
     /// The Raft term in which the recovery writes the group's new configuration.
     pub epoch: Option<u64>,
-    /// The names of the stores whose directories are also required.
+    /// The names of the surviving stores that have a voter of this group, but whose data directories were not
+    /// given.
     pub missing: Vec<String>,
 }
 

@@ -15,7 +15,7 @@ use crate::startup::data_dir::wrong_state;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Stopped {
-    /// Its data directory.
+    /// The stopped store's data directory.
     pub dir: PathBuf,
     /// The contents of the stopped store's Raft log storage.
     pub records: StoreRecords,

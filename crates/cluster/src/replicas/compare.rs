@@ -57,7 +57,7 @@ const UNSETTLED_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The most groups whose replicas are compared concurrently. `START_DELAY` is the delay between their starts.
 const CONCURRENCY_MAX: usize = 4;
 const START_DELAY: Duration = Duration::from_millis(20);
-/// Timeout for a replica to reach the requested log index.
+/// Timeout for a replica to apply its log up to the index at which it is asked to hash its state.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum attempts to find a log index at which all replicas can hash their state: none has applied past it,
 /// and all can reach it. Under heavy load, that index must lie ahead of the commit index.
@@ -65,11 +65,12 @@ const ATTEMPTS_MAX: usize = 8;
 /// Timeout of a hash request, so that a hung store cannot block a comparison forever.
 const HASH_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// The member id of the `CORRUPT` alarm. It names no store, because the faulty replica is unknown.
+/// The member id under which a replica comparison raises etcd's `CORRUPT` alarm. It is no store's id, because
+/// the comparison cannot tell which replica is faulty.
 const ALARM_MEMBER_ID: u64 = 0;
 
-/// A group's replica set and log position when its replicas' hashes were compared. While they are unchanged,
-/// no new comparison is needed.
+/// A group's replica set and log position at the time when its replicas' state hashes were compared. The
+/// group needs no new comparison until one of the two changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Inputs {
     /// The stores that have a replica, each with the number of times that its process has started.
@@ -237,8 +238,8 @@ impl ComparerState {
                 if busy.contains(&group) {
                     continue;
                 }
-                // Use the commit index in place of the applied index, which follows shortly but triggers no
-                // change notification.
+                // Use the commit index in place of the applied index. The applied index reaches it shortly,
+                // but without a change notification that would make this task check the group again.
                 let applied = self.node.progress(group).map_or(LogIndex::ZERO, |(commit, _)| commit);
                 let about = Inputs::of(&registry, record, applied);
                 let (last, now) = (compared.get(&group), Instant::now());
@@ -295,7 +296,8 @@ impl ComparerState {
                 self.clear_alarm(&keyspace).await;
                 return Outcome::Same;
             }
-            // A replica that is fetching a new state cannot be compared yet.
+            // The group has diverged before, so the missing hash may be that of a replica that is still
+            // fetching a new state. Compare again soon.
             Verdict::Unknown if self.node.diverged_groups().contains_key(&group) => {
                 return Outcome::Unsettled;
             }
@@ -484,7 +486,7 @@ impl ComparerState {
     }
 }
 
-/// The reason why a replica cannot hash at the requested index.
+/// The reason why a replica cannot hash its state at the requested log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HashMiss {
     Passed,

@@ -111,7 +111,8 @@ impl KeyspaceDirectory {
         self.leftovers().swept = swept;
     }
 
-    /// Returns the groups whose local replicas are being destroyed, and whether that list is complete.
+    /// Returns the groups whose local replicas are being destroyed, and whether that list is complete. It is
+    /// incomplete until the store has searched its disk for state that destroyed replicas left behind.
     pub fn being_destroyed(&self) -> (BTreeSet<GroupId>, bool) {
         let leftovers = self.leftovers();
         (leftovers.destroying.clone(), leftovers.swept)
@@ -243,8 +244,8 @@ impl KeyspaceDirectory {
     pub fn elsewhere(&self, name: &str) -> Option<Arc<[StoreId]>> {
         let entries = self.read();
         let entry = entries.by_group.get(entries.by_name.get(name)?)?;
-        // The local replica may be fetching its lost state. If no other store serves the group, the caller
-        // must wait for that.
+        // The local replica may be unable to serve while it fetches its lost state. If no other store serves
+        // the group either, return `None`, so that the caller waits for the local replica.
         let comes_back = entry.serves && entry.elsewhere.is_empty();
         (entry.serving().is_none() && !comes_back).then(|| Arc::clone(&entry.elsewhere))
     }

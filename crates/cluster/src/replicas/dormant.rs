@@ -26,7 +26,8 @@ use crate::membership::driver::{is_settled, observed};
 use crate::net::rpc;
 use crate::replicas::directory::KeyspaceDirectory;
 
-/// Maximum groups per request, which keeps it below the peer listener's size limit for any values.
+/// The most groups whose log positions are sent in one request. It keeps the request below the peer
+/// listener's size limit even with the largest ids and indexes.
 const GROUPS_PER_REQUEST_MAX: usize = 512;
 /// The retry interval when the log positions of this store's dormant (unopened) replicas cannot be sent to
 /// another store.
@@ -193,7 +194,8 @@ impl Dormant for Positions {
             if own.is_some_and(|own| own.0 > index) {
                 behind.push(group.0);
             }
-            // A dormant replica has applied its entire log, so equal indexes imply equal entries.
+            // Wake the local dormant replica if its last index differs from the sender's. Comparing indexes
+            // is enough: a dormant replica has applied its entire log, so equal indexes imply equal entries.
             if self.node.dormant_at(group).is_some_and(|own| own.0 != index) {
                 self.node.wake(group, Need::Soon);
                 tokio::time::sleep(WAKE_INTERVAL).await;

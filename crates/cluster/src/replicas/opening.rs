@@ -168,14 +168,14 @@ impl Reconciler {
             return Action::Done;
         };
         if dormant::stays(&self.node, record) && !self.directory.is_open(group) {
-            // The replica stays unopened. Drop the group's entry in the keyspace directory, which an older
-            // registry may have pointed at another store.
+            // The replica stays dormant (unopened). Drop the group's entry from the keyspace directory,
+            // because an entry made from an older registry may route requests to another store.
             self.directory.remove(group);
             return Action::Done;
         }
         if self.directory.is_newly_deleted(record) {
-            // The keyspace was just deleted. Reopening it ends all client streams, so their clients learn that it is
-            // gone.
+            // The keyspace was just soft-deleted. Close and reopen its replica: that ends all client streams,
+            // so their clients learn that the keyspace is gone.
             self.directory.closing(group);
             self.node.reset_group(group).await;
         }
@@ -185,8 +185,8 @@ impl Reconciler {
         }
         let destroyed = self.node.log().tombstone(group);
         if destroyed.is_some_and(|destroyed| own.number <= destroyed.number) {
-            // After a restart, the local registry can be older than the version that made this store destroy
-            // the replica.
+            // This store has already destroyed the replica, so do not open it. The local registry still lists
+            // it because, after a restart, it can be older than the version that removed the replica.
             tracing::debug!(%group, name = record.name, "the replica is already destroyed; the local registry is behind");
             self.directory.follow(record, store);
             return Action::Done;
@@ -244,8 +244,8 @@ impl Reconciler {
         }
         let mut again = Vec::new();
         for one in wanted {
-            // Close the group first: the batch that panicked may have opened it with a state machine whose
-            // read handle was lost.
+            // Close the group first. The batch that panicked may have opened it, but the panic lost the
+            // handle through which requests read its state machine.
             self.node.close_group(one.record.id()).await;
             again.extend(self.open_all(vec![one]).await);
         }

@@ -55,16 +55,16 @@ pub struct Reconciler {
     pub data_dir: PathBuf,
     /// The replicas here whose state machines have failed.
     pub stopped: watch::Receiver<BTreeSet<GroupId>>,
-    /// The back-off for reopening those failed replicas.
+    /// The back-off for reopening replicas whose state machines have failed.
     pub revivals: ReopenBackoff,
-    /// The progress of reconciliation.
+    /// The registry versions that this store has already been reconciled with.
     pub followed: Followed,
 }
 
 /// The registry versions that have already been reconciled.
 #[derive(Debug, Default)]
 pub struct Followed {
-    /// The registry version whose stores are being dialled.
+    /// The registry version from which the set of peers to dial was last updated.
     stores: Option<Arc<Registry>>,
     /// The registry version that the local replicas match, except for the groups in `left`.
     groups: Option<Arc<Registry>>,
@@ -142,8 +142,9 @@ impl Reconciler {
         }
     }
 
-    /// Closes the replicas whose state machines have failed, so that they are reopened and catch up from the log. Returns `false`
-    /// if some are still in back-off, along with the closed groups. Store-wide failures are not handled here.
+    /// Closes the replicas whose state machines have failed, so that they are reopened and catch up from the
+    /// log. Returns whether all of them were closed (none is still in back-off), and the closed groups. Does
+    /// nothing if the whole store has failed.
     async fn close_stopped(&mut self) -> (bool, Vec<GroupId>) {
         let stopped = self.stopped.borrow_and_update().clone();
         if stopped.is_empty() || fatal_errors::failure(&self.node, &self.engine).is_some() {
@@ -264,9 +265,9 @@ impl Reconciler {
         for group in states {
             let log = self.node.log();
             let is_orphan = match registry.groups.get(&group.0) {
-                // If the registry places a replica here, its state is about to be opened. The exception is a
-                // replica that this store has already destroyed, according to a newer registry than the local
-                // one.
+                // The state is orphaned if the registry places no replica here. It is also orphaned if this
+                // store has already destroyed the listed replica, which means that the local registry is
+                // stale. Otherwise the replica is about to be opened.
                 Some(record) => record.on(self.node.store().0).is_none_or(|own| {
                     log.tombstone(group).is_some_and(|destroyed| own.number <= destroyed.number)
                 }),
@@ -335,7 +336,8 @@ impl Reconciler {
         }
     }
 
-    /// Checks the registry's data-directory ids and start counters against those observed from the peers.
+    /// Passes each store's data-directory id and start counter from the registry to the node, which uses them
+    /// to detect wiped or copied data directories.
     async fn learn_starts(&self, registry: &Registry) {
         let starts: Vec<_> =
             registry.stores.values().map(|s| (StoreId(s.store), s.lineage, s.start)).collect();
@@ -345,7 +347,7 @@ impl Reconciler {
                 node.learn_start(store, lineage, start);
             }
         });
-        // Fails only while the runtime stops.
+        // The blocking task fails only while the runtime shuts down.
         let _ = learned.await;
     }
 

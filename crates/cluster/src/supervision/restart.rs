@@ -77,7 +77,9 @@ impl RestartHistory {
     /// Returns the restart history to pass to the next process and the delay before it starts, or `None` if a
     /// restart would not help.
     fn next(&self, error: &anyhow::Error, ran: Duration, announced: bool) -> Option<(Self, Duration)> {
-        // If the first process fails during start-up, leave that to the operator or supervisor that started it.
+        // Restart after a fatal error, and after a retryable start-up error (exit code 1) of a process that
+        // is itself a restart. A start-up error of the first process is left to the operator or supervisor
+        // that started it.
         let is_ours = error.is::<FatalError>() || (self.restarts > 0 && exit_code(error) == 1);
         if !is_ours {
             return None;
@@ -88,8 +90,8 @@ impl RestartHistory {
             restarts: self.restarts + 1,
             in_a_row: in_a_row.saturating_add(1),
             announced,
-            // Pass the reason to the next process. After a failure of the key-value engine, that process may
-            // only be able to report that it cannot open the engine.
+            // Pass the reason to the next process, so that it can report the original error. After a failure
+            // of the key-value engine, its own error may say only that it cannot open the engine.
             reason: one_line(error),
         };
         Some((next, backoff))

@@ -16,7 +16,7 @@ use super::{ApiRequest, ApiResult, Json, Site};
 use crate::error::ApiError;
 use crate::rpc;
 
-/// Records per page, and per range request.
+/// The number of audit records on one page, which is also the limit of each range request.
 const PAGE: usize = 50;
 /// Range requests per page. A search that needs more returns what it has found, with a cursor.
 const READS_MAX: usize = 20;

@@ -10,8 +10,9 @@ use super::keys::{keyspace_error, wants_user};
 use super::{ApiRequest, ApiResult, Json, Site};
 use crate::query::encode;
 
-/// Versions on one page, and the leading bytes of each value that it shows.
+/// The number of versions on one page of a key's history.
 const VERSIONS: u32 = 50;
+/// The number of leading bytes of each value that the history shows.
 const VALUE_BYTES: u32 = 60;
 
 /// Converts a failed call to a response: a login prompt if the keyspace requires an etcd user, and otherwise

@@ -27,9 +27,9 @@ pub(super) use list::list;
 
 /// Versions shown per key. Each costs one read.
 const VERSIONS_MAX: usize = 20;
-/// Revisions shown as recent changes.
+/// The number of a keyspace's latest revisions that its page lists as recent changes.
 const RECENT: i64 = 12;
-/// Users shown with their roles. Each costs one call.
+/// The most users of a keyspace that its page lists. Fetching each user's roles costs one call.
 const USERS_MAX: usize = 50;
 
 impl Site {
@@ -62,7 +62,8 @@ pub(super) fn wants_user(status: &Status) -> bool {
     says("user name is empty") || says("invalid auth token") || says("revision of auth store is old")
 }
 
-/// Converts a keyspace's error. A 401 would make the page log the operator out, so it becomes a 403.
+/// Converts the error of a call to a keyspace into an HTTP error. A failed login of an etcd user becomes 403,
+/// because 401 would make the web page log the operator out.
 pub(super) fn keyspace_error(status: Status) -> ApiError {
     let code = match status.code() {
         Code::Unauthenticated => StatusCode::FORBIDDEN,
@@ -140,7 +141,8 @@ impl From<KeyValue> for Value {
     }
 }
 
-/// Lists a key's versions, newest first. For a deleted key, it starts at the revision `looked_at`.
+/// Lists a key's versions, newest first. If the key no longer exists, the list starts at `looked_at`, the
+/// revision that the user is viewing.
 async fn history(
     site: &Site,
     caller: &Caller,

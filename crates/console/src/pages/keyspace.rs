@@ -20,7 +20,7 @@ use crate::rpc::{self, Caller, Service};
 pub(super) struct Keyspace {
     name: String,
     id: String,
-    /// `None` if no store could describe the keyspace.
+    /// Whether the keyspace is closed (private); `None` if no store could describe it.
     closed: Option<bool>,
     /// Whether the keyspace is the audit log, which only the stores can change.
     managed: bool,
@@ -130,7 +130,8 @@ fn failure(reported: &api::ReplicaHealth) -> String {
     }
 }
 
-/// The replicas as their stores and the leader report them, and the highest known log index.
+/// Builds the table rows of a keyspace's replicas from the reports of their stores and of the leader. Also
+/// returns the highest known log index.
 fn replicas(
     health: &api::HealthResponse,
     group: &api::GroupHealth,

@@ -12,8 +12,9 @@ use super::{ApiRequest, ApiResult, Json, Site, id, name_of, state_of};
 use crate::error::ApiError;
 use crate::rpc::{self, Caller};
 
-/// The number of moves shown, and the number of those whose progress is fetched.
+/// The most replica moves that the page lists.
 const MOVES_MAX: usize = 200;
+/// The most replica moves whose progress is fetched.
 const FOLLOWED_MAX: usize = 20;
 
 #[derive(Default, Serialize)]
@@ -61,7 +62,8 @@ struct Move {
     store: String,
     name: String,
     leaves: bool,
-    /// The entries copied and their total; unknown without a leader.
+    /// The number of log entries that the new replica has, out of the leader's total (`of`). Both are `None`
+    /// if the group has no leader.
     have: Option<u64>,
     of: Option<u64>,
 }
@@ -102,7 +104,8 @@ impl Work {
     }
 }
 
-/// A store's tasks, including those that commands report to it. Empty if the store does not respond or predates the call.
+/// Returns a store's long-running tasks, including those of CLI commands that report their progress to it.
+/// The list is empty if the store does not respond, or is too old to support the `Ongoing` call.
 async fn works_at(site: &Site, caller: &Caller, store: &StoreSummary) -> Vec<Work> {
     let Ok(service) = site.connect(caller, store).await else { return Vec::new() };
     let request = caller.admin(api::OngoingRequest {});

@@ -25,7 +25,7 @@ struct Store {
     address: String,
     client: String,
     state: &'static str,
-    /// Empty if the store has no `--zone`.
+    /// The store's `--zone`; empty if it has none.
     zone: String,
     draining: bool,
     leaders: u64,

@@ -29,8 +29,9 @@ use crate::rpc::{self, Caller};
 const REWIND_BYTES_MAX: u64 = 128 << 20;
 /// The timeout of each gRPC call of a restore or rewind job. It allows for a leader election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of keys that a report lists for each kind of change, and the characters of each.
+/// The most keys that a rewind's report lists for each kind of change.
 const LISTED_KEYS_MAX: usize = 100;
+/// The most characters that the report shows of each key.
 const LISTED_KEY_CHARS_MAX: usize = 200;
 
 /// The point to restore or rewind to.
@@ -40,9 +41,9 @@ enum Point {
     #[default]
     Latest,
     Revision(i64),
-    /// In milliseconds since 1970.
+    /// The state at this time, in milliseconds since 1970.
     TimeMs(u64),
-    /// This many milliseconds ago, by the store's clock.
+    /// The state this many milliseconds ago, by the store's clock.
     AgoMs(u64),
 }
 
@@ -134,8 +135,8 @@ impl Site {
         }
     }
 
-    /// Returns the location of the store's backup and the name of this cluster's directory (its history) in
-    /// it, if the caller may read them.
+    /// Returns the location of the store's continuous backup, and the name of the directory in it that holds
+    /// this cluster's history. Fails unless the caller is an operator or an admin.
     async fn own_backup(&self, caller: &Caller) -> Result<(BackupLocation, String), ApiError> {
         let Identified { operator, store, registry } = self.identify(caller).await?;
         if !matches!(operator.role, OperatorRole::Admin | OperatorRole::Operator) {
@@ -208,8 +209,8 @@ pub(super) async fn restore(State(site): State<Site>, req: ApiRequest, body: Byt
             return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
     }
-    // Check the live keyspace. The backup lags, so it may not show yet that the original has been closed
-    // (made private).
+    // Ask the running cluster whether the original keyspace is closed (private). The backup lags, so it may
+    // still show the keyspace as public.
     let close = match site.describe(&req.caller, &from).await {
         Ok(original) => original.keyspace.is_some_and(|keyspace| keyspace.closed),
         Err(status) if status.code() == Code::NotFound => false,
@@ -254,8 +255,8 @@ struct PlanRewind {
     prefix: String,
 }
 
-/// Checks that the caller may read the keys with a prefix. Returns whether the live keyspace still has the
-/// state at `to` in its uncompacted revisions.
+/// Returns whether the live keyspace still has its state at `to`, because compaction has not removed that
+/// revision. Fails if the caller may not read the keys with `prefix`.
 async fn is_retained(
     site: &Site,
     caller: &Caller,

@@ -50,9 +50,9 @@ fn changes_auth(mut command: Bytes) -> bool {
     false
 }
 
-/// Counts the commands from the end of a WAL that would change the database. Each command is evaluated
-/// without the effects of the earlier ones, so the count reliably shows only whether there are any. A write
-/// that etcd refused for its permissions or its quota counts too.
+/// Counts the commands from the end of a WAL that would change the database. Each is evaluated without the
+/// effects of the earlier ones, so the count is approximate: only zero versus non-zero is reliable. A write
+/// that etcd refused for lack of permission or quota counts too.
 pub(super) fn count(file: &EtcdFile, commands: Vec<Bytes>) -> Result<usize, FileError> {
     let (mut changes, mut writes) = (0, Vec::new());
     // For each lease that the commands grant or revoke, whether it exists after the last of them.
@@ -98,7 +98,7 @@ fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     if end.is_empty() { key == start } else { key >= start && (end == [0] || key < end) }
 }
 
-/// Collects the ranges on whose keys the effect of a request depends.
+/// Adds to `ranges` the key ranges that must be read to decide whether `request` changes the database.
 fn add_ranges(request: &Request, ranges: &mut BTreeSet<(Bytes, Bytes)>) {
     match request {
         Request::RequestDeleteRange(delete) => {

@@ -7,7 +7,7 @@ const SEEDS: std::ops::Range<u64> = 0..4;
 const MS: u64 = 1000;
 const SECOND: u64 = 1_000_000;
 
-/// SplitMix64.
+/// A seeded pseudo-random number generator (SplitMix64).
 struct Rng(u64);
 
 impl Rng {
@@ -252,7 +252,8 @@ fn the_lowest_weight_is_served_among_many_higher_ones() {
     assert!(outcomes[50].count() > outcomes[0].count() / 16.0);
 }
 
-/// Returns a scheduler at time 0 whose window tenant 1 has filled with writes, and the permits of those writes.
+/// Returns a scheduler at time 0 in which writes of tenant 1 fill the concurrency window, and the permits of
+/// those writes.
 fn full() -> (Scheduler<()>, Vec<Permit>) {
     let mut scheduler = Scheduler::default();
     assert!(matches!(scheduler.arrive(0, request(2, Kind::Write), || ()), Arrival::Started(_)));

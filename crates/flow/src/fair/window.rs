@@ -19,7 +19,8 @@ use super::INTERVAL_US;
 /// tenants.
 const TARGET_PERCENT: u64 = 150;
 const TARGET_SLACK_US: u64 = 1000;
-/// Request cost that is allowed in flight beyond what the target latency needs. It keeps the bottleneck busy.
+/// Extra request cost that the concurrency window allows beyond the size computed from the target latency. It
+/// keeps the store's bottleneck, such as its disk, from going idle.
 const HEADROOM: u64 = 4;
 /// The minimum concurrency window, in units of request cost.
 pub(super) const WINDOW_MIN: u64 = 2 * HEADROOM;
@@ -72,10 +73,10 @@ impl Window {
         self.size
     }
 
-    /// Records the total cost in flight, `held`, after a request has started. A cost above the minimum window
-    /// marks the store as loaded, so that its latencies are not used as a baseline. The exception is while
-    /// the minimum window is being enforced: costly requests or many tenants can still exceed it, but the
-    /// load cannot be any lower.
+    /// Records the total cost in flight, `held`, after a request has started. A cost above the minimum
+    /// concurrency window marks the sampling interval as loaded, so that its latencies are not used as a
+    /// baseline. That does not apply while the window is enforced at its minimum: costly requests or many
+    /// tenants can still exceed it then, but the load cannot be made any lower.
     pub(super) fn note_held(&mut self, held: u64, is_enforced: bool) {
         self.current.peak = self.current.peak.max(held);
         self.current.is_loaded |= held > WINDOW_MIN && !(is_enforced && self.size == WINDOW_MIN);

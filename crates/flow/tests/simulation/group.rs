@@ -288,7 +288,9 @@ impl Group {
         }
     }
 
-    /// Completes a probe or snapshot. The logs are found to diverge `back` entries before the last possible match.
+    /// Simulates a follower's response to a probe or snapshot, which puts it in replicate mode. At its first
+    /// probe in a term, its log turns out to diverge from the leader's `back` entries before the last index
+    /// that could match.
     pub(crate) fn answer(&mut self, replica: ReplicaId, back: u64) {
         let (term, last) = (self.term, self.last());
         let Some(follower) = self.followers.get_mut(&replica) else { return };

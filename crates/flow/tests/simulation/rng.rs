@@ -1,4 +1,4 @@
-//! SplitMix64.
+//! The simulation's seeded pseudo-random number generator (SplitMix64).
 
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);

@@ -256,9 +256,10 @@ impl World {
             if self.pools.mode() != Mode::All {
                 continue;
             }
-            // Check that overdrafts are bounded (invariant I11): a store gets at most one group's round of
-            // sends beyond its tokens, plus forced bytes up to their cap and one round. A round has one batch
-            // per replica on that store, and a store can have both a leaving and a joining replica.
+            // Check that a store's token pool is overdrawn only by a bounded amount (invariant I11). Normal
+            // sends may exceed the pool by one group's round of sends. Forced sends (which a quorum needs)
+            // may exceed their cap by one round. A round has one batch per replica on that store, which can
+            // be two: one leaving and one joining.
             let round =
                 BATCH_BYTES * others.iter().filter(|store| **store == view.store).count().max(1) as u64;
             let unforced = |view: &StoreView| held(view, &limits).saturating_sub(view.forced_bytes);

@@ -144,9 +144,9 @@ pub(crate) fn identify(
             Authentication::Operator(Caller::operator(operator))
         });
     }
-    // Do not match the common name against operators if the certificate is bound to keyspaces, because a
-    // tenant may choose that name. The same holds for a forwarded request, whose user may come from such a
-    // certificate. A real operator's forwarded request has a signed identity, which is handled above.
+    // A certificate that is bound to keyspaces never identifies an operator, because a tenant may choose its
+    // common name. Nor does the certificate of a forwarded request, whose client may have used such a
+    // certificate. An operator's forwarded request carries a signed identity, which is handled above.
     let certificate =
         extensions.get::<ConnectionInfo>().and_then(|connection| connection.certificate.as_deref());
     if certificate.is_some_and(|certificate| !certificate.keyspaces.is_empty())
@@ -181,7 +181,8 @@ pub(crate) fn forwarded_operator(
     let role: i32 = role.parse().ok()?;
     let name = signer.read(signed, |name, end| statement(role, name, end)).filter(|_| version == "v1")?;
     let role = OperatorRole::try_from(role).ok().filter(|role| *role != OperatorRole::Unknown)?;
-    // The owned groups are not part of the signed identity: they may have changed, and the local registry has them.
+    // Look up the groups that the operator owns in the local registry. The signed identity omits them,
+    // because they may have changed since it was signed.
     let owns = registry.operators.by_name.get(&name).map(|record| record.owns.as_slice().into());
     Some(Caller { name: name.into(), role, owns: owns.unwrap_or_default() })
 }
@@ -241,7 +242,8 @@ impl Relay {
         }
     }
 
-    /// Creates a request with the viewer role, for this store's own queries to another store.
+    /// Creates a request that this store sends to another store on its own behalf, with a signed identity
+    /// that has the viewer role.
     pub async fn own<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let store = Caller { role: OperatorRole::Viewer, ..Caller::anonymous_admin() };

@@ -36,8 +36,8 @@ const REFUSED_BYTES_MAX: usize = 8 << 10;
 /// The maximum number of cluster changes in flight on one store. A change keeps running after its caller
 /// disconnects, so the limit on concurrent requests does not bound them.
 const CHANGES_MAX: usize = 1024;
-/// The most messages of a bulk call's request stream that are executed concurrently. One message is
-/// replicated while the keyspaces that the previous one created are being opened.
+/// The most messages of a bulk call's request stream that are executed concurrently. With two, the next
+/// message is replicated while the keyspaces that the previous one created are still being opened.
 const STREAM_MESSAGES_MAX: usize = 2;
 
 /// Executes the calls that change the cluster, and records them in the audit log.
@@ -57,7 +57,8 @@ pub(crate) fn remote(head: &Request<()>) -> Option<std::net::SocketAddr> {
 /// Attaches `caller` to an authorized call before it goes to its service.
 pub(crate) fn set_caller(head: &mut Request<()>, caller: Caller) {
     head.extensions_mut().insert(caller);
-    // The admin API forwards the token unchanged. Other services would mistake it for the token of a keyspace user.
+    // Keep the operator's token only for the admin API, which passes it on when it forwards a call. Other
+    // services would mistake it for the token of a keyspace user.
     if !head.uri().path().starts_with("/pontoon.v1.Admin/") {
         remove_tokens(head.headers_mut());
     }
@@ -168,8 +169,9 @@ impl Changes {
         let changes_registry = right.min_role >= MinRole::OperatorWithQuorum;
         let executed = async {
             if changes_registry && let Err(status) = self.auditor.begin(&mut record).await {
-                // Calls on the Unix socket proceed anyway, so that an operator can repair a cluster whose
-                // audit log cannot be written.
+                // The `Pending` audit record could not be stored, so reject the call. Calls on the store's
+                // Unix socket are exempt, so that an operator can repair a cluster whose audit log cannot be
+                // written.
                 if !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
                 {
                     return Err(status);

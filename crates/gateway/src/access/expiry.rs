@@ -24,8 +24,8 @@ const NAMED_MAX: usize = 5;
 /// The end of the year 9999, in Unix milliseconds. Later times cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
-/// The end of the warning about a credential with this validity period: `expires at TIME` or `expired at
-/// TIME`. `None` if no warning is due.
+/// Returns `expires at TIME` or `expired at TIME` for the warning about a credential that is valid from
+/// `begins_ms` to `ends_ms`. Returns `None` if it is too early to warn.
 fn due(begins_ms: u64, ends_ms: u64, now_ms: u64) -> Option<String> {
     let notice_ms = (ends_ms.saturating_sub(begins_ms) / LIFETIME_DIVISOR).min(WARNING_MS_MAX);
     (ends_ms.saturating_sub(now_ms) <= notice_ms).then(|| {
@@ -100,7 +100,8 @@ pub(crate) fn warnings(registry: &Registry, tls: &Tls, now_ms: u64) -> Vec<Strin
     token.into_iter().chain(cas).chain(certificate_warnings(registry, now_ms)).collect()
 }
 
-/// The earliest expiry of each kind of credential. There is no label for keyspaces, which would be one series per tenant.
+/// Exports the earliest expiry of each kind of credential as a metric. The metric has no keyspace label,
+/// because that would create one series per tenant.
 #[derive(Debug)]
 pub(crate) struct ExpiryMetrics {
     pub(crate) registry: watch::Receiver<std::sync::Arc<Registry>>,

@@ -54,7 +54,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 pub(crate) struct IdentitySigner {
     registry: watch::Receiver<Arc<Registry>>,
-    /// This store has already waited once for the signing secret. Most clusters need none.
+    /// Whether `wait_briefly_for_secret` has already waited for the cluster's signing secret. It waits only
+    /// once, because most clusters never need a secret.
     has_waited: Arc<AtomicBool>,
 }
 
@@ -89,8 +90,8 @@ impl IdentitySigner {
         Arc::clone(&self.registry.borrow())
     }
 
-    /// Returns the signed header stating that a request for `keyspace` comes from `user`; `None` if the cluster has no
-    /// secret in time.
+    /// Returns the signed header stating that a request for `keyspace` comes from `user`; `None` if the wait
+    /// for the cluster's signing secret times out.
     pub(crate) async fn sign_user(&self, keyspace: &str, user: &CertificateUser) -> Option<HeaderValue> {
         self.clone().wait_for_secret().await;
         self.sign_user_at(keyspace, user, now_seconds())
@@ -147,7 +148,8 @@ impl IdentitySigner {
         secrets.any(|secret| hmac::verify(&key(secret), &statement, &signature).is_ok()).then_some(name)
     }
 
-    /// Returns the user that another store has signed for this request's keyspace, if any.
+    /// Returns the client certificate's user from a forwarded request's header, if a store has signed that
+    /// header for this request's keyspace.
     pub(crate) fn verified_user(
         &self,
         headers: &HeaderMap,

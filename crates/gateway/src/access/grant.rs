@@ -53,9 +53,9 @@ impl Grant {
     /// Creates the grant of a request that was authorized against `registry` or a later version of it.
     pub(crate) fn new(policy: Arc<Policy>, registry: Weak<Registry>, head: &Request<()>) -> Arc<Self> {
         let (mut head, now) = (head.clone(), policy.registry());
-        // Pin the keyspace's name in the saved headers. A request without a name goes to the only keyspace
-        // that its token's operator owns, and would resolve to another keyspace after that token is revoked
-        // or changed.
+        // Write the keyspace's name into the saved headers, so that later checks use the same keyspace. A
+        // request that names no keyspace goes to the only one that the holder of its token owns. It would
+        // resolve to another keyspace once that token is revoked or changed.
         let named = with_name(head.headers(), head.extensions(), |name| {
             (HeaderValue::from_str(name).ok(), now.group_named(name).map(|group| group.id()))
         });
@@ -98,8 +98,8 @@ impl Grant {
             self.policy.confirm(&self.head)
         };
         decision.map_err(|status| self.refusal.get_or_init(|| status).clone())?;
-        // A request for a public keyspace stays valid after its token expires, so ignore an expiry in the
-        // past.
+        // If the check passed although the token has expired, the request needs no token, because its
+        // keyspace is public. So ignore an expiry in the past.
         let until_ms =
             token_expiry_ms(&registry, self.head.headers()).filter(|until_ms| *until_ms > checked_ms);
         *confirmed = Confirmed { registry: Arc::downgrade(&registry), until_ms };
@@ -120,7 +120,8 @@ impl Grant {
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = async { tokio::time::sleep(left).await }, if until_ms.is_some() => {}
-                // The store is shutting down.
+                // The channel of permission changes closes only when the store shuts down, which revokes
+                // nothing.
                 else => std::future::pending().await,
             }
         }
@@ -147,11 +148,11 @@ struct CheckedRequest {
     unary: Option<Unary>,
 }
 
-/// The progress of a request that has one message.
+/// The progress of receiving a unary request, which has a single message.
 ///
-/// A service executes such a message when the body ends, and tonic takes a reset stream for an ended one. So the end of the message is
-/// held back until the body has ended and the check has passed: a refused message is never complete, here or on a store that it is
-/// forwarded to.
+/// A service executes that message when the body ends, and tonic cannot tell a reset stream from one that has
+/// ended. So the end of the message is held back until the body has ended and the authorization check has
+/// passed. A refused message is then never complete, here or on a store that it is forwarded to.
 #[derive(Default)]
 struct Unary {
     prefix: [u8; PREFIX_BYTES],
@@ -190,8 +191,9 @@ impl http_body::Body for CheckedRequest {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Self { body, grant, unary } = self.get_mut();
-        // Use INVALID_ARGUMENT, which inner layers pass through. They turn most other codes into CANCELLED,
-        // which tonic treats as a normal end of the stream. The client receives `Grant::refusal` instead.
+        // Fail the request body with INVALID_ARGUMENT, which the inner layers pass through. They turn most
+        // other codes into CANCELLED, which tonic treats as a normal end of the stream. The client does not
+        // see this code: it receives the original error from `Grant::refusal`.
         let check = || grant.check().map_err(|refusal| Status::invalid_argument(refusal.message()));
         let Some(unary) = unary else {
             let frame = ready!(Pin::new(body).poll_frame(cx));

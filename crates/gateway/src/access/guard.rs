@@ -45,7 +45,8 @@ use crate::access::trust::RegistryTrust;
 use crate::admission::receiving::ReceivingLayer;
 use crate::forward::lookup::KeyspaceLookup;
 
-/// The longest wait for the registry's replica to open after startup, given a quorum.
+/// How long requests wait for the local copy of the registry to catch up after startup. It is enough for the
+/// registry's replica to open, provided that there is a quorum.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -148,8 +149,9 @@ pub(crate) struct Guard<S> {
 }
 
 impl Shared {
-    /// Returns whether a call that needs `right` must wait for the local registry to catch up. That is so if
-    /// the call changes the registry, and the local copy requires no login but may be stale.
+    /// Returns whether a call that needs `right` must wait for the local registry to catch up. It must if it
+    /// changes the registry while the local copy shows no admin and may be stale: the cluster may require a
+    /// login by now.
     fn may_lack_operators(&self, right: Right) -> bool {
         let requires_login = self.policy.registry.borrow().operators.ask_for_login();
         !requires_login
@@ -190,9 +192,9 @@ impl Shared {
         !self.is_current.load(Ordering::Relaxed) && (is_for_keyspace(path) || path == METRICS)
     }
 
-    /// Waits until the registry has caught up, for at most a few seconds from the first waiting request. If
-    /// the meta group has no quorum, keyspaces are served only if the local registry has no operators,
-    /// because an operator could have made them private.
+    /// Waits until the local registry has caught up, for at most a few seconds from the first waiting
+    /// request. After that timeout (the meta group has no quorum), a request for a keyspace is rejected if
+    /// the local registry has operators, because one of them could have made the keyspace private.
     async fn become_current(self: Arc<Self>, is_for_keyspace: bool) -> Result<(), Status> {
         let started = *self.first_wait.get_or_init(|| {
             tokio::spawn(retry_catch_up(Arc::downgrade(&self)));
@@ -245,15 +247,17 @@ impl Shared {
         // quorum, use the local registry as it is.
         let _ = self.lookups.catch_up().await;
         let is_unknown = self.policy.enter(head).is_err();
-        // The request names no keyspace, so the unknown token may have been meant to select one. Falling back
-        // to the keyspace `default` would put the caller's data where other clients can read it.
+        // Reject an unknown token if the request names no keyspace, because the token may have been meant to
+        // select one. Falling back to the keyspace `default` would put the caller's data where other clients
+        // can read it.
         if is_unknown && !names_one(head.headers(), head.extensions()) && head.uri().path() != LOGIN {
             return Err(bad_token());
         }
         Ok(())
     }
 
-    /// The record of an operator's access to a tenant's keyspace; `None` if a recent record covers it.
+    /// Returns a new audit record of an operator's access to a tenant's keyspace; `None` if the same access
+    /// was recorded recently.
     fn access_record(&self, head: &Request<()>, caller: &Caller) -> Option<Record> {
         let keyspace = with_name(head.headers(), head.extensions(), str::to_owned).ok()?;
         let key = (Arc::clone(&caller.name), keyspace.clone(), head.uri().path().to_owned());

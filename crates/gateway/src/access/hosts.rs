@@ -15,9 +15,9 @@ pub(crate) fn keyspace(registry: &Registry, host: &str) -> Option<String> {
     }
 }
 
-/// Adds up to two request extensions: [`HostMeaning`] if the dialled host is an alias or a store's own name,
-/// and [`AnyAddress`] if member lists may use the stores' advertised addresses because the client certificate
-/// selects the keyspace.
+/// Resolves the host name that the client dialled, and stores the result in request extensions. It adds
+/// [`HostMeaning`] if the host is a keyspace's alias or a store's own name. It adds [`AnyAddress`] if the
+/// client certificate selects the keyspace, so that member lists may use the stores' advertised addresses.
 pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry) {
     let Some(DialledHost(authority)) = request.extensions().get().cloned() else { return };
     let host = authority.host();

@@ -82,8 +82,8 @@ impl Policy {
         forwarded_operator(&self.registry(), &self.signer, head.headers()).is_some()
     }
 
-    /// Whether the store that forwarded the request has authorized it, and so also rechecks that for each
-    /// message.
+    /// Returns whether another store has authorized and forwarded the request. That store then also rechecks
+    /// the authorization for each message.
     pub(crate) fn is_checked_elsewhere(&self, head: &Request<()>) -> bool {
         self.comes_from_store(head) || admitted_to(&self.signer, head.headers()).is_some()
     }
@@ -139,8 +139,9 @@ impl Policy {
         self.check_certificate(head)?;
         if let Some(right) = self.right(head.uri().path()) {
             let now = self.admit(head, right)?;
-            // The service filters its results by the rights that the caller had when the call began. So a
-            // caller that now has the owner role must still own every group that it could access then.
+            // The service keeps filtering its results by the rights that the caller had when the call began.
+            // So end the call if the caller has since been demoted to the owner role, or is an owner that has
+            // lost one of its groups.
             let has_lost_rights = |first: &Caller| {
                 now.role == OperatorRole::Owner
                     && (first.role != OperatorRole::Owner || !first.owned().iter().all(|id| now.owns(*id)))

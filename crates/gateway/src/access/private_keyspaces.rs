@@ -44,8 +44,8 @@ fn statement(keyspace: &str, end: u64) -> Vec<u8> {
     bytes
 }
 
-/// The prefix of the signed header which states that another store has admitted a request to a private
-/// keyspace. The same header can carry an operator's identity, which has the role in place of `admitted`.
+/// The prefix of the signed header value which states that another store has admitted a request to a private
+/// keyspace. The same header can instead carry an operator's identity, with the prefix `v1.ROLE.`.
 const PREFIX: &str = "v1.admitted.";
 
 impl Admitted {
@@ -89,8 +89,8 @@ fn name<B>(request: &mut Request<B>, keyspace: Option<&str>) {
 
 fn set_name<B>(request: &mut Request<B>, keyspace: &str) {
     let Ok(keyspace) = HeaderValue::from_str(keyspace) else { return };
-    // Keep etcd's snapshot format. A request with keyspace metadata is otherwise assumed to come from
-    // Pontoon's CLI, so `etcdctl snapshot save` would get Pontoon's format.
+    // Request etcd's snapshot format explicitly. The keyspace metadata added below would make the request
+    // look like one from Pontoon's CLI, and `etcdctl snapshot save` would get Pontoon's format.
     if request.uri().path() == SNAPSHOT && !request.headers().contains_key(SNAPSHOT_FORMAT) {
         request.headers_mut().insert(SNAPSHOT_FORMAT, HeaderValue::from_static(SNAPSHOT_FORMAT_ETCD));
     }
@@ -176,8 +176,8 @@ pub(crate) fn enter<B>(
 #[derive(Debug)]
 pub(crate) struct UnknownToken;
 
-/// Reports an unknown token whether or not the keyspace exists, so that timing does not reveal a private
-/// keyspace.
+/// Fails if the request's token is unknown. It is called for missing keyspaces as well as for private ones,
+/// so that the response time does not reveal that a private keyspace exists.
 fn check_token(authentication: &Authentication) -> Result<(), UnknownToken> {
     if *authentication == Authentication::BadToken { Err(UnknownToken) } else { Ok(()) }
 }

@@ -1,4 +1,5 @@
-//! The calls that can outlive their credential, and the signal that makes them check it again (`access/grant.rs`).
+//! Lists the long-running calls, during which a credential can expire or be revoked, and signals them to
+//! check their authorization again (`access/grant.rs`).
 
 use std::sync::{Arc, OnceLock};
 

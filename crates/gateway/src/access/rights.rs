@@ -10,7 +10,8 @@ pub(crate) enum MinRole {
     Viewer,
     /// The operator role: the call changes something, or reads the contents of a log.
     Operator,
-    /// The operator role: the call changes the registry, so it needs a quorum anyway.
+    /// The operator role, for a call that changes the registry. Such a call cannot succeed without a quorum,
+    /// so it may also wait for an up-to-date registry and for its audit record to be stored.
     OperatorWithQuorum,
     /// The admin role: the call manages operators.
     Admin,
@@ -38,7 +39,7 @@ pub(crate) struct Right {
     pub(crate) owners: Owners,
 }
 
-/// The metrics page, which names keyspaces.
+/// The path of the metrics page. It has an access rule because the metrics reveal the names of keyspaces.
 pub(crate) const METRICS: &str = "/metrics";
 
 const RIGHTS: &[(&str, MinRole, Owners)] = &[
@@ -77,8 +78,8 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Console/Ongoing", Viewer, Own),
     ("/pontoon.v1.Console/Report", Operator, Own),
     ("/pontoon.v1.Console/Trends", Viewer, No),
-    // Admin only: a join token admits a store, which can read all data, and a certificate can name a
-    // keyspace's user `root`.
+    // The next two calls need the admin role. An added certificate can identify its holder as a keyspace's
+    // user `root`, and a join token admits a new store, which can read all data.
     ("/pontoon.v1.Credentials/AddCertificates", Admin, No),
     ("/pontoon.v1.Credentials/AddJoinToken", Admin, No),
     ("/pontoon.v1.Credentials/RevokeCertificate", OperatorWithQuorum, No),

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 
 use super::policy::Policy;
 
-/// Returns the trust entry for a certificate's public key; `None` if the key is revoked or all its keyspaces
-/// are deleted.
+/// Returns what a TLS handshake needs to accept a certificate's public key, including the keyspaces that
+/// accept it. Returns `None` if the key is revoked or all those keyspaces are deleted.
 fn accepted(registry: &Registry, record: &CertificateRecord) -> Option<Accepted> {
     let certificate = &record.certificate;
     let key = certificate.key_sha256[..].try_into().ok().filter(|_| !certificate.revoked)?;

@@ -15,7 +15,8 @@ use super::{Account, Charge, Pool, Tenant, metrics};
 /// keyspace's usual share (see `pool.rs`).
 const LIGHT_CONNECTIONS: usize = 4;
 
-/// Returns the pool for listeners that hold at most `connections_max` connections together.
+/// Returns the pool that limits the connections that serve keyspaces. Its capacity is the listeners' total
+/// limit, `connections_max`, minus a reserve for probes and operators.
 pub(crate) fn connection_pool(connections_max: usize) -> Arc<Pool> {
     let reserve = (connections_max / 16).clamp(8, 1024);
     Pool::new(connections_max.saturating_sub(reserve), LIGHT_CONNECTIONS, &metrics::CONNECTIONS)

@@ -19,14 +19,15 @@ use super::{Account, Tenant};
 
 /// A tenant may hold at most this many times the pool's remaining free capacity.
 const TENANT_FACTOR: usize = 7;
-/// Replaces `TENANT_FACTOR`, the limit on a tenant's share, when the connection that asks for more is light:
-/// it holds at most `Pool::light`.
+/// A tenant may hold this many times the pool's remaining free capacity, instead of `TENANT_FACTOR` times, if
+/// the connection that asks for more is light (holds at most `Pool::light`).
 const LIGHT_TENANT_FACTOR: usize = 31;
 
 #[derive(Debug)]
 pub(crate) struct Pool {
     capacity: usize,
-    /// A connection that holds at most this amount is *light*: it may raise its tenant above the usual share.
+    /// A connection that holds at most this amount is *light*. It may take more even if its tenant then
+    /// exceeds the usual share of the pool.
     light: usize,
     usage: Mutex<Usage>,
     stats: &'static PoolStats,
@@ -67,15 +68,15 @@ fn replace<K: Ord + Copy>(
 }
 
 impl Usage {
-    /// Replaces a charge's `old` tenant and amount by `new`. Returns the total amounts that the connection
-    /// and the new tenant then hold.
+    /// Updates the usage when a charge of `connection` changes from `old` to `new`, each a (tenant, amount)
+    /// pair. Returns the total amounts that the connection and the new tenant then hold.
     fn replace(&mut self, connection: u64, old: (Tenant, usize), new: (Tenant, usize)) -> (usize, usize) {
         self.total = self.total - old.1 + new.1;
         let on_connection = |(tenant, amount): (Tenant, usize)| ((connection, tenant.0), amount);
         let of_connection = replace(&mut self.connections, on_connection(old), on_connection(new));
         let of_tenant = replace(&mut self.tenants, (old.0.0, old.1), (new.0.0, new.1));
-        // All unrouted requests have the same tenant, but those of different connections must not limit each
-        // other.
+        // Requests that are not yet routed to a keyspace share one placeholder tenant. Count only this
+        // connection's amount for it, so that such requests on different connections do not limit each other.
         (of_connection, if new.0 == Tenant::UNASSIGNED { of_connection } else { of_tenant })
     }
 }
@@ -136,9 +137,9 @@ impl Charge {
         self.pool.stats.rejected.fetch_add(1, Relaxed);
     }
 
-    /// Sets the amount that is charged against the pool. A decrease always succeeds. Otherwise the charge
-    /// also moves to the account's current tenant; returns `false`, and changes nothing, if that exceeds the
-    /// tenant's or the connection's share.
+    /// Sets the amount that is charged against the pool. A decrease always succeeds. Any other call also
+    /// bills the charge to the account's current tenant. It returns `false`, and changes nothing, if the
+    /// tenant or the connection would exceed its share.
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         let shrinks = amount < self.amount || amount == 0;
         let (old, new) =

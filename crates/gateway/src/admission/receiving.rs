@@ -28,7 +28,8 @@ pub(crate) use timeout::ReceiveTimeout;
 use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, SMALL_BYTES};
 use crate::protocol::methods;
 
-/// The path prefixes of etcd's API, and of our own calls that are treated like it.
+/// The path prefixes of etcd's API, and of Pontoon's own keyspace calls, which get the same message size
+/// limit.
 pub(crate) const ETCD_CALLS: [&str; 4] =
     ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", pontoon_proto::keyspace::PATH_PREFIX];
 
@@ -38,8 +39,9 @@ const REFUSALS: [Code; 3] = [Code::InvalidArgument, Code::ResourceExhausted, Cod
 /// A body yields to the runtime after this many messages, so that a flood of tiny ones cannot occupy a worker thread.
 const MESSAGES_PER_YIELD: usize = 256;
 
-/// A longer message is charged only as its bytes arrive. etcd's services reject it by its length, and their error says
-/// more than *too many requests*.
+/// A message that declares a length above this is charged to the memory pool only as its bytes arrive, not up
+/// front. etcd's services then reject it as too large, which is a more useful error than the pool's *too many
+/// requests*.
 const DECLARED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the bytes to charge against the request memory pool for a buffer of `bytes`. Small buffers are
@@ -62,12 +64,12 @@ impl ReceivingLayer {
         Self { pool: Arc::clone(&REQUEST_BYTES), message_bytes_max }
     }
 
-    /// Wraps the body of a unary call to one of etcd's services.
+    /// Adds memory accounting and a timeout to the body of a unary call to one of etcd's services.
     pub(crate) fn receive<B>(&self, body: B) -> Received<B> {
         Received::new(body, self.charge(), self.message_bytes_max, false)
     }
 
-    /// Wraps the body of any request.
+    /// Adds memory accounting and a timeout to the body of any request, unary or streaming.
     pub(crate) fn wrap<B>(&self, request: Request<B>) -> Request<Received<B>> {
         let path = request.uri().path();
         let is_etcd = ETCD_CALLS.iter().any(|prefix| path.starts_with(prefix));
@@ -135,10 +137,11 @@ struct Framing {
 }
 
 impl Framing {
-    /// Consumes `data` up to the first message boundary after [`SMALL_BYTES`]. Returns the bytes consumed and the messages completed.
+    /// Consumes `data`, but stops at the first message boundary after [`SMALL_BYTES`]. Returns the number of
+    /// bytes consumed and the number of messages completed.
     ///
     /// # Errors
-    /// The length of a message that exceeds the limit.
+    /// If a message exceeds the size limit, the error is its length.
     fn advance(&mut self, data: &[u8]) -> Result<(usize, usize), usize> {
         let (mut rest, mut messages) = (data, 0);
         while rest.has_remaining() && (self.received > 0 || data.len() - rest.len() < SMALL_BYTES) {

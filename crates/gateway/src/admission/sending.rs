@@ -129,10 +129,10 @@ impl AsRef<[u8]> for ChargedBytes {
     }
 }
 
-/// Charges `bytes` to [`RESPONSE_BYTES`] until the returned bytes are dropped, at least [`SMALL_BYTES`]. Returns `None` if
-/// that exceeds the account's share.
+/// Charges the size of `bytes`, but at least [`SMALL_BYTES`], to the memory pool [`RESPONSE_BYTES`] until the
+/// returned bytes are dropped. Returns `None` if that exceeds the account's share of the pool.
 pub(crate) fn charge(account: &Arc<Account>, bytes: Bytes) -> Option<Bytes> {
-    // The request may have been rejected before it was routed.
+    // A request that was rejected before it was routed has no tenant yet, so bill it to `Tenant::UNKNOWN`.
     account.assign(Tenant::UNKNOWN);
     let mut charge = RESPONSE_BYTES.charge(Arc::clone(account));
     let fits = charge.resize(bytes.len().max(SMALL_BYTES));
@@ -249,13 +249,16 @@ impl Error for NotRead {}
 pub(crate) struct Sent<B> {
     body: B,
     large: Option<LargeResponse>,
-    /// The account to which frames are charged; `None` if `pontoon_kv` charges them.
+    /// The account that is charged for the memory of the response's frames; `None` if `pontoon_kv` charges
+    /// for it.
     account: Option<Arc<Account>>,
     is_first: bool,
-    /// Whether even a small response is charged. Errors and JSON responses hold no request slot, and one HTTP/2
-    /// connection can leave thousands of them unread.
+    /// Whether even a small response is charged to the response memory pool. That is needed for errors and
+    /// JSON responses: the limit on concurrent requests does not count them, and one HTTP/2 connection can
+    /// leave thousands of them unread.
     may_lack_slot: bool,
-    /// The request's memory charge. A response stream may hold its request until it ends.
+    /// The memory charge of the request message. It is kept until the response ends, because a streaming
+    /// response may hold that message until then.
     _request: Option<Charge>,
 }
 
@@ -265,7 +268,8 @@ impl<B> Sent<B> {
             Ok(bytes) => bytes,
             Err(trailers) => return Ok(trailers),
         };
-        // Later frames may be larger, so that a forwarded stream is not reset for one HTTP/2 frame.
+        // Frames up to this size are not charged to the memory pool. The allowance is larger after the first
+        // frame, so that a forwarded stream is not reset for lack of memory for a single HTTP/2 frame.
         let uncharged_bytes = match std::mem::take(&mut self.is_first) {
             true if self.may_lack_slot => 0,
             true => SMALL_BYTES,

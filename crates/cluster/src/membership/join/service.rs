@@ -190,7 +190,8 @@ impl MembershipService {
         if !is_authorized() {
             return unauthorized();
         }
-        // A store of an earlier release would skip the commands that it does not know, and its registry would diverge.
+        // Refuse a store whose release lacks a feature that the registry already uses. It would skip the
+        // registry commands that it does not know, and its copy of the registry would diverge.
         let is_too_old = |registry: &Registry| {
             (features & FEATURE_PLACEMENT == 0 && registry.needs_format_3())
                 || (features & FEATURE_DEMOTION == 0 && registry.sites.demotes)
@@ -326,8 +327,8 @@ fn needs_no_certificate(registry: &Registry, request: &JoinRequest) -> bool {
     };
     let is_expected =
         match registry.stores.values().find(|store| store.lineage != 0 && store.lineage == request.lineage) {
-            // A store that was already admitted may repeat its join request. A data-directory id is not
-            // secret, so the name and address must match too.
+            // A store that was already admitted may repeat its join request. It is recognized by its data
+            // directory's id (`lineage`). That id is not secret, so the name and address must match too.
             Some(known) => known.name == request.name && known.peer_address == request.peer_address,
             None => registry.stores.values().any(is_announced),
         };

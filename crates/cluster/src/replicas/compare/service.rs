@@ -82,8 +82,8 @@ impl Replicas for ReplicasService {
         let reason = format!("it differs from the majority's state after entry {index}");
         tracing::error!(%group, index, "the state of a local replica has diverged: {reason}");
         if self.node.wake(group, Need::Now) {
-            // The leader repeats this request to replace the state when it next compares the group's
-            // replicas.
+            // The replica was dormant and is only now being opened. The leader asks again to replace its
+            // state after the next comparison of the group's replicas.
             return Err(Status::unavailable("the replica is being opened"));
         }
         self.node.replace_state(group, reason).await.map_err(Status::failed_precondition)?;

@@ -15,8 +15,8 @@ pub(crate) enum Verdict {
     Wrong(BTreeSet<StoreId>),
     /// The replicas differ, and no majority agrees.
     Undecided {
-        /// Whether all voters returned a state hash, so that no later response can form a majority for one
-        /// hash.
+        /// Whether the result is final: all voters returned a state hash, so no missing response could still
+        /// give one hash a majority.
         for_good: bool,
     },
 }

@@ -11,7 +11,7 @@ use super::{end_of, keyspace_error, range, wants_user};
 use crate::pages::{ApiRequest, ApiResult, Json, Site};
 use crate::query::encode;
 
-/// Entries per page.
+/// The most keys and folders on one page of the key list.
 const ENTRIES_MAX: usize = 1000;
 /// The limit of each range request when keys are grouped into folders at `/`.
 const BATCH: i64 = 200;
@@ -58,9 +58,9 @@ pub(crate) async fn list(State(site): State<Site>, req: ApiRequest) -> ApiResult
     let mut cursor = query.bytes("from")?.max([query.bytes("after")?, vec![0]].concat()).max(prefix.clone());
     let mut list = List { more: true, ..List::default() };
     let mut revision = 0;
-    // Set while the last listed folder may have more keys than the batch held. It is the number of keys from
-    // that folder's first key to the end of the prefix; the folder's size is this minus the next batch's
-    // `count`.
+    // Set if the last listed folder may continue beyond the range response that it appeared in. The value is
+    // the number of keys from that folder's first key to the end of the prefix. The next range request starts
+    // after the folder, so this value minus that response's `count` is the folder's size.
     let mut open_folder = None;
     for read in 0..READS_MAX {
         let is_full = list.keys.len() == limit;

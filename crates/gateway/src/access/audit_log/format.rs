@@ -10,8 +10,8 @@ use serde_json::json;
 use crate::access::audit::Record;
 use crate::access::audit_log::request_text::{request_text, response_text};
 
-/// The maximum bytes of request text, and of response text, in one part of a record. JSON escaping at most
-/// doubles that, which stays below the size limit of a put.
+/// The maximum bytes of request text, and of response text, in one part of an audit record. Each part is
+/// stored with one put, and fits that size limit even if JSON escaping doubles the text.
 const PART_BYTES_MAX: usize = 256 << 10;
 /// A call's path and error message are truncated to this many characters, because both can echo client input.
 const FIELD_CHARS_MAX: usize = 1024;
@@ -30,8 +30,9 @@ pub(super) enum Class {
 }
 
 impl Class {
-    /// Returns the key prefix of this class. Changes have none, for compatibility with logs of earlier
-    /// versions. The other prefixes sort after every hex digit, so the ranges do not overlap.
+    /// Returns the key prefix of this class of audit records. That of `Change` is empty, for compatibility
+    /// with logs of earlier versions, so its keys start with a hex digit. The other prefixes sort after every
+    /// hex digit, so the classes' key ranges do not overlap.
     pub(super) fn prefix(self) -> &'static str {
         match self {
             Self::Change => "",
