@@ -66,7 +66,7 @@ fn main() {
                     }
                 }
             }
-            // Much slower per entry, so it runs once, with fewer entries.
+            // openraft is much slower per entry, so it is measured only once, and with fewer entries.
             let open = open_raft::Trio::new();
             let count = (entries / 10).max(batch * 20);
             best[2] = measure(batch, count, |b, n| open.run(b, n, if pipelined { 8 } else { 1 }));

@@ -85,7 +85,8 @@ impl AdminService {
         if records.is_empty() || !outcome.error.is_empty() {
             return Ok(outcome);
         }
-        // Only an admin may add certificates to an existing keyspace.
+        // If the keyspace already existed, only compare its certificates with the requested ones, because
+        // only an admin may add certificates to an existing keyspace.
         let error = if outcome.unchanged {
             let listed = self.registry().credentials.of_group(outcome.id);
             let is_listed = |record: &CertificateRecord| {

@@ -40,7 +40,8 @@ impl AdminService {
         self.make_group(kind, name, replicas, meta_command::Change::CreateGroup).await
     }
 
-    /// Like `create_group`, with `change` building the registry command.
+    /// Creates a group like `create_group`. `change` wraps the creation in the registry command to propose,
+    /// for example one that also makes the keyspace private.
     pub(super) async fn make_group(
         &self,
         kind: GroupKind,
@@ -137,7 +138,8 @@ impl AdminService {
         let serves = async {
             self.awake(group).await;
             loop {
-                // An older group with the same name may still be shutting down.
+                // Check that the name resolves to this group, and not to an older group of that name that is
+                // still shutting down.
                 let named = self.directory.is_named(name, group);
                 let remote = self.node.leadership(group).is_none();
                 let has_quorum = || {

@@ -25,12 +25,12 @@ use super::{AdminService, owners, status};
 
 /// The timeout for another store's report. It is short because the caller is usually interactive.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limits on the length of the lists in a store's health report and in the `Health` response to a client.
+/// The maximum numbers of unhealthy replicas, unhealthy groups and busiest keyspaces that `Health` lists.
 const REPLICAS_MAX: usize = 1000;
 const GROUPS_MAX: usize = 100;
 const BUSIEST_MAX: usize = 20;
-/// A listener's refusal of a connection is reported for this long, because the refused client may still be
-/// investigating it.
+/// How long the health report mentions a connection that this store's listener refused. That gives the
+/// client's user time to look up why.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
 /// The parts of a store that only the `Health` RPC needs, to build the store's health report.

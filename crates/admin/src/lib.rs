@@ -49,11 +49,11 @@ pub use health::HealthFacts;
 
 /// The timeout for a leadership change, or for a new keyspace to become ready.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The lowest message limit of a peer's send queue. Normal operation queues fewer, and dropping them costs more than keeping
-/// them.
+/// The lowest value that an operator may set for the message limit of a peer's send queue. Normal operation
+/// queues fewer messages, and dropping them would cost more than keeping them.
 const BACKLOG_MESSAGES_MIN: u64 = 50;
-/// The allowed byte limits of a peer's send queue. A lower limit leaves room for little more than single messages; a higher one
-/// lets one slow peer consume too much memory.
+/// The values that an operator may set for the byte limit of a peer's send queue. A lower limit would hold
+/// little more than one message; a higher one would let one slow peer consume too much memory.
 const BACKLOG_BYTES: std::ops::RangeInclusive<u64> = 64 << 10..=1 << 30;
 /// The meta group's name in the admin API.
 const META_NAME: &str = "meta";
@@ -84,7 +84,8 @@ pub struct AdminService {
     pub relay: Relay,
     /// Whether the client listener requests client certificates.
     pub sees_certificates: bool,
-    /// The network exposure of the admin API.
+    /// The non-loopback addresses on which the admin API and the peer port listen, and how they authenticate
+    /// callers.
     pub exposure: Exposure,
     /// This process's limit on open files.
     pub files: Files,
@@ -133,7 +134,8 @@ impl AdminService {
             ));
         }
         let registry = self.registry();
-        // A store that is being kicked may share its name and address with its replacement.
+        // If a name or address matches several stores, prefer one that is not being kicked (forcibly
+        // removed): a kicked store may share both with its replacement.
         let kicked = |s: &&StoreRecord| s.state() == StoreState::Kicked;
         let exact = registry
             .stores
@@ -213,7 +215,8 @@ impl AdminService {
     ) -> Result<Option<AdminClient<tonic::transport::Channel>>, Status> {
         let leader = self.node.leadership(group).and_then(|(_, leader)| leader);
         let Some(leader) = leader.filter(|leader| *leader != self.node.store()) else { return Ok(None) };
-        // Allow one extra hop: the forwarding store may have known only the previous leader.
+        // Forward a request at most twice. The second hop is needed if the first store sent it to a former
+        // leader.
         if Relay::hops(request) > 1 {
             return Err(Status::unavailable("leadership is moving; try again"));
         }
@@ -493,8 +496,9 @@ impl Admin for AdminService {
         }
         let own = self.node.store();
         if to != Some(own) && self.node.transfer_leadership(group, to).await.is_err() {
-            // The leader of a quiesced group does not know which followers have come back. This request has woken it, so give it
-            // time to find out.
+            // The leader of a quiesced group (an idle one that sends no heartbeats) does not know which
+            // followers are up again. The failed transfer has woken it, so retry once it has had time to find
+            // out.
             tokio::time::sleep(self.election_timer(group).await / 2).await;
             self.node.transfer_leadership(group, to).await.map_err(Status::failed_precondition)?;
         }

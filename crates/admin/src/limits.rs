@@ -16,7 +16,8 @@ use super::AdminService;
 const STORAGE_BYTES_MIN: u64 = 2 << 20;
 /// The lowest traffic rate limit. At a lower rate, one large request would block the keyspace for a long time.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
-/// The lowest list size limit: a key and a small value. A lower limit would reject every read.
+/// The lowest allowed limit on a keyspace's response size. It fits one key with a small value; a lower limit
+/// would reject every read.
 const LIST_BYTES_MIN: u64 = 4 << 10;
 
 pub(super) fn check(limits: &KeyspaceLimits) -> Result<(), Status> {
@@ -43,7 +44,8 @@ impl AdminService {
         self.know_limits()
     }
 
-    /// Fails if `limits` turns on the recording of each write's author, unless all stores support that.
+    /// Fails if `limits` enables `record_authors` (recording who made each write) and some store is too old
+    /// to support it.
     pub(super) fn know_authors(&self, limits: &KeyspaceLimits) -> Result<(), Status> {
         if !limits.record_authors() {
             return Ok(());

@@ -104,7 +104,8 @@ impl AdminService {
         };
         let record = match known {
             Some(record) => record,
-            // The log may be newer than the local registry.
+            // The log may have just been created through another store, so bring the local registry up to
+            // date and look again.
             None => self.group_of(request.extensions(), GroupKind::Log, name).await?,
         };
         if let Some(log) = self.directory.log(record.id()) {

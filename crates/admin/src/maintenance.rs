@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status};
 use super::AdminService;
 
 impl AdminService {
-    /// Adds placement inputs to a command that creates a group, so that its replicas avoid unreachable stores
-    /// and spread over zones. Other commands are returned unchanged.
+    /// If `change` creates a group, adds the information that places its replicas on reachable stores and
+    /// spreads them over zones. Other registry commands are returned unchanged.
     pub(super) fn with_placement(&self, change: Change) -> Change {
         if change.creates().is_none() || self.require_features(FEATURE_PLACEMENT).is_err() {
             return change;

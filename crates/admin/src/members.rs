@@ -58,7 +58,8 @@ impl AdminService {
         for group in registry.all_groups() {
             answer.replicas +=
                 group.replicas.iter().filter(|r| store != 0 && r.store == store).count() as u64;
-            // When a replica on one store replaces a replica on another, report the move for both stores.
+            // If the requested store has a replica of the group, report all of the group's replica changes. A
+            // move then shows up for both its source and its destination.
             let goes_here = group.replicas.iter().any(|r| concerns(r.store));
             for replica in group.replicas.iter().filter(|r| goes_here && !is_settled(r)) {
                 let phase = match replica.state() {

@@ -9,7 +9,8 @@ pub(crate) fn store(store: api::StoreSummary) -> api::StoreSummary {
     api::StoreSummary { leaders: 0, replicas: 0, fenced: None, ..store }
 }
 
-/// Returns the error for an owner that asks about the whole cluster.
+/// Returns the error for a caller with the owner role, who may see only its own keyspaces, when it asks about
+/// the whole cluster.
 pub(crate) fn whole_cluster() -> Status {
     Status::permission_denied(
         "pontoon: an owner may check only its own keyspaces, with `pontoon explain NAME`; for the whole cluster this call needs a \

@@ -9,8 +9,8 @@ use tonic::{Extensions, Status};
 
 use super::AdminService;
 
-/// The number of attempts for a manual move that conflicts with the automatic placement planner's own
-/// changes.
+/// The number of attempts to start a manual replica move, which fails if automatic placement changes the
+/// group's replicas at the same time.
 const TRIES: usize = 5;
 
 impl AdminService {
@@ -88,8 +88,8 @@ impl AdminService {
         )))
     }
 
-    /// Picks the store whose voter is replaced by a new replica on the store `but`. Prefers a store in the
-    /// same zone, and then the one with the most replicas.
+    /// Picks the source store for moving a voter to the store `but`. Prefers a store in the same zone as
+    /// `but`, and then the one with the most replicas.
     fn fullest(&self, record: &GroupRecord, but: u64) -> Result<u64, Status> {
         let registry = self.registry();
         let voters = record.voters().map(|replica| replica.store).filter(|store| *store != but);

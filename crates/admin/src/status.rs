@@ -58,8 +58,8 @@ impl AdminService {
                     None => store_state(store.state()),
                 }
                 .into(),
-                // This store does not know the leaders of groups without a local replica, so it also uses the counts that peers
-                // report.
+                // Count the groups that `store` leads. This store knows the leaders of only its own groups,
+                // so it takes the count that `store` reported if that is higher.
                 leaders: groups.iter().filter(|g| g.leader == Some(store.store)).count().max(
                     leads.get(&store.store).copied().filter(|_| reached.contains(&store.store)).unwrap_or(0),
                 ) as u64,

@@ -127,8 +127,8 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     bucket.delete(others).await?;
     let logs = saved.iter().filter(|group| group.is_log).count();
     let report = BackupReport { cluster, directory, keyspaces: saved.len() - logs, logs, bytes, kept };
-    // Date the catalogue (the manifest) at the time of the first full copy, so that `--at` accepts every time
-    // that `backup list` shows.
+    // Date the catalogue (the backup's manifest) at the time of the first full copy. `restore --at` refuses
+    // times before the catalogue's, and must accept every time that `backup list` shows.
     let (name, catalogue) = (Catalogue::object(first_ms), build_catalogue(saved, session).await?);
     session
         .failures
@@ -203,7 +203,8 @@ async fn select_groups(exclude: &[String], session: &Session) -> anyhow::Result<
     Ok(groups)
 }
 
-/// Handles a group that could not be saved. A keyspace that was deleted, or is being restored or imported, is skipped.
+/// Handles a failure to save a group. Returns `Ok`, so that the backup skips it, if it is a keyspace that was
+/// deleted or is still being restored or imported. Otherwise returns the error with advice.
 async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Session) -> anyhow::Result<()> {
     let (noun, name) = (GroupKind::of(group).noun(), &group.name);
     if !group.is_log
@@ -223,8 +224,8 @@ async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Sessio
 
 /// Builds the catalogue of the saved groups, with the access rules that apply now, and the operators.
 async fn build_catalogue(mut groups: Vec<SavedGroup>, session: &Session) -> anyhow::Result<Catalogue> {
-    // Read the access rules again. A keyspace may have been made private and then written to between the
-    // start of the backup and its own snapshot.
+    // Read the access rules again. If a keyspace was made private after the backup began, its snapshot may
+    // hold private data, and must not be restored as public.
     let mut latest: HashMap<_, _> =
         list_groups(session).await?.into_iter().map(|group| (group.id, group)).collect();
     for group in &mut groups {

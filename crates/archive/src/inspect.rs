@@ -45,8 +45,8 @@ pub struct ListedGroup {
     pub deleted: bool,
     /// The contiguous ranges of restore points, oldest first.
     pub ranges: Vec<ListedRange>,
-    /// The number of the group's full and incremental backups. It is not a count of objects, because groups
-    /// share the objects that hold small backups.
+    /// The number of the group's full and incremental backups. Despite the name, the bucket may have fewer
+    /// objects, because small backups of many groups share one.
     pub objects: usize,
     /// The total size of the group's full and incremental backups, in bytes.
     pub bytes: u64,
@@ -132,7 +132,7 @@ impl BackupListing {
         history: &History,
         verifies: bool,
     ) -> anyhow::Result<()> {
-        // Deleted groups are only in older catalogues.
+        // Read all catalogues (backup manifests), because the newest does not list deleted groups.
         let (mut groups, mut live) = (BTreeMap::new(), HashSet::new());
         let times = Catalogue::times(bucket).await?;
         if times.is_empty() {

@@ -34,7 +34,8 @@ pub struct RestoreOptions {
     pub keyspace: Option<String>,
     /// The new name of [`Self::keyspace`].
     pub rename: Option<String>,
-    /// The point to restore to. A revision needs [`Self::keyspace`].
+    /// The point to restore to. It can be a revision only if [`Self::keyspace`] is set, because each keyspace
+    /// has its own revisions.
     pub at: Until,
     /// The history (one cluster's continuous backup, or one one-off backup) to use, if the location has
     /// several.
@@ -43,7 +44,8 @@ pub struct RestoreOptions {
     pub without_operators: bool,
     /// Restores closed (private) keyspaces as open.
     pub open: bool,
-    /// Restores open keyspaces as closed, for a caller that knows of a later state than the backup's. [`Self::open`] overrides it.
+    /// Restores all keyspaces as closed (private), for example because the caller knows that one was closed
+    /// after the backup. [`Self::open`] takes precedence.
     pub close: bool,
     /// `NAME:PASSWORD`, for comparing an existing keyspace with the backup if it has authentication enabled.
     /// An admin needs none.
@@ -63,7 +65,8 @@ pub struct RestoreReport {
     pub keyspaces: usize,
     /// The number of restored logs.
     pub logs: usize,
-    /// The number of groups that an earlier run had restored.
+    /// The number of groups that were left as they were, because an earlier, interrupted run had already
+    /// restored them.
     pub kept: usize,
     /// Keyspaces and logs for which the backup has no data. They are not created.
     pub empty: Vec<String>,
@@ -83,8 +86,8 @@ pub struct Reached {
     pub revision: i64,
     /// A time by which the restored revision was committed, in RFC 3339.
     pub time: String,
-    /// Revisions after the restored one, up to this one, may also precede the requested time, because their
-    /// commit times were not recorded.
+    /// Set if a restore to a time may have stopped too early because commit times are missing. The revisions
+    /// after the restored one, up to this one, may also have been committed before that time.
     pub uncertain_until: Option<i64>,
     /// Whether the keyspace is closed (private).
     pub closed: bool,
@@ -298,7 +301,8 @@ fn matches(existing: &Contents, saved: &Contents) -> bool {
         && (saved.users.is_none() || existing.users == saved.users)
 }
 
-/// Reads a keyspace of the cluster and summarises it as of a revision.
+/// Downloads a snapshot of a live keyspace, and returns hashes of its keys at `revision` and of its users,
+/// for comparison with the backup.
 async fn contents(
     name: &str,
     revision: i64,

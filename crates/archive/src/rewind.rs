@@ -49,10 +49,11 @@ pub struct RewindOptions {
     pub history: Option<String>,
     /// `NAME:PASSWORD`, if the keyspace has authentication enabled.
     pub user: Option<String>,
-    /// Fails unless the keyspace in the backup has the live keyspace's id, even if [`Self::history`] is given.
+    /// Fails unless the keyspace in the backup has the live keyspace's cluster id and group id. Without this
+    /// option, giving [`Self::history`] skips that check.
     pub same_keyspace: bool,
-    /// The `from_revision` of a dry run. The rewind then makes only that run's changes, and reports the keys among them that were
-    /// written since as conflicts.
+    /// Set this to the `from_revision` that a dry run reported, to make exactly the changes that it listed.
+    /// Keys that clients have written since are skipped and reported as conflicts.
     pub from_revision: Option<i64>,
     /// Fails before any write if the old state or the current one takes more memory than this.
     pub memory_bytes_max: Option<u64>,
@@ -72,7 +73,7 @@ pub struct RewindReport {
     pub from_revision: i64,
     /// Keys that got their old values.
     pub put: Vec<String>,
-    /// Keys that did not exist at the old revision.
+    /// Keys that the rewind deletes, because they did not exist at the old revision.
     pub deleted: Vec<String>,
     /// Keys that differ from their old state, but were skipped because they have a lease in the old state or
     /// the current one.
@@ -91,7 +92,8 @@ struct Keyspace<'a> {
 }
 
 impl<'a> Keyspace<'a> {
-    /// Logs in at a store. Returns the keyspace's current revision too.
+    /// Creates a client of the keyspace `name` at `store`, and logs in if `user` is set. Also returns the
+    /// keyspace's current revision.
     async fn log_in(store: Store, name: &'a str, user: Option<&str>) -> anyhow::Result<(Self, i64)> {
         let token = match user {
             Some(user) => store.log_in(name, user).await?,
@@ -247,7 +249,8 @@ async fn is_same_keyspace(keyspace: &Keyspace<'_>, cluster: &str, group: u64) ->
     Ok(Hex(keyspace.cluster).to_string() == cluster)
 }
 
-/// Finds the revision that the keyspace had at a time, from the author records in its retained history.
+/// Finds the revision that the keyspace had at a time. It searches the write times that `--record-authors`
+/// stores with each uncompacted key version.
 async fn revision_at(time_ms: u64, keyspace: &Keyspace<'_>, user: Option<&str>) -> anyhow::Result<i64> {
     let mut snapshot = SnapshotStream::as_cluster(keyspace.name, user, keyspace.store.session()).await?;
     let mut search = RevisionAt::new(time_ms);
@@ -267,7 +270,8 @@ async fn scan(
     mut take: impl FnMut(KeyValue),
 ) -> anyhow::Result<()> {
     let (prefix, mut bytes) = (args.prefix.as_deref().unwrap_or_default().as_bytes(), 0);
-    // The prefix is UTF-8, so its last byte is below 255.
+    // The range ends at the prefix with its last byte incremented. That cannot overflow, because UTF-8 never
+    // contains the byte 255.
     let (mut key, range_end): (Bytes, Bytes) = match prefix.split_last() {
         Some((last, rest)) => (prefix.to_vec().into(), [rest, &[last + 1]].concat().into()),
         None => ("\0".into(), "\0".into()),

@@ -114,7 +114,7 @@ pub struct Operation {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Event<'a> {
-    /// A line for the user: a step that begins, or a warning.
+    /// A message to show to the user, which announces a step or gives a warning.
     Note(&'a str),
     /// An operation has started or advanced. Operations can nest.
     Progress {
@@ -219,10 +219,12 @@ impl Session {
         Self { timeout, ..self }
     }
 
-    /// Declares that the channels carry a client certificate, or the operator token with this id.
+    /// Declares that the session's requests carry credentials: the operator token `token_id`, or a client
+    /// certificate if that is `None`.
     ///
-    /// A restore of the operators requires the token of a saved admin. A snapshot whose definition the caller may not read is
-    /// saved as closed (private) if the caller has credentials.
+    /// A restore uses the id to check that the caller can still log in once the backup's admins are restored.
+    /// A download that may not read a keyspace's settings saves it as closed (private) if the session has
+    /// credentials.
     #[must_use]
     pub fn credentials(self, token_id: Option<u64>) -> Self {
         Self { has_credentials: true, token_id, ..self }

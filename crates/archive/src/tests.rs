@@ -84,8 +84,9 @@ async fn restored(bucket: &Bucket, group: u64, until: Until) -> Result<Vec<u8>, 
     assemble(bucket, &group, &point, Vec::new()).await.map_err(|error| error.to_string())
 }
 
-/// Two stores upload five logs, in segments of five seconds. Log 4 goes idle without a last full copy, as if it had lost its
-/// quorum. Log 5 goes idle with one.
+/// Simulates two stores that back up five logs, and start a new segment (run of batches) every five seconds.
+/// Logs 4 and 5 stop changing. Log 5 then gets a final full copy; log 4 does not, as if it had lost its
+/// quorum.
 #[tokio::test]
 async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
     const KEEP: u64 = 40;
@@ -146,14 +147,14 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
             }
         }
     }
-    // The bound on the number of segments allows for the retention, the interval between full copies, and the
-    // segments that the idle logs keep from being pruned.
+    // Each of the two stores starts a segment (run of batches) every 5 s, and needs it for the retention plus
+    // up to 35 s, the time between full copies. The idle logs keep up to 11 more from being pruned.
     assert!(counts.iter().all(|count| *count as u64 <= 2 * (KEEP + 35) / 5 + 11), "{counts:?}");
     let cold = bucket.get(&Segment { start_ms: 60_000, writer: 0, is_cold: true }.batch(0)).await;
     let cold = cold.expect("read").expect("log 5 needs it");
     assert!(!cold.windows(3).any(|window| window == b"1/1"), "it has the stale copy of log 1");
-    // The idle log 4 keeps the segments (runs of batches) of second 20 from being pruned. Log 1's stale
-    // backups in them must not be restorable.
+    // The batches of second 20 still exist, because the idle log 4 needs them. They also hold expired backups
+    // of log 1, which a restore must refuse to use.
     let stale = restored(&bucket, 1, Until::Time(20_000)).await;
     assert!(stale.as_ref().is_err_and(|error| error.contains("does not reach back")), "{stale:?}");
 }
@@ -225,7 +226,8 @@ async fn read_all(history: &Bucket) -> (Option<Vec<Vec<u8>>>, bool) {
     (states, verified.await == Some(true))
 }
 
-/// Recomputes the checksums of an envelope, so that a mutation reaches the decoders behind them.
+/// Recomputes the header checksum and the final checksum of a mutated backup object, so that the mutation
+/// passes the integrity checks and reaches the decoders.
 fn reseal(name: &str, object: &mut [u8]) -> Option<()> {
     let end = 9 + u32::from_le_bytes(object.get(5..9)?.try_into().ok()?) as usize;
     let check = digest(&SHA256, object.get(9..end)?);

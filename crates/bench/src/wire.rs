@@ -42,8 +42,8 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 struct State {
-    /// Incremented on each reconnection. A client whose call failed on an older connection uses the current
-    /// one, and does not reconnect again.
+    /// The number of this connection, incremented on each reconnect. It lets a client whose call failed tell
+    /// whether another client has already reconnected.
     generation: u64,
     sender: Option<SendRequest<Bytes>>,
     last_failure: Option<(Instant, String)>,
@@ -57,8 +57,8 @@ impl Connection {
         Ok(Self { address: address.clone(), dialer: dialer.clone(), state })
     }
 
-    /// Returns the sender of a connection newer than `broken`, the generation (reconnection count) that the
-    /// caller saw fail. Also returns the sender's generation. Reconnects if necessary.
+    /// Returns the connection's generation (its reconnection count) and request sender. `broken` is the last
+    /// generation that failed for the caller; if that is still the current one, reconnects first.
     async fn sender(&self, broken: u64) -> Result<(u64, SendRequest<Bytes>), String> {
         let mut state = self.state.lock().await;
         if state.generation <= broken {

@@ -26,7 +26,8 @@ const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest back-off between retries of a request, and so the longest delay after an outage has ended.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Retries are bounded by time only. The default of ten attempts ends after a few seconds.
+/// Returns a retry policy that is limited only by time. `object_store`'s default limit of ten attempts would
+/// give up after a few seconds.
 fn retries(retry_timeout: Duration) -> RetryConfig {
     let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, base: 3.0, ..BackoffConfig::default() };
     RetryConfig { backoff, max_retries: usize::MAX, retry_timeout }

@@ -245,7 +245,8 @@ pub struct Upload {
     bucket: Bucket,
     name: String,
     sealer: Option<Sealer>,
-    /// The data buffered until the object turns out to need a multipart upload.
+    /// The object's first bytes. They are sent in one request if the object stays small, and otherwise start
+    /// a multipart upload.
     first: Vec<Bytes>,
     first_bytes: usize,
     parts: Option<WriteMultipart>,

@@ -29,7 +29,7 @@ impl Service {
 /// The S3 addressing style.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Addressing {
-    /// Path style with a custom endpoint or a dot in the bucket's name, and otherwise virtual-hosted style.
+    /// Uses `Path` if the endpoint is custom or the bucket's name contains a dot, and `Virtual` otherwise.
     #[default]
     Auto,
     /// `https://HOST/BUCKET`.

@@ -21,7 +21,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A server on loopback, with the bucket `backups`. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Server {
-    /// `None` for an external server.
+    /// The server's process; `None` if the tests use an already running server (`PONTOON_S3_PORT`).
     child: Option<Child>,
     port: u16,
     directory: PathBuf,
@@ -182,8 +182,8 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Counts the bytes of one socket read from a client. Clients do not pipeline, so a request line is
-    /// always at the start of a read.
+    /// Updates the request and byte counts with the data of one socket read from a client. Clients do not
+    /// pipeline requests, so a request line is always at the start of a read.
     fn count(&mut self, bytes: &[u8]) {
         let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
         self.bytes += bytes.len();

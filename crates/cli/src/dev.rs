@@ -106,8 +106,8 @@ impl StopSignals {
 
 /// Runs the cluster until a stop signal arrives.
 pub(crate) fn run(args: DevArgs, global: &Global) -> anyhow::Result<ExitCode> {
-    // A single-threaded runtime: the kernel sends the parent-death signal when the spawning thread exits, and this thread exits
-    // last.
+    // Use a single-threaded runtime, so that the main thread spawns the stores. The kernel sends a child its
+    // parent-death signal when the thread that spawned it exits, and the main thread exits last.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(dev(args, global))?;
     Ok(ExitCode::SUCCESS)

@@ -200,7 +200,8 @@ pub struct Global {
 }
 
 impl Global {
-    /// The failpoints of commands with several steps.
+    /// Returns the failpoints with which tests interrupt a multi-step command such as a restore, armed by
+    /// `--failure-test`.
     pub(crate) fn failures(&self) -> Arc<Failures> {
         let failures = Failures::new(self.failure_test.is_some());
         // Ignore the error: without `--failure-test`, arming a failpoint is rejected, which is the intended
@@ -362,8 +363,9 @@ pub fn parse<S: Args, B: Subcommand>(
     parse_translated(args, env, &[], |args, _| Ok(args))
 }
 
-/// Like [`parse`], with other spellings of settings. The environment and the file also accept the names in `aliases`. Before parsing,
-/// `translate` rewrites the command line, and the settings of the environment and of the file, which it receives in that order.
+/// Like [`parse`], but also accepts alternative names of settings. `aliases` are the additional names that
+/// the environment and the configuration file may use. Before parsing, `translate` may rewrite the command
+/// line and two layers of settings: first the environment's, then the file's.
 ///
 /// # Errors
 /// As for [`parse`], or `translate` fails.
@@ -435,7 +437,8 @@ fn one_line(error: &clap::Error) -> String {
     let mut line = String::new();
     for part in rendered.lines().map(str::trim).filter(|part| !part.is_empty()) {
         if let Some(usage) = part.strip_prefix("Usage: ") {
-            // `pontoon keyspace create [OPTIONS] <NAME>`: the words before the first flag or value are the command.
+            // Extract the command from a usage line such as `pontoon keyspace create [OPTIONS] <NAME>`: it is
+            // the words before the first flag or value.
             let is_word = |word: &&str| {
                 word.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !word.starts_with('-')
             };
@@ -481,7 +484,8 @@ impl<S: Args, B: Subcommand> Cli<S, B> {
             tracing::warn!("{warning}");
         }
         if std::env::temp_dir().as_os_str().is_empty() {
-            // An empty TMPDIR would put temporary files in the working directory. The override fails only if it is already set.
+            // An empty TMPDIR would put temporary files in the working directory, so use /tmp. The call fails
+            // only if the directory was already overridden.
             let _ = tempfile::env::override_temp_dir(std::path::Path::new("/tmp"));
         }
         match self.command {

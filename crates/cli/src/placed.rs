@@ -39,7 +39,8 @@ pub(super) fn typed_id(text: &str) -> Result<TypedId, String> {
 }
 
 impl TypedId {
-    /// Returns the id if it is unambiguous.
+    /// Returns the id, unless the typed text is valid as both a hexadecimal and a decimal number, with
+    /// different values.
     pub(super) fn certain(self) -> Option<u64> {
         match (self.hex, self.decimal) {
             (Some(hex), Some(decimal)) if hex != decimal => None,

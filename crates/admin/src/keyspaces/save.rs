@@ -44,7 +44,8 @@ impl AdminService {
         if let Some(caller) = request.extensions_mut().get_mut::<Caller>().filter(|_| is_own_user) {
             caller.name = OWN_USER.into();
         }
-        // Before the first admin exists, anonymous callers have the admin role too, but no name.
+        // Ignore the role of a caller without a name. Until the first admin exists, anonymous callers have
+        // the admin role, but must not count as admins here.
         let role =
             request.extensions().get::<Caller>().filter(|c| !c.name.is_empty()).map(|caller| caller.role);
         let is_admin = role == Some(OperatorRole::Admin);

@@ -21,8 +21,9 @@ struct CopyWriter {
 }
 
 impl CopyWriter {
-    /// Starts the upload of a state that has just been read from a store. The current time is recorded as the
-    /// time by which that state was committed.
+    /// Starts the upload of a full copy. The tuple holds its Raft position, its revision and its compaction
+    /// revision. The copy has just been read from a store, so the current time is recorded as the upper bound
+    /// of its commit time.
     async fn begin(
         bucket: &Bucket,
         group: u64,
@@ -116,8 +117,8 @@ async fn save_keyspace(
 
 async fn save_log(bucket: &Bucket, group: &SavedGroup, session: &Session) -> anyhow::Result<(Piece, u64)> {
     let mut log = LogReader::open(&group.name, session).await?;
-    // Clients cannot see a log's Raft term. A one-off backup does not need it, because it has only one copy
-    // of each group to order.
+    // The API does not expose a log's Raft term, so record term 0. The term only orders the backups of a
+    // group, and a one-off backup has just one.
     let (last, mut index) = (log.last(), 0);
     let mut writer =
         CopyWriter::begin(bucket, group.id, (Moment { term: 0, index: last }, last.cast_signed(), -1), 0)

@@ -21,14 +21,16 @@ mod catalogues;
 mod segments;
 mod uploader;
 
-/// The interval at which changed groups are sampled. It is the resolution of restores to a time.
+/// The interval at which a leader records the revision and the time of each group that has changed. It
+/// determines how precisely a restore to a point in time can choose a revision.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
 /// The delay before a failed request to the bucket is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The longest interval between checks that this cluster's backup directory (its history) still exists in the
 /// bucket.
 const IDENTITY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// The maximum time from a group's change to its next full copy, after which restoring its latest state no longer needs old batches.
+/// A group gets a new full copy once restoring its latest state needs changes that are older than this, or
+/// than `--backup-keep` if that is shorter. The old batches can then be pruned.
 const REBASE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The continuous backup of one store. It uploads the groups that the store leads.
@@ -38,7 +40,8 @@ pub struct Archivist {
     pub node: Node,
     /// The engine that holds the store's keyspaces.
     pub engine: Engine,
-    /// The in-memory directory in which this store's replicas of plain replicated logs are looked up.
+    /// The lookup table through which the backup finds this store's replicas of logs. Those of keyspaces are
+    /// in `engine`.
     pub directory: Arc<KeyspaceDirectory>,
     /// The registry, from which the backup's catalogues (manifests of definitions and operators) are built.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -64,7 +67,8 @@ impl Archivist {
         self.run_every(Duration::from_secs(1))
     }
 
-    /// Uploads at most one batch per `interval`, unless batches are full, until the future is dropped.
+    /// Runs the backup until the future is dropped. It uploads at most one batch (an object with the changes
+    /// of many groups) per `interval`, except that the next batch follows a full one at once.
     #[must_use]
     pub fn run_every(self, interval: Duration) -> BoxFuture<'static, ()> {
         self.archive(interval.max(Duration::from_millis(1))).boxed()
@@ -143,14 +147,15 @@ impl Archivist {
         now_ms().saturating_sub(millis(self.keep))
     }
 
-    /// Whether a group is due for a new full copy. `hot_since_ms` is the time of the oldest data that its
-    /// latest state needs from a hot segment (a run of uploads that includes incremental changes).
+    /// Whether a group is due for a new full copy, because restoring its latest state needs batches of
+    /// changes that are too old. `hot_since_ms` is the time of the oldest such data; `None` if a full copy
+    /// stored apart from those batches suffices.
     fn is_aged(&self, hot_since_ms: Option<u64>) -> bool {
         hot_since_ms.is_some_and(|ms| now_ms().saturating_sub(ms) > millis(self.keep.min(REBASE_PERIOD_MAX)))
     }
 
-    /// Returns the age, with a margin, up to which a store reads hot segments (runs of uploads that include
-    /// incremental changes). A group that needs an older segment is due for a full copy.
+    /// Returns how far back a store reads batches of incremental changes when it summarises the bucket: the
+    /// age at which a group gets a new full copy and stops needing them, plus a margin.
     fn window_ms(&self) -> u64 {
         millis(self.keep.min(REBASE_PERIOD_MAX) + 3 * self.check_period())
     }

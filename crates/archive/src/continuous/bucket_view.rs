@@ -37,14 +37,15 @@ impl Tail {
         }
     }
 
-    /// Returns the group's newest full or incremental backup; `None` if a gap separates that from the full
-    /// copy.
+    /// Returns the group's newest backup. Returns `None` if it cannot be restored, because the full copy or
+    /// an incremental backup in between is missing.
     pub(crate) fn tip(&self) -> Option<Piece> {
         Chain::new(self.full_copy.iter().chain(&self.changes).map(Span::as_piece).collect()).tip()
     }
 
-    /// The time of the oldest data that restoring the latest state needs from a hot segment (a run of batches
-    /// that includes incremental changes).
+    /// The time of the oldest data that a restore of the group's latest state reads from batches of
+    /// incremental changes; `None` if it reads none. When that data gets too old, the group gets a new full
+    /// copy.
     pub(crate) fn hot_since_ms(&self) -> Option<u64> {
         let full_copy = self.full_copy?;
         let spans = self.changes.iter().chain([&full_copy]);
@@ -59,16 +60,17 @@ pub(crate) struct BucketView {
     pub(crate) groups: BTreeMap<u64, Tail>,
     /// The groups that have a directory in `groups/`, the layout of earlier releases.
     pub(crate) legacy: BTreeSet<u64>,
-    /// The segments (runs of uploaded batches) that have no index object, and the batches of each whose
-    /// headers were read instead.
+    /// The segments (runs of uploaded batches) that have no index object, so that their batches' headers must
+    /// be read. The value is the set of batches that were already read, which a refresh skips.
     pub(crate) unindexed: BTreeMap<Segment, Batches>,
     /// The segments (runs of uploaded batches) whose index object was read.
     indexed: BTreeSet<Segment>,
 }
 
 impl BucketView {
-    /// Reads the summaries of all cold segments (those with only full copies), and of the other segments that
-    /// were created within `window_ms` before the newest one.
+    /// Builds the summary of the bucket from its segments (runs of batches). A segment with incremental
+    /// changes is skipped if it was created more than `window_ms` before the newest segment. Segments with
+    /// only full copies are always read.
     pub(crate) async fn load(bucket: &Bucket, window_ms: u64, method: Method) -> Result<Self, BucketError> {
         let bucket_view = Self { legacy: piece::legacy_groups(bucket).await?, ..Self::default() };
         bucket_view.refresh(bucket, window_ms, method).await

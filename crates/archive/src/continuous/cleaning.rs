@@ -1,4 +1,5 @@
-//! Prunes the catalogues, and the directories in `groups/` that earlier versions wrote. Memory is bounded.
+//! Prunes old catalogues (backup manifests), and the per-group directories in `groups/` that earlier releases
+//! wrote. It lists and deletes in steps, so its memory use is bounded.
 
 use std::future::ready;
 
@@ -14,8 +15,8 @@ use crate::now_ms;
 
 /// The number of objects that one step lists and deletes, which bounds memory.
 const BATCH: usize = 1000;
-/// The number of incremental backups after a full copy that must be reachable from it before older objects
-/// are deleted. Duplicate uploads overlap by far fewer.
+/// Before the backups that precede a full copy are deleted, this many incremental backups after it are
+/// checked, to make sure that none depends on an older one. Repeated uploads overlap by far fewer backups.
 const SUCCESSORS_CHECKED: usize = 16;
 
 /// Deletes the backups in a group's directory in `groups/` that no restore to `before_ms` or later needs.
@@ -31,8 +32,8 @@ pub(crate) async fn group(bucket: &Bucket, group: u64, before_ms: u64) -> Result
     let mut successors: Vec<_> = successors.try_collect().await?;
     successors.extend_from_slice(&full_copies[kept..]);
     if Chain::new(successors).links.iter().any(|link| !link.is_reachable) {
-        // The unreachable incremental backups may continue an older full copy, so keep everything. A later
-        // full copy will allow pruning.
+        // Some later incremental backups cannot be applied to this full copy, and may need an older one. So
+        // delete nothing until there is a newer full copy.
         return Ok(());
     }
     loop {
@@ -59,8 +60,9 @@ pub(crate) async fn reaches_beyond(bucket: &Bucket, group: u64, moment: Moment) 
     Ok(false)
 }
 
-/// Whether readers need a group's directory in `groups/`. `floor` is the full copy up to which the backup was pruned; a directory
-/// that ends before it may be partly deleted, and must be ignored.
+/// Whether a restore must read a group's directory in `groups/`, the layout of earlier releases. `floor` is
+/// the Raft position of the oldest full copy that pruning keeps. A directory with nothing newer may be partly
+/// deleted, and must be ignored.
 pub(crate) async fn is_in_use(
     bucket: &Bucket,
     group: u64,
@@ -82,16 +84,17 @@ pub(crate) async fn delete_group(bucket: &Bucket, group: u64) -> Result<(), Buck
     }
 }
 
-/// Prunes the backups in `groups/` of the groups that had been deleted by `before_ms`, and the old catalogues
-/// (manifests). Updates `gone`, the list of deleted groups.
+/// Deletes the catalogues (backup manifests) that no restore to `before_ms` or later needs, and the
+/// directories in `groups/` of the groups that had been deleted by then. Updates `gone`, the list of deleted
+/// groups that still have a directory.
 pub(crate) async fn gone(
     bucket: &Bucket,
     registry: &Registry,
     gone: &mut Vec<GoneGroup>,
     before_ms: u64,
 ) -> Result<(), BucketError> {
-    // List the ids from the bucket, because the catalogues omit deleted groups that can no longer be
-    // undeleted.
+    // Find the deleted groups by listing the bucket. The catalogues (backup manifests) cannot be relied on to
+    // name them all.
     let ids = legacy_groups(bucket).await?.into_iter();
     let known: std::collections::HashMap<_, _> = gone.iter().map(|gone| (gone.id, gone.since_ms)).collect();
     let ids = ids.filter(|id| *id < registry.next_group && !registry.groups.contains_key(id));

@@ -15,11 +15,11 @@ use crate::format::timeline::Sample;
 pub(crate) const PIECE_BYTES_MAX: usize = 4 << 20;
 /// At this size a batch is full, and the next one follows without waiting for the interval.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Once a batch has this size, no optional full copies of groups are added to it, so that they do not delay
-/// the upload of changes.
+/// Once a batch has this size, it takes no more full copies that only serve to shorten a restore or to allow
+/// pruning. They would delay the upload of the groups' changes.
 const OPTIONAL_BYTES_MAX: usize = 4 << 20;
-/// The largest full copy in a cold batch (one with only full copies). The limit bounds the number of cold
-/// segments, all of which every store reads when it starts.
+/// The largest full copy that may share a batch of only full copies; a larger one gets its own object. Every
+/// store reads the indexes of all such batches when it starts, and this limit keeps them few.
 const COLD_PIECE_BYTES_MAX: u64 = 256 << 10;
 
 /// The reason for uploading a full copy of a group in addition to its incremental backup.
@@ -57,8 +57,8 @@ pub(crate) struct Receipt {
     pub(crate) leadership: Leadership,
     pub(crate) piece: Piece,
     pub(crate) bytes: u64,
-    /// The position from which the group's next incremental backup continues; `None` for a full copy that is
-    /// uploaded in addition to the incremental backups.
+    /// The position from which the group's next incremental backup continues. `None` for an extra full copy,
+    /// which is uploaded alongside the incremental backups and does not change where they continue.
     pub(crate) position: Option<Position>,
 }
 
@@ -98,7 +98,8 @@ impl Slots {
 /// The reason why no new backup of a group was read for upload.
 #[derive(Debug)]
 pub(crate) enum Skipped {
-    /// The group has no new entries, or the batch is full.
+    /// The group has no changes since its last backup, or it must wait for the next batch because this one is
+    /// full.
     Nothing,
     /// The group's next backup is too large for the batch, and no upload slot of this kind is free.
     NoSlot(Kind),
@@ -117,8 +118,9 @@ pub(crate) struct Packed {
     slots: Slots,
 }
 
-/// Reads the groups of `tasks` in order and packs them into batches, with blocking I/O. The tasks include the
-/// commit times that were sampled up to `observed_ms`.
+/// Reads the next backup of each group in `tasks`, in order, and packs them into batches, with blocking I/O.
+/// `observed_ms` is the time at which the groups' revisions were last sampled; any newer change was committed
+/// after it.
 pub(crate) fn pack(tasks: Vec<Task>, slots: Slots, observed_ms: u64) -> Packed {
     let mut packed = Packed { slots, ..Packed::default() };
     for task in tasks {
@@ -158,8 +160,8 @@ impl Packed {
         Ok(())
     }
 
-    /// Adds the group's additional full copy to a batch, if `task` asks for one and it fits. Otherwise the
-    /// group's next task asks again.
+    /// Adds a full copy of the group to a batch, in addition to its incremental backup, if `task.rebase`
+    /// requests one. If there is no room, the copy is left for the group's next upload.
     fn add_rebase(&mut self, task: &Task, snapshot: &Snapshot) {
         let Some(rebase) = task.rebase else { return };
         let is_cold = rebase == Rebase::Age;

@@ -1,14 +1,15 @@
 //! Deletes the segments (runs of batches) and full copies that no restore within `--backup-keep` needs.
 //!
-//! A group's *base* is its newest full copy from before the cutoff. A segment is deleted when all data in it
-//! precedes the base of its group, or belongs to a group that had been deleted by the cutoff. The pruner
-//! holds one base per group and a few segment summaries in memory.
+//! The *cutoff* is the current time minus `--backup-keep`. A group's *base* is its newest full copy from
+//! before the cutoff. A backup is *stale* if it precedes its group's base, or if its group had been deleted
+//! by the cutoff. A segment is deleted when all backups in it are stale. The pruner holds one base per group
+//! and a few segment summaries in memory.
 //!
-//! An idle group would keep its cold segment (one with only full copies) for ever, so such a segment is
-//! rewritten without the stale copies of other groups.
+//! The base of an idle group is needed for ever. So a cold segment (one with only full copies) is rewritten
+//! without its stale copies.
 //!
-//! One group can keep a segment alive that has stale data of other groups. So the object `PRUNED` records the
-//! cutoff, and readers ignore whatever precedes each group's base at that time.
+//! Any other segment keeps its stale backups for as long as one group needs the segment. So the object
+//! `PRUNED` records the cutoff, and readers ignore whatever precedes each group's base.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,8 +57,8 @@ struct Pass<'a> {
     stored: Option<State>,
 }
 
-/// Runs one pruning pass. `bucket_view` lists the groups that have data in the recent segments, which the
-/// pass does not read.
+/// Deletes the backup data that no restore to `cutoff_ms` or later needs. It reads only the segments (runs of
+/// batches) from before that time; `bucket_view` tells it which groups have data in newer ones.
 pub(crate) async fn prune(
     bucket: &Bucket,
     registry: &Registry,
@@ -133,8 +134,8 @@ impl Pass<'_> {
 
     fn find_gone(&mut self, registry: &Registry, present: &BTreeSet<u64>) {
         let known = self.stored.iter().flat_map(|state| &state.gone);
-        // Keep a recently deleted group on the list: its backups may be in segments (runs of batches) that
-        // this pruning pass has not read.
+        // Remember a deleted group while it has data in the bucket. Also remember a recently deleted one,
+        // because it may have data in recent batches, which this pass has not read.
         let known = known.filter(|gone| gone.since_ms > self.cutoff_ms || present.contains(&gone.id));
         self.gone = known.map(|gone| (gone.id, gone.since_ms)).collect();
         for &id in present.range(..registry.next_group) {
@@ -170,8 +171,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Rewrites the only batch of a cold segment (one with only full copies) without its stale copies. An
-    /// interrupted call leaves the old index, so the next pass repeats the rewrite.
+    /// Rewrites the single batch of a cold segment (one with only full copies), dropping the copies that no
+    /// restore needs. The index is rewritten last, so the next pruning pass repeats an interrupted call.
     async fn rewrite(&mut self, segment: Segment) -> Result<(), BucketError> {
         let (name, mut batch) = (segment.batch(0), Builder::default());
         let mut reader = BatchReader::open(self.bucket, &name).await?;

@@ -13,13 +13,15 @@ use crate::continuous::bucket_view::BucketView;
 use crate::format::piece::{Kind, Piece};
 use crate::now_ms;
 
-/// The fixed cost of restoring one incremental backup, expressed in bytes, because a restore has to fetch the
-/// batch that holds it.
+/// The overhead of fetching one incremental backup during a restore, as an equivalent number of bytes. It is
+/// added to the backup's size to estimate when a new full copy pays off.
 const PIECE_COST_BYTES: u64 = 4096;
-/// The minimum restore cost of the incremental pieces that triggers a new full copy.
+/// The size of a group's incremental backups triggers a new full copy only once restoring them costs more
+/// than this many bytes, however small the group is.
 const FULL_COPY_COST_BYTES_MIN: u64 = 4 << 20;
-/// A recovery from quorum loss raises a group's term by this amount. After such a jump, the backup may have
-/// entries that the group has lost, so it continues with a full copy.
+/// A recovery from quorum loss raises a group's Raft term by this amount. If the term is this far ahead of
+/// the group's last backup, that backup may hold entries that the recovery lost, so the next one must be a
+/// full copy.
 const RECOVERED_TERMS: u64 = 1_000_000;
 
 /// The local replica of a group.
@@ -47,8 +49,8 @@ pub(crate) fn engine(error: impl std::fmt::Display) -> UploadError {
 }
 
 impl Source {
-    /// Returns the Raft position that the replica has applied. For a plain log, the position uses `term`, the
-    /// group's current term.
+    /// Returns the Raft position (term and index) that the replica has applied. A group of the kind log
+    /// reports only its last index, so `term`, the group's current term, is used for it.
     pub(crate) fn moment(&self, term: u64) -> Moment {
         match self {
             Self::Keyspace(keyspace) => keyspace.moment(),
@@ -80,7 +82,8 @@ impl Source {
         }
     }
 
-    /// Whether the replica's state is present, and no restore into it is unfinished.
+    /// Whether the replica can be backed up: its state is available, and it is not the target of an
+    /// unfinished restore.
     pub(crate) fn is_readable(&self) -> bool {
         match self {
             Self::Keyspace(keyspace) => !keyspace.is_withheld() && keyspace.unfinished_restore().is_none(),
@@ -105,9 +108,9 @@ impl Source {
                 (State::Log(Arc::clone(log)), mark, None)
             }
         };
-        // Upload only once an entry of this leader's term is applied. Each term then has one uploader, so no
-        // full copy from another store can end inside one of this store's incremental backups. Pruning relies
-        // on that.
+        // Upload only once an entry of this leader's term is applied, so that only one store uploads backups
+        // that end in a given term. Pruning relies on that: another store's full copy then never ends in the
+        // middle of one of this store's incremental backups.
         if mark.moment.term != term {
             return Err(UploadError::Behind);
         }
@@ -119,8 +122,9 @@ impl Source {
 #[derive(Clone, Debug)]
 pub(crate) struct Position {
     pub(crate) mark: KeyspaceMark,
-    /// The leases and users at that position. If `None`, the next incremental backup includes all leases and
-    /// users, so that it can be applied after any backup that it overlaps.
+    /// The keyspace's leases and users at the end of the last backup, so that the next one can store only
+    /// their changes. If `None`, the next one stores them all, and so can also follow a backup that it
+    /// overlaps.
     side: Option<SideRecords>,
 }
 
@@ -171,8 +175,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns an incremental backup of the changes after the position `since`, or `None` if a compaction has
-    /// overtaken that position.
+    /// Returns an incremental backup of the changes after the position `since`. Returns `None` if the
+    /// keyspace has been compacted past that position, so that a full copy is needed.
     pub(crate) fn changes(&self, since: &Position) -> Option<(Piece, PayloadReader)> {
         let after = since.mark.moment;
         Some(match &self.state {
@@ -209,8 +213,9 @@ pub(crate) struct Progress {
     pub(crate) last: Option<Position>,
     /// Whether the bucket has no backup of the group yet.
     pub(crate) is_new: bool,
-    /// The time of the oldest data that restoring the latest state needs from a hot segment (a run of batches
-    /// that includes incremental changes).
+    /// The time of the oldest data that a restore of the group's latest state reads from batches of
+    /// incremental changes; `None` if it reads none. When that data gets too old, the group gets a new full
+    /// copy.
     pub(crate) hot_since_ms: Option<u64>,
     /// The position and the length of the last full copy.
     full_copy: (Moment, u64),
@@ -250,8 +255,9 @@ impl Progress {
         self.cost_bytes > self.full_copy.1.max(FULL_COPY_COST_BYTES_MIN)
     }
 
-    /// Records a full or incremental backup that the bucket has stored. `is_hot` is whether it is in a hot
-    /// segment (a run of batches that includes incremental changes).
+    /// Updates the group's progress after a successful upload of `piece`, a full or incremental backup.
+    /// `is_hot` is `true` if it went into a batch that can hold incremental backups, and not only full
+    /// copies.
     pub(crate) fn record(&mut self, piece: &Piece, bytes: u64, is_hot: bool) {
         if piece.kind == Kind::Whole && piece.at >= self.full_copy.0 {
             (self.full_copy, self.cost_bytes, self.is_new) = ((piece.at, bytes), 0, false);
@@ -263,8 +269,8 @@ impl Progress {
         }
     }
 
-    /// Records a failed upload, which the bucket may have stored nevertheless. The next piece is made so that it can
-    /// follow either the failed piece or the last confirmed one.
+    /// Records a failed upload, which the bucket may have stored nevertheless. The next incremental backup
+    /// then includes all leases and users, so that a restore can apply it with or without the failed one.
     pub(crate) fn record_failure(&mut self) {
         if let Some(last) = &mut self.last {
             last.side = None;

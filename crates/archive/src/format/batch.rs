@@ -18,9 +18,10 @@ use crate::format::records::EntryRecord;
 pub(crate) struct Entry {
     pub(crate) group: u64,
     pub(crate) piece: Piece,
-    /// The encoded [`Header`] that this backup would have as an object of its own.
+    /// The backup's own encoded [`Header`], which holds the commit times of its changes.
     pub(crate) header: Bytes,
-    /// The length of the payload. `None` for a streamed piece, which is alone in its batch.
+    /// The length of the backup's payload. `None` for a large backup that was streamed before its length was
+    /// known; it is the only one in its batch.
     pub(crate) bytes: Option<u64>,
 }
 
@@ -62,7 +63,8 @@ impl Builder {
     }
 }
 
-/// Reads a batch. The payloads are intact only once [`Self::next_entry`] has returned `None`.
+/// Reads a batch (one object with the backups of many groups). Its checksum is at the end, so the payloads
+/// are verified only once [`Self::next_entry`] has returned `None`.
 pub(crate) struct BatchReader {
     reader: PieceReader,
     entries: IntoIter<Entry>,

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::format::envelope::damaged;
 
 const DIRECTORY: &str = "catalogue";
-/// The first bytes of a stored catalogue: protobuf field 14 with the value 1, which marks that a checksum
-/// follows at the end.
+/// The first bytes of a stored catalogue (backup manifest), which announce that it ends with a checksum. They
+/// encode protobuf field 14 with the value 1, so older readers skip them.
 const OPENING: &[u8] = b"\x70\x01";
 /// The bytes before a stored catalogue's SHA-256 checksum: the tag and length of protobuf field 15, and the
 /// magic string.
@@ -120,7 +120,8 @@ pub struct Catalogue {
     /// The keyspaces and logs that existed when this catalogue took effect.
     #[prost(message, repeated, tag = "1")]
     pub groups: Vec<SavedGroup>,
-    /// The deleted groups that still have objects in `groups/`, and so are yet to be pruned.
+    /// The deleted groups whose backups in the bucket's `groups/` directory (the layout of earlier releases)
+    /// have not been pruned yet.
     #[prost(message, repeated, tag = "2")]
     pub gone: Vec<GoneGroup>,
     /// The operators (admin API users) and their token hashes; `None` if the writer was not allowed to read them.
@@ -166,8 +167,8 @@ impl Catalogue {
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (body, sum) = bytes.split_at(bytes.len().saturating_sub(SHA256_OUTPUT_LEN));
-        // Catalogues of earlier releases have no checksum. A newer one has a marker at each end, so one
-        // damaged byte cannot make it look like an older one.
+        // Catalogues of earlier releases have no checksum, and are accepted unverified. Either marker, at the
+        // start or at the end, shows that there is a checksum, so one damaged byte cannot turn off the check.
         let has_checksum = bytes.starts_with(OPENING) || body.ends_with(CLOSING);
         if has_checksum && digest(&SHA256, body).as_ref() != sum {
             return None;
@@ -180,7 +181,7 @@ impl Catalogue {
         format!("{DIRECTORY}/{at_ms:016x}")
     }
 
-    /// Returns the times from which the stored catalogues are valid, in order.
+    /// Returns the time at which each catalogue (backup manifest) in the bucket took effect, oldest first.
     ///
     /// # Errors
     /// The bucket cannot be read.

@@ -1,5 +1,6 @@
-//! Finds the pieces (full and incremental backups) of a group that can be restored, because an unbroken
-//! sequence of pieces leads to them from a full copy. Also finds that sequence for each.
+//! Finds which of a group's pieces (full and incremental backups) can be restored, and which pieces each
+//! restore needs. A piece is *reachable*, and can be restored, if a sequence of pieces without gaps leads to
+//! it from a full copy.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ pub(crate) struct Link {
     previous: Option<usize>,
 }
 
-/// The pieces of one group, sorted by end position. At the same position, reachable pieces come last.
+/// One group's full and incremental backups, sorted by the Raft position at which they end. Among those that
+/// end at the same position, the ones that can be restored come last.
 #[derive(Debug)]
 pub(crate) struct Chain {
     pub(crate) links: Vec<Link>,
@@ -27,7 +29,8 @@ pub(crate) struct Chain {
 impl Chain {
     pub(crate) fn new(mut pieces: Vec<(Piece, u64)>) -> Self {
         pieces.sort_unstable_by_key(|(piece, _)| (piece.at, piece.kind != Kind::Whole, piece.at_ms));
-        // The first reachable piece at each position: a full copy if there is one, which keeps paths short.
+        // Maps each Raft position to the index in `links` of a restorable backup that ends there. A full copy
+        // is preferred, so that a restore reads fewer backups.
         let mut reached: BTreeMap<Moment, usize> = BTreeMap::new();
         let mut links = Vec::with_capacity(pieces.len());
         for same_moment in pieces.chunk_by(|a, b| a.0.at == b.0.at) {

@@ -1,4 +1,5 @@
-//! The frame around each piece, batch and index: commit times in front, a checksum behind.
+//! The framing of the objects in a backup: a header with metadata such as commit times, the payload, and a
+//! checksum.
 //!
 //! ```text
 //!   "PNOB" version=1  length:4  header  check:8    the header is a protobuf; `check` is a prefix of its SHA-256
@@ -19,7 +20,7 @@ const MAGIC: &[u8; 4] = b"PNOB";
 const VERSION: u8 = 1;
 const PREFIX_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECK_BYTES: usize = 8;
-/// The limit on an object's header. It is twice the size at which a batch is full.
+/// The size limit of an object's header. A batch is full at half this size, so a valid header stays below it.
 const HEADER_BYTES_MAX: usize = 32 << 20;
 
 /// The header of a piece (a full or incremental backup of one group): the metadata that its object name does
@@ -29,8 +30,8 @@ pub(crate) struct Header {
     /// The commit times of the piece's changes, in order.
     #[prost(message, repeated, tag = "1")]
     pub(crate) timeline: Vec<Sample>,
-    /// Whether this is the first backup of the group that its cluster has uploaded to this history (backup
-    /// directory).
+    /// Whether this is the first backup of the group that was ever uploaded to this history (the cluster's
+    /// backup directory). It tells a new group from one whose earlier backups were pruned.
     #[prost(bool, tag = "2")]
     pub(crate) is_first: bool,
     /// If the object is a batch, the descriptions of the backups in it.

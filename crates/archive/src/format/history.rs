@@ -13,9 +13,9 @@ use crate::now_ms;
 /// The name of the first object in a history (backup directory). It holds a [`History`] as unencrypted JSON.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 const FORMAT: u32 = 1;
-/// The name of an empty history (backup directory) that serves as a warning. Earlier builds do not know
-/// batches, and would restore stale data. When their `restore` finds this second history, it stops and prints
-/// the name. Their stores skip it, so a cluster can run mixed versions.
+/// The name of an empty decoy history (backup directory) that keeps earlier builds from restoring. They
+/// cannot read batches, and would silently restore stale data. Their `restore` refuses to choose between two
+/// histories, and prints this name. Their stores ignore it, so a cluster can run mixed versions.
 const NOTICE: &str = "NEEDS-A-NEWER-BUILD";
 
 /// The identity of a history: the directory with all objects of one cluster's continuous backup, or of one one-off backup.
@@ -41,7 +41,8 @@ pub struct History {
 }
 
 impl History {
-    /// Whether `pontoon backup` wrote it. Such a history has a single restore point, and no store ever continues it.
+    /// Whether this history (backup directory) is a one-off backup from `pontoon backup`. It then has a
+    /// single restore point, and no store ever adds to it.
     #[must_use]
     pub fn is_one_off(&self) -> bool {
         self.lineages.is_empty()
@@ -62,7 +63,8 @@ pub(crate) async fn exists(history: &Bucket) -> Result<bool, BucketError> {
     Ok(history.without_key().get(IDENTITY).await?.is_some())
 }
 
-/// Creates the empty history [`NOTICE`], which stops a `restore` of an earlier build, if it is missing.
+/// Creates the empty decoy history [`NOTICE`], unless it exists. It stops the `restore` of an earlier build,
+/// which would silently miss the newest changes.
 pub(crate) async fn warn_earlier_builds(bucket: &Bucket) -> Result<(), BucketError> {
     let (bucket, name) = (bucket.without_key(), format!("{NOTICE}/{IDENTITY}"));
     if bucket.get(&name).await?.is_some() {
@@ -105,8 +107,8 @@ pub async fn histories(bucket: &Bucket) -> Result<Vec<History>, BucketError> {
     Ok(found)
 }
 
-/// The data-directory ids of all current and removed stores of a cluster, and `own`, the id of this store's
-/// directory.
+/// Returns the random ids of the data directories of a cluster's current and removed stores, including `own`,
+/// this store's. The cluster recognises its backup in the bucket by them.
 fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     let stores = registry.stores.values().map(|store| store.lineage);
     let removed = registry.removed.values().map(|store| store.lineage);
@@ -114,8 +116,9 @@ fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     all.map(|lineage| format!("{lineage:016x}")).collect()
 }
 
-/// Returns the name of the cluster's history (backup directory) that records one of these data-directory ids.
-/// If two were created concurrently, all stores choose the first.
+/// Returns the name of this cluster's history (backup directory): the one with its cluster id, its encryption
+/// key and one of `lineages`, the ids of its stores' data directories. If two match because they were created
+/// concurrently, all stores choose the first.
 async fn find_name(
     bucket: &Bucket,
     cluster: &str,
@@ -149,7 +152,8 @@ pub async fn current_history(
     find_name(bucket, &format!("{cluster:016x}"), &known(registry, 0)).await
 }
 
-/// Returns the directory of this cluster's history, which is created if `may_begin`. `own` is this store's data-directory id.
+/// Returns the directory of this cluster's continuous backup (its history). If there is none, creates it if
+/// `may_begin` is set, and otherwise returns `None`. `own` is the random id of this store's data directory.
 pub(crate) async fn attach(
     bucket: &Bucket,
     cluster: u64,
@@ -172,7 +176,8 @@ pub(crate) async fn create_one_off(bucket: &Bucket, cluster: &str) -> Result<Buc
     Ok(bucket.below(&create(bucket, cluster, BTreeSet::new(), std::process::id().into()).await?))
 }
 
-/// Writes the identity of a new history, and returns its name. `salt` separates histories that start in the same second.
+/// Creates a history (backup directory) by writing its `IDENTITY` object, and returns its name. `salt` makes
+/// the names of histories that start in the same second differ.
 async fn create(
     bucket: &Bucket,
     cluster: &str,

@@ -17,7 +17,8 @@ const COPIES: &str = "copies";
 pub enum Kind {
     /// A full copy.
     Whole,
-    /// Incremental: the new key versions, and all leases and users.
+    /// An incremental backup with the key versions since the previous backup, and a complete list of the
+    /// leases and users.
     Complete,
     /// Incremental: the new key versions, and only the changes to leases and users.
     Changes,
@@ -88,7 +89,8 @@ impl Piece {
         })
     }
 
-    /// The piece's object name in `groups/`, the layout of releases without batches.
+    /// Returns this backup's object name in `groups/`, where earlier releases stored each backup as an object
+    /// of its own.
     #[must_use]
     pub fn object(&self, group: u64) -> String {
         format!("{}/{self}", directory(group, self.kind))
@@ -107,15 +109,15 @@ impl Piece {
     /// Whether this backup can be applied to a group's state at the Raft position `moment`, without a gap.
     pub(crate) fn follows(&self, moment: Moment) -> bool {
         match self.kind {
-            // Compare the index as well. A plain log's position has the term in which it was uploaded, not
-            // that of its last entry, so only the index reveals a gap.
+            // Positions compare by term first, so compare the indexes separately too. For a group of the kind
+            // log, the term is that of the upload and not of the last entry, so only the index reveals a gap.
             Kind::Whole | Kind::Complete => self.after <= moment && self.after.index <= moment.index,
             Kind::Changes => self.after == moment,
         }
     }
 }
 
-/// Lists the full copies in `copies/`: the group, the piece and its length.
+/// Lists the full copies in `copies/`, each as its group's id, its metadata and its length in bytes.
 pub(crate) fn copies(bucket: &Bucket) -> BoxStream<'static, Result<(u64, Piece, u64), BucketError>> {
     let parse = |listed: Listed| {
         let (group, piece) = listed.name.rsplit('/').next()?.split_once('_')?;
@@ -125,13 +127,14 @@ pub(crate) fn copies(bucket: &Bucket) -> BoxStream<'static, Result<(u64, Piece, 
     bucket.list(COPIES, None).try_filter_map(move |listed| ready(Ok(parse(listed)))).boxed()
 }
 
-/// Lists the groups that have a directory in `groups/`.
+/// Lists the groups that have backups in the bucket's `groups/` directory, the layout of earlier releases.
 pub(crate) async fn legacy_groups(bucket: &Bucket) -> Result<BTreeSet<u64>, BucketError> {
     let directories = bucket.directories("groups").await?;
     Ok(directories.iter().filter_map(|name| u64::from_str_radix(name, 16).ok()).collect())
 }
 
-/// The directory of a group's pieces in `groups/`.
+/// The directory in which earlier releases stored a group's full copies or incremental backups, depending on
+/// `kind`.
 pub(crate) fn directory(group: u64, kind: Kind) -> String {
     let kind = if kind == Kind::Whole { "whole" } else { "changes" };
     format!("groups/{group:016x}/{kind}")
@@ -145,15 +148,15 @@ pub(crate) fn list(
     after: Moment,
 ) -> BoxStream<'static, Result<(Piece, u64), BucketError>> {
     let directory = directory(group, kind);
-    // In an object name, the end position is followed by `-`. `_` sorts after `-`, so this offset skips all
-    // objects that end at `after`.
+    // Start the listing after all objects that end at the position `after`. Their names continue with `-`
+    // after the position, and `_` sorts later than `-`.
     let offset = format!("{directory}/{:016x}-{:016x}_", after.term, after.index);
     let after = Some(offset.as_str()).filter(|_| after != Moment::default());
     let parse = |listed: Listed| ready(Ok(Piece::parse(&listed.name).map(|piece| (piece, listed.bytes))));
     bucket.list(&directory, after).try_filter_map(parse).boxed()
 }
 
-/// As [`list`], collected and sorted.
+/// Returns the backups that [`list`] finds, with their lengths, sorted by end position and then by time.
 pub(crate) async fn pieces(
     bucket: &Bucket,
     group: u64,

@@ -63,15 +63,15 @@ impl PieceRecord {
     }
 }
 
-/// One piece in the header of a batch.
+/// The stored description of one group's full or incremental backup, in the header of the batch that holds
+/// it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct EntryRecord {
     #[prost(uint64, tag = "1")]
     pub(crate) group: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) piece: PieceRecord,
-    /// The encoded header that this backup would have if it were an object of its own instead of part of a
-    /// batch.
+    /// The backup's own encoded header, which holds the commit times of its changes.
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) header: Bytes,
     #[prost(uint64, optional, tag = "4")]

@@ -1,7 +1,9 @@
-//! A segment: up to 256 consecutive batches of one store, and an index that summarises them.
+//! A segment: up to 256 consecutive batches (uploaded objects) of one store, and an index that summarises
+//! them.
 //!
-//! The index is only a cache of the batches' headers. The store writes it when the segment is complete, from what it reads
-//! back. Readers use the headers where an index is missing, damaged or outdated.
+//! The index is only a cache of the batches' headers. When the segment is complete, the store reads the
+//! headers back from the bucket and writes the index. Readers use the headers if an index is missing, damaged
+//! or outdated.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +30,8 @@ pub(crate) struct Segment {
     pub(crate) start_ms: u64,
     /// The data-directory id of the store that writes the segment.
     pub(crate) writer: u64,
-    /// Whether the segment holds only full copies, which may stay in use for as long as their groups are idle.
+    /// Whether the segment holds only full copies. Such a segment can be needed indefinitely, because an idle
+    /// group's last full copy never expires.
     pub(crate) is_cold: bool,
 }
 
@@ -83,9 +86,9 @@ impl Span {
         self.first.kind == Kind::Whole
     }
 
-    /// Merges `next` into the last incremental span (run of contiguous backups) of `spans` if it continues
-    /// that span, and appends it otherwise. The `segment` and `batches` of a merged span are valid only if
-    /// all its parts are in the same segment.
+    /// Appends `next` to `spans`. If both `next` and the last span are runs of incremental backups, and
+    /// `next` starts where that span ends, merges them instead. The fields `segment` and `batches` of the
+    /// result are valid only if both came from the same segment.
     pub(crate) fn append(spans: &mut Vec<Self>, next: Self) {
         let is_continued = |span: &&mut Self| !span.is_full_copy() && span.last.at == next.first.after;
         match spans.last_mut().filter(is_continued).filter(|_| !next.is_full_copy()) {
@@ -154,14 +157,17 @@ impl Summary {
 pub(crate) enum Method {
     /// The segment's index object, without checking it against a listing of the bucket.
     Index,
-    /// The index object, if the batches that it covers are exactly those that a listing of the bucket shows.
+    /// Read the segment's index object, and check it against a listing of the segment's batches. If they
+    /// differ, read the batches' headers instead.
     CheckedIndex,
-    /// The headers of all batches of the segment, except for the batches in this set.
+    /// Read the headers of the segment's batches instead of its index. Skip the batches in this set, which
+    /// the caller has already read.
     Headers(Batches),
 }
 
 impl Method {
-    /// Returns `self` for a segment that has an index, and otherwise the method that reads all batch headers.
+    /// Returns how to read a segment's summary: with this method if the segment has an index object, and
+    /// otherwise from the headers of all its batches.
     pub(crate) fn if_indexed(self, has_index: bool) -> Self {
         if has_index { self } else { Self::Headers(Batches::default()) }
     }

@@ -9,11 +9,12 @@ use prost::Message;
 /// neighbouring samples are merged.
 const SAMPLES_MAX: usize = 1024;
 
-/// A position of a group, and the time interval in which the group reached it, in milliseconds since 1970.
+/// A revision and applied index of a group, with bounds on their commit time: after `from_ms` and by `at_ms`,
+/// in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Sample {
-    /// The last time at which the group was seen at the previous sample's position; 0 if this store did not
-    /// lead the group then.
+    /// The lower bound of the commit time: the last time at which the group was seen without this sample's
+    /// changes. It is 0 if unknown, because this store did not lead the group then.
     #[prost(uint64, tag = "1")]
     pub(crate) from_ms: u64,
     #[prost(uint64, tag = "2")]
@@ -59,7 +60,8 @@ impl Timeline {
         }
     }
 
-    /// Drops the samples up to an applied index that has been uploaded.
+    /// Drops the commit-time samples up to the applied index `index`, after a backup that includes them has
+    /// been uploaded.
     pub(crate) fn uploaded(&mut self, index: u64) {
         self.samples.retain(|sample| sample.index > index);
         self.samples.shrink_to_fit();

@@ -175,7 +175,8 @@ impl Etcd {
         })
     }
 
-    /// Whether authentication is enabled. etcd 3.4 has no call for that, so a login without a name finds out.
+    /// Whether the server has authentication enabled. etcd 3.4 lacks `AuthStatus`, so this attempts a login
+    /// with an empty name, and tells by the error message.
     pub(super) async fn is_auth_enabled(&self) -> anyhow::Result<bool> {
         let anonymous = Self { token: None, ..self.clone() };
         match anonymous.authenticate(AuthenticateRequest::default()).await? {
@@ -281,7 +282,8 @@ impl Etcd {
         Ok(self.header().await?.revision)
     }
 
-    /// Returns all leases with their TTLs in seconds. Those in `known` are not queried again.
+    /// Returns the granted TTL of every lease in seconds, by lease id. The TTLs of the leases in `known` are
+    /// taken from there instead of being queried.
     pub(super) async fn leases(&self, known: &BTreeMap<i64, i64>) -> anyhow::Result<BTreeMap<i64, i64>> {
         self.leases_where(known, |_| true).await
     }
@@ -312,7 +314,8 @@ impl Etcd {
         Ok(found)
     }
 
-    /// Queries the TTLs of as many of these leases as `within` allows. A lease that has ended maps to `None`.
+    /// Queries the TTLs of these leases for at most the duration `within`. A lease that has ended maps to
+    /// `None`, and one that was not queried in time is absent.
     pub(super) async fn lease_ttls(
         &self,
         leases: Vec<i64>,

@@ -36,7 +36,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The timeout for the first changes from a new watch of the keyspace.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The TTL for a lease that ended in the keyspace before it could be granted in the etcd. Later changes delete its keys.
+/// The TTL with which a lease is granted in the target etcd if it has already ended in the keyspace, so that
+/// its real TTL is unknown. Replaying the keyspace's later changes deletes its keys.
 const ENDED_TTL_SECONDS: i64 = 60;
 
 /// etcd's default for `--max-txn-ops`.
@@ -160,7 +161,8 @@ async fn mirror(
     Ok(ExportReport { keyspace: name.to_owned(), revision })
 }
 
-/// An export copies no users. Refuses an etcd that would serve the data to more clients than the keyspace does.
+/// Fails if the target etcd lacks some of the keyspace's users, or requires no login although the keyspace
+/// does. An export copies no users, so that etcd could expose the data to more clients.
 async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
     let users = async |of: &Etcd| {
         let mut client = AuthClient::new(of.channel());
@@ -185,8 +187,8 @@ async fn check_users(keyspace: &Etcd, etcd: &Etcd) -> anyhow::Result<()> {
     )
 }
 
-/// Builds the conditions under which a change has not been applied yet. They stop the duplicate that a hung member executes
-/// after the export has repeated the transaction at another member.
+/// Builds transaction guards that hold only while the target etcd lacks `change`. They prevent a duplicate
+/// write if a hung member executes the transaction after the export has retried it at another member.
 fn not_applied(change: &Change) -> Vec<Compare> {
     let condition = |target: CompareTarget, result: CompareResult, value| Compare {
         key: change.key.clone(),
@@ -207,7 +209,8 @@ fn not_applied(change: &Change) -> Vec<Compare> {
 }
 
 impl Follower {
-    /// Mirrors changes from the etcd's current revision on. Succeeds only with `once`, when the etcd has caught up.
+    /// Copies the keyspace's changes to the target etcd, starting at that etcd's current revision. With
+    /// `once`, returns the revision when the etcd has caught up. Otherwise runs until an error occurs.
     async fn run(&mut self, once: bool) -> anyhow::Result<i64> {
         self.revision = self.etcd.revision().await?;
         let target = self.keyspace.revision().await?;
@@ -217,8 +220,9 @@ impl Follower {
         self.leases = self.etcd.leases(&BTreeMap::new()).await?;
         self.renew().await?;
         self.session.note(&format!("the etcd is at revision {}, the keyspace at {target}", self.revision));
-        // Watch from the last revision that both sides have, to check that its changes match. The wait has a timeout,
-        // because that revision yields no event if it only had deletions and was compacted.
+        // Watch the keyspace from the last revision that the target etcd already has, to check that both made
+        // the same changes in it. The wait has a timeout, because that revision yields no event if it only
+        // had deletions and was compacted.
         let mut watch = Watch::open(&self.keyspace, self.revision.max(2)).await?;
         if let Ok(changes) = tokio::time::timeout(FIRST_EVENT_TIMEOUT, watch.next()).await {
             self.replay_all(&changes?).await?;
@@ -237,7 +241,8 @@ impl Follower {
         }
     }
 
-    /// Reports the etcd's progress. `target` is the keyspace's revision when this run started.
+    /// Reports how many of the keyspace's revisions have been exported. `target` is the keyspace's revision
+    /// when this run started.
     fn report_progress(&self, target: i64) {
         let [done, total] = [self.revision, target.max(self.revision)].map(i64::unsigned_abs);
         self.progress.at(done, total, "revisions");
@@ -293,15 +298,16 @@ impl Follower {
             let response = response.into_inner();
             self.revision = response.header.unwrap_or_default().revision;
             if !response.succeeded && self.revision >= revision {
-                // The next attempt checks whether the etcd's transaction at that revision is the same as this
-                // one.
+                // The target etcd may have executed an earlier try of this transaction. Fail, so that the
+                // export restarts and compares that revision on both sides.
                 bail!("the etcd already has revision {revision}");
             }
         }
         if self.revision == revision { Ok(()) } else { Err(Diverged { revision: self.revision }.into()) }
     }
 
-    /// Checks that the etcd made the same changes at this transaction's revision. Checks only the first keys of a large transaction.
+    /// Checks that the target etcd, which already has this transaction's revision, made the same changes in
+    /// it as the keyspace. Checks only the first keys of a large transaction.
     async fn compare(&self, transaction: &[Change]) -> anyhow::Result<()> {
         // Compare only each key's last change in the transaction, because a read cannot see earlier ones. The cut-over
         // of `import --prefix`, for example, puts and deletes one key in a single transaction.
@@ -367,8 +373,9 @@ impl Follower {
         Ok(transaction.iter().map(operation).collect())
     }
 
-    /// Returns the lease whose revocation in the etcd deletes exactly the keys that this transaction deletes, if there is one.
-    /// A lease may have more keys than a transaction may have operations: Kubernetes attaches up to 1,000 events to one.
+    /// Returns the lease, if any, whose keys in the target etcd are exactly those that this transaction
+    /// deletes. Revoking it replays a transaction that exceeds etcd's limit on operations: Kubernetes
+    /// attaches up to 1,000 events to one lease.
     async fn revoked_lease(&self, transaction: &[Change]) -> anyhow::Result<Option<i64>> {
         if !transaction.iter().all(|change| change.deleted) {
             return Ok(None);
@@ -429,8 +436,9 @@ impl Follower {
         Ok(())
     }
 
-    /// Renews all leases in the etcd, grants new ones, and revokes those that have ended in the keyspace. Revocation waits until
-    /// the etcd has caught up, because the etcd would otherwise delete the lease's keys in a revision of its own.
+    /// Mirrors the keyspace's leases to the target etcd: grants new ones, renews all, and revokes those that
+    /// have ended. Revocation waits until the etcd has caught up. Any earlier, it would delete the lease's
+    /// keys in an extra revision that the keyspace does not have.
     async fn renew(&mut self) -> anyhow::Result<()> {
         let alive = self.keyspace.leases(&self.leases).await?;
         for id in alive.keys().filter(|id| !self.leases.contains_key(id)).copied().collect::<Vec<_>>() {

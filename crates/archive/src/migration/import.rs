@@ -79,7 +79,8 @@ pub struct ImportReport {
     pub id: String,
     /// The revision at which the keyspace began to serve clients.
     pub revision: i64,
-    /// The time from the last query of the source's revision until the keyspace was open.
+    /// The duration of the cut-over in milliseconds: from the last check that the source etcd had no new
+    /// writes until the keyspace served clients.
     pub cut_over_ms: u64,
 }
 
@@ -174,8 +175,8 @@ impl<'a> Import<'a> {
         Ok(self.follower(etcd, store, found, feed, tenant))
     }
 
-    /// Fills the keyspace with a snapshot of the etcd. If `stale` is set, that request aborts an earlier
-    /// import into the keyspace, once the new snapshot is verified.
+    /// Fills the keyspace with a snapshot of the source etcd. When an import starts over, `stale` is the
+    /// request that aborts its previous attempt; it is sent only after the new snapshot is verified.
     async fn copy(&self, mut etcd: Etcd, stale: Option<GiveUpRequest>) -> anyhow::Result<Follower<'a>> {
         let Self { session, name, options, source } = *self;
         // Start the watch before the snapshot, so that no change is lost if the etcd compacts during the
@@ -221,8 +222,9 @@ impl<'a> Import<'a> {
         Ok(follower)
     }
 
-    /// Aborts the keyspace's import, so that the next restore replaces the keyspace. That restore takes over the definition,
-    /// except for the number of replicas, which this returns.
+    /// Aborts the keyspace's unfinished import, so that the next restore deletes and recreates the keyspace.
+    /// That restore keeps the old keyspace's settings but not its replica count, so this returns a definition
+    /// with that count.
     async fn abort(&self, request: GiveUpRequest) -> anyhow::Result<NewKeyspace> {
         let store = self.session.connect().await?;
         let replicas = current_definition(&store, self.name).await?.replicas;
@@ -267,7 +269,8 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// Refuses to continue an import from another etcd. Cluster ids alone do not suffice: etcd derives them from its flags.
+    /// Refuses to resume an import if `etcd` is not the etcd that it began with. Two etcd clusters with the
+    /// same flags have the same cluster id, so this also compares the revision and the last imported change.
     async fn check_source(&self, etcd: &Etcd, found: &LookResponse) -> anyhow::Result<()> {
         let (restore, is_raised) = (found.restore.unwrap_or_default(), tenant::raised_from(found).is_some());
         let is_same = Attempt(restore.attempt).has_source(self.source)
@@ -290,7 +293,7 @@ fn is_following(found: &LookResponse) -> bool {
     found.restore.is_some_and(|restore| restore.follows && !restore.given_up)
 }
 
-/// The source's revision that an importing keyspace has reached.
+/// Returns the revision of the source etcd up to which an unfinished import has applied changes.
 fn source_revision(found: &LookResponse) -> i64 {
     tenant::raised_from(found).unwrap_or_else(|| found.restore.unwrap_or_default().revision)
 }
@@ -300,7 +303,8 @@ async fn current_definition(store: &Store, name: &str) -> anyhow::Result<NewKeys
     Ok(described.into_iter().next().unwrap_or_default().1)
 }
 
-/// Whether the etcd's history has the keyspace's last change. Also `true` if that is compacted or unknown.
+/// Whether the source etcd's history contains the last change that the keyspace imported, whose hash is
+/// `hash`. Also `true` if that cannot be checked, because the revision is compacted or the hash is unknown.
 async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) -> anyhow::Result<bool> {
     let revision = restore.last.unwrap_or_default().revision;
     if hash == 0 {
@@ -309,8 +313,8 @@ async fn has_last_change(etcd: &Etcd, restore: &UnfinishedRestore, hash: u64) ->
     let mut changes = match etcd.in_time(Watch::open(etcd, revision).await?.next()).await {
         Ok(Ok(changes)) => changes,
         Ok(Err(error)) if !error.is::<Compacted>() => return Err(error),
-        // Accept the etcd without a comparison. If it was compacted to exactly that revision, the revision's
-        // deletions are gone, and the watch may deliver no event.
+        // The watch timed out or the revision is compacted, so assume that this is the right etcd. A timeout
+        // is normal if the revision had only deletions and the etcd was compacted to exactly it.
         _ => return Ok(true),
     };
     changes.retain(|change| position(change).revision == revision);

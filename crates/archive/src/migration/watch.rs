@@ -93,7 +93,7 @@ fn changes(response: WatchResponse) -> Vec<Change> {
     response.events.into_iter().map(change).collect()
 }
 
-/// The position of a change in the history.
+/// Returns a change's position in the history: its revision, and its number within that transaction.
 pub(super) fn position(change: &Change) -> Place {
     change.place.unwrap_or_default()
 }

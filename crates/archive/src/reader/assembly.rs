@@ -35,7 +35,8 @@ pub enum AssemblyError {
     Output(io::Error),
 }
 
-/// Writes a group's state at a restore point to `out`: a keyspace as `Restore.Fill` takes it, or a log file.
+/// Writes a group's state at a restore point to `out`. A keyspace is written in the snapshot format that the
+/// `Restore.Fill` RPC accepts, and a log in the file format of saved logs.
 ///
 /// # Errors
 /// A piece is missing or damaged, or `out` fails. The partial output must be discarded.
@@ -156,8 +157,8 @@ async fn feed_all(
     point: &RestorePoint,
     joiner: &mut impl Joiner,
 ) -> Result<(), AssemblyError> {
-    // Download consecutive small pieces concurrently, and each large piece alone, so that its connection does
-    // not sit idle behind the others.
+    // Download consecutive small backups concurrently, but a large one alone. Backups are consumed in order,
+    // so a large download that started early would leave its connection idle until its turn.
     for run in point.plan.pieces.chunk_by(|a, b| a.1 <= SMALL_BYTES && b.1 <= SMALL_BYTES) {
         let open = |&(piece, _): &(Piece, u64)| async move {
             let (_, mut payload) = point.locations.open(bucket, group, &piece).await?;

@@ -1,6 +1,8 @@
-//! Downloads the batches that a restore needs, each once, however many groups it has.
+//! Downloads the batches (objects with the backups of many groups) that a restore needs. Each is downloaded
+//! once, however many of its groups are restored.
 //!
-//! The indexes select the batches. The pieces of the wanted groups go to a temporary file, and the others are dropped.
+//! The index objects show which batches are needed. The wanted groups' backups are extracted to a temporary
+//! file, and the rest of each batch is discarded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,15 +21,16 @@ use crate::reader::restore_point::{self, Plan, PlanError, RestorePoint, Until};
 use crate::reader::stored::{Location, Locations, Stored, spool_error};
 
 const CONCURRENT_DOWNLOADS: usize = 16;
-/// The number of full copies, and of runs of incremental backups, that are selected after the requested
-/// restore point. The first covers that point. The others are fallbacks, in case the first is an upload that
-/// was reported as failed and then repeated.
+/// How many full copies, and how many runs of incremental backups, from after the requested restore point are
+/// downloaded for a group. The first may hold changes from before that point. The others are fallbacks, in
+/// case the first is an upload that was reported as failed and then repeated.
 const LATER_SPANS_KEPT: usize = 3;
 
 /// The full copies and spans (runs of incremental backups) of one group that a restore point may need.
 #[derive(Debug, Default)]
 struct Selection {
-    /// The newest full copy before the pruning cutoff. Older backups may already be partly deleted.
+    /// The group's newest full copy from before the time up to which the bucket was pruned. Older backups may
+    /// be partly deleted, so a restore ignores them.
     floor: Option<Span>,
     /// The group's newest full copy at or before the restore point.
     base: Option<Span>,
@@ -92,13 +95,15 @@ impl Selection {
 pub struct Download {
     bucket: Bucket,
     until: Until,
-    /// The pieces of each group, and the position before which its backup was pruned.
+    /// For each group id: where its selected backups are stored, and the Raft position before which pruning
+    /// may have deleted its backups.
     groups: BTreeMap<u64, (Locations, Option<Moment>)>,
     legacy: BTreeSet<u64>,
 }
 
 impl Download {
-    /// Downloads the batches that restore `groups` to a point. `bucket` is the directory of a history.
+    /// Downloads the batches that are needed to restore `groups` to the point `until`. `bucket` is the
+    /// directory of one backup (a history).
     ///
     /// # Errors
     /// The bucket cannot be read, one of these batches is damaged, or the temporary file cannot be written.
@@ -236,7 +241,8 @@ struct Extract {
     segment: Segment,
     number: u8,
     entries: Vec<Entry>,
-    /// The header and the payload of each extracted backup, except for a large one that is streamed instead.
+    /// The concatenated headers and payloads of the backups in `entries`. A large backup is left out, and is
+    /// streamed from the bucket later.
     bytes: Vec<u8>,
 }
 

@@ -24,7 +24,8 @@ const PROGRESS: &str = "PROGRESS";
 /// The last format version of the `MANIFEST` file that earlier releases wrote.
 const FORMAT: u32 = 2;
 
-/// One group's file. The manifest's checksum depends on the names and the order of the fields.
+/// The manifest's entry for one group's file. Do not rename or reorder the fields: the manifest's checksum is
+/// verified by serialising them again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FileEntry {
     kind: GroupKind,
@@ -42,7 +43,8 @@ pub(crate) struct FileEntry {
     sha256: String,
 }
 
-/// The manifest of a complete backup. Its checksum depends on the names and the order of the fields.
+/// The `MANIFEST` file of a complete one-off backup of an earlier release. Do not rename or reorder the
+/// fields: its checksum is verified by serialising them again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     format: u32,
@@ -65,7 +67,8 @@ fn damaged(bucket: &Bucket, why: &str) -> anyhow::Error {
 }
 
 impl Manifest {
-    /// Reads and verifies the manifest of a location that has no history. Does not verify the files.
+    /// Reads and verifies the `MANIFEST` file of a one-off backup of an earlier release. Does not verify the
+    /// files that it lists.
     pub(crate) async fn read(bucket: &Bucket) -> anyhow::Result<Self> {
         let Some(text) = bucket.get(MANIFEST).await? else {
             let why = match bucket.get(PROGRESS).await? {

@@ -10,8 +10,8 @@ use crate::reader::stored::{Locations, Stored};
 
 /// The precision of a restore to a time: changes committed up to this long before it may be missing without a warning.
 const RESOLUTION_MS: u64 = 1000;
-/// If a group's first recorded commit time is at most this long after the requested time, the group counts as
-/// newly created then, and its state at that commit is restored.
+/// A restore to a time slightly before a new group's first recorded commit restores the state at that commit.
+/// This is the largest such difference; at an earlier time, the group counts as not backed up yet.
 const NEW_MS: u64 = 2000;
 /// Like [`NEW_MS`], but for a group whose first full copy was written by an earlier release, which recorded
 /// no commit times.
@@ -57,7 +57,8 @@ pub struct RestorePoint {
     pub plan: Plan,
     /// A time by which this state was committed, in milliseconds since 1970.
     pub at_ms: u64,
-    /// Later revisions up to this one may also precede the requested time: their commit times were not recorded.
+    /// Set if a restore to a time may have stopped too early because commit times are missing. The revisions
+    /// after the restored one, up to this one, may also have been committed before that time.
     pub uncertain_until: Option<i64>,
     /// Whether the state lies within the last backup of the plan, so that only part of that backup is
     /// applied.
@@ -73,8 +74,8 @@ impl RestorePoint {
         Self { plan, at_ms, uncertain_until: None, is_mid_piece: false, locations }
     }
 
-    /// Returns the state at `sample`, a commit time recorded in the last of these pieces. Returns `None` if
-    /// that piece is a full copy in which the sample's revision is compacted.
+    /// Returns the restore point at the revision of `sample`, a commit time recorded in the last backup of
+    /// `pieces`. Returns `None` if that backup is a full copy that was compacted past the revision.
     fn at_sample(pieces: Vec<(Piece, u64)>, sample: &Sample) -> Option<Self> {
         let (last, _) = *pieces.last()?;
         let (revision, is_mid_piece) = (sample.revision.min(last.revision), sample.index < last.at.index);
@@ -89,8 +90,8 @@ impl RestorePoint {
     }
 }
 
-/// Whether a restore whose last backup is `piece` still has the key versions of the earlier `revision`. A
-/// full copy lacks them if it is compacted past that revision.
+/// Whether a restore that ends with the backup `piece` can stop at the earlier `revision`. It cannot if
+/// `piece` is a full copy that was compacted past that revision.
 fn contains(piece: &Piece, revision: i64) -> bool {
     piece.kind != Kind::Whole || piece.compact_revision <= revision
 }
@@ -136,8 +137,9 @@ pub(crate) async fn find(stored: &Stored<'_>, until: Until) -> Result<Option<Res
         }
         (Some(first), None) => within_first(stored, *first, until).await?,
         (_, Some(start)) => Some(match from_full_copies(stored, &full_copies[start..], until).await {
-            // An earlier release could upload a full copy concurrently with incremental backups that continue
-            // the previous full copy instead. So retry from that previous copy.
+            // In backups of an earlier release, the incremental backups after a full copy may build on the
+            // previous full copy instead, because both were uploaded concurrently. That looks like a gap, so
+            // retry from the previous full copy.
             Err(PlanError::Gap { .. }) if start > 0 => {
                 from_full_copies(stored, &full_copies[start - 1..], until).await?
             }
@@ -179,15 +181,16 @@ async fn within_first(
     }
 }
 
-/// Returns the highest revision after `point` that may have been committed more than [`RESOLUTION_MS`] before
-/// the requested time `ms`.
+/// Returns the highest revision that a restore to the time `ms` may wrongly omit if it stops at `point`: its
+/// commit time is imprecise, and may be more than [`RESOLUTION_MS`] before `ms`.
 fn uncertain_until(point: &RestorePoint, timeline: &[Sample], ms: u64) -> Option<i64> {
     let may_precede = |sample: &&Sample| sample.from_ms.max(point.at_ms).saturating_add(RESOLUTION_MS) < ms;
     let revision = timeline.iter().filter(may_precede).map(|sample| sample.revision).max();
     revision.filter(|revision| *revision > point.plan.revision)
 }
 
-/// Finds the restore point `until`, which lies at or after the first of these full copies.
+/// Finds the restore point `until` in `full_copies` and the incremental backups after them. The first full
+/// copy must not be newer than `until`.
 async fn from_full_copies(
     stored: &Stored<'_>,
     full_copies: &[(Piece, u64)],
@@ -260,7 +263,8 @@ mod tests {
     use crate::format::envelope::tests::{bucket, object};
     use crate::format::piece::tests::piece;
 
-    /// Stores a piece with samples of `(from, at)` seconds; the revision is `at`.
+    /// Stores a backup with one commit-time sample per `(from, at)` pair: revision `at` was committed between
+    /// the seconds `from` and `at`.
     async fn put(bucket: &Bucket, piece: Piece, is_first: bool, samples: &[(u64, u64)]) {
         let sample = |&(from, at): &(u64, u64)| Sample {
             from_ms: 1000 * from,

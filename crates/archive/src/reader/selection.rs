@@ -56,7 +56,8 @@ pub(crate) enum Data {
 }
 
 impl Data {
-    /// The revision (for a log, the last index), and a time by which it was committed.
+    /// Returns the revision that this data restores (for a log, the index of its last entry), and a time by
+    /// which that was committed, in RFC 3339.
     pub(crate) fn position(&self) -> (i64, String) {
         match self {
             Self::Pieces(_, point) => (point.plan.revision, format_time(point.at_ms)),
@@ -64,7 +65,7 @@ impl Data {
         }
     }
 
-    /// The highest later revision that may also precede the requested time, because its commit time was not
+    /// The highest revision that a restore to a time may wrongly omit, because its commit time was not
     /// recorded. See [`RestorePoint::uncertain_until`].
     pub(crate) fn uncertain_until(&self) -> Option<i64> {
         match self {
@@ -194,7 +195,8 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     for (group, point) in groups.into_iter().zip(points) {
         match point {
             Some(point) => located.push((group, Data::Pieces(bucket.clone(), point))),
-            // The catalogue of a one-off backup lists only groups that were saved.
+            // A one-off backup lists a group only after saving it, so a listed group without data means that
+            // the backup is damaged.
             None if history.is_one_off() => {
                 let why = format!("the copy of {} is missing; use another copy of the backup", group.name);
                 return Err(unusable(root.place(), &why));
@@ -212,8 +214,8 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     })
 }
 
-/// Reads the last of the catalogues (backup manifests) with these times. For a restore to a revision, reads
-/// the last one that lists the keyspace, so that a deleted keyspace is found.
+/// Reads the newest of the catalogues (backup manifests) that `times` names. For a restore to a revision,
+/// goes back to the newest one that lists the keyspace, so that a deleted keyspace is found.
 async fn find_catalogue(
     bucket: &Bucket,
     times: &[u64],
@@ -231,7 +233,8 @@ async fn find_catalogue(
     Ok(found)
 }
 
-/// Names the operators whose tokens, certificates or role were changed or removed after the restore point.
+/// Returns a warning that names the operators who lost a token or a certificate, or whose role changed, after
+/// the restore point. Restoring the operators would undo those changes.
 fn revoked_access_warning(then: &Operators, newest: &Operators) -> Option<String> {
     let lost_token = |name: &String| {
         then.tokens.iter().any(|(id, token)| token.operator == *name && !newest.tokens.contains_key(id))
@@ -314,8 +317,9 @@ pub(crate) fn check_key(bucket: &Bucket, history: &History) -> anyhow::Result<()
     Err(unusable(bucket.place(), &why))
 }
 
-/// Gives each group the access rules of the last of the `later` catalogues that lists it. For a deleted keyspace, that is not
-/// the newest catalogue.
+/// Applies each group's most recent access rules, so that a restore does not undo a later restriction.
+/// `later` has the times of the catalogues (backup manifests) after the restore point. A deleted keyspace
+/// gets its rules from the last one that lists it.
 async fn apply_latest_access(
     bucket: &Bucket,
     groups: &mut [SavedGroup],

@@ -19,7 +19,8 @@ use crate::format::segment::Segment;
 pub(crate) enum Location {
     /// A full copy that is an object of its own in the bucket's `copies/`.
     Copy,
-    /// A large backup that is the only entry of the batch with this segment and number.
+    /// A large incremental backup that has a batch object to itself. The fields identify that batch: its
+    /// segment, and its number in the segment.
     Streamed(Segment, u8),
     /// A backup that was extracted from its batch into a local file, where its payload follows its encoded
     /// header.
@@ -77,8 +78,8 @@ impl Locations {
         candidates.find(|(other, ..)| other == piece).map(|(_, bytes, location)| (*bytes, location))
     }
 
-    /// Returns the name of a piece's object for messages, or a description if the piece shares a batch object
-    /// with others.
+    /// Returns the name of the object that holds a backup. For a backup that was extracted from a shared
+    /// batch, returns a description for error messages instead.
     pub(crate) fn name(&self, group: u64, piece: &Piece) -> String {
         match self.find(piece) {
             None => piece.object(group),
@@ -141,8 +142,8 @@ impl Stored<'_> {
         self.pieces(true, Moment::default()).await
     }
 
-    /// Orders `full_copies` and the incremental backups after the first of them, and finds which backups are
-    /// reachable from a full copy.
+    /// Builds the chain of `full_copies` and of all incremental backups after the oldest of them. The chain
+    /// shows which of these backups can be restored.
     pub(crate) async fn chain(&self, full_copies: &[(Piece, u64)]) -> Result<Chain, BucketError> {
         let mut all =
             self.pieces(false, full_copies.first().map(|(piece, _)| piece.at).unwrap_or_default()).await?;

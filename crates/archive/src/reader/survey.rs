@@ -31,11 +31,13 @@ pub struct Range {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Survey {
-    /// The restorable ranges, oldest first. More than one means that pieces are missing in between.
+    /// The ranges of restore points, oldest first. There are several only if backups are missing between
+    /// them.
     pub ranges: Vec<Range>,
     /// Whether the group's newest backup can be restored, because the last of `ranges` includes it.
     pub is_latest_restorable: bool,
-    /// The full and incremental backups that are objects of their own, with their sizes.
+    /// The group's backups that have an object to themselves, instead of sharing a batch with other groups,
+    /// with their sizes.
     pub pieces: Vec<(Piece, u64)>,
     /// The number of the group's full and incremental backups, including those that share a batch object with
     /// other groups.
@@ -75,7 +77,8 @@ pub(crate) async fn check_copy(
 #[derive(Debug, Default)]
 struct Spans {
     spans: Vec<Span>,
-    /// A Raft position to which an unbroken sequence of backups is known to lead from a full copy.
+    /// The Raft position of the last backup added so far that is known to be restorable: a full copy, or an
+    /// incremental backup that follows one without a gap.
     reached: Option<Moment>,
     copies: Vec<(Piece, u64, Location)>,
     piece_count: u64,
@@ -180,8 +183,8 @@ fn ranges(chain: &Chain) -> Vec<Range> {
     for link in &chain.links {
         match ranges.last_mut() {
             _ if !link.is_reachable => after_gap = true,
-            // An incremental backup that is reachable from a full copy extends the range, even across
-            // unreachable backups.
+            // A restorable incremental backup extends the current range even if unrestorable ones precede it,
+            // because it does not depend on them. Only a full copy after a gap starts a new range.
             Some(range) if !after_gap || link.piece.kind != Kind::Whole => range.last = link.piece,
             _ => ranges.push(Range { first: link.piece, last: link.piece }),
         }
@@ -214,7 +217,7 @@ pub async fn verify(bucket: &Bucket, group: &SavedGroup, survey: &Survey) -> Vec
 pub struct CheckedBatches {
     /// The number of batches that were read.
     pub count: usize,
-    /// The groups in each damaged batch, and its error.
+    /// For each damaged batch, the ids of the groups that have a backup in it, and the error.
     pub damaged: Vec<(Vec<u64>, BucketError)>,
 }
 

@@ -57,7 +57,8 @@ const ATTEMPTS: usize = 3;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Protects clients that have seen later revisions than the snapshot's, like the flags of `etcdutl snapshot restore`.
+/// Options that raise a restored keyspace's revision, so that clients that have seen later revisions than the
+/// snapshot's do not see it go backwards. They match the flags of `etcdutl snapshot restore`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RevisionBump {
     /// The amount to add to the snapshot's revision.
@@ -133,7 +134,8 @@ pub async fn clone_keyspace(
     download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
     let source = Source::open(file.path(), true)?;
     let mut wanted = overrides.apply(new_name, source.definition());
-    // The original's clients get no access to the copy.
+    // Drop the valid client certificates, so that the original's clients get no access to the copy. Keep the
+    // revocations.
     wanted.definition.certificates.retain(|certificate| certificate.revoked);
     restore_keyspace(session, &wanted, source, RevisionBump::default(), None).await
 }
@@ -208,7 +210,8 @@ impl<'a> Restore<'a> {
         RestoreClient::new(self.store.channel.clone())
     }
 
-    /// Creates the keyspace, or takes over an empty one or that of an interrupted restore. Returns its id, and whether it is closed.
+    /// Obtains an empty keyspace to restore into: creates it, reuses an existing empty one, or replaces the
+    /// one that an interrupted restore left. Returns its id, and whether it is closed (private).
     async fn claim(&self) -> anyhow::Result<(u64, bool)> {
         let (name, mut definition) = (self.name, self.wanted.definition.clone());
         for _ in 0..ATTEMPTS {
@@ -354,7 +357,8 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// Waits until the name resolves to the new keyspace, and not to a deleted predecessor on another store.
+    /// Waits until the store resolves the keyspace's name to `id`. It may still resolve the name to a deleted
+    /// keyspace for a while.
     async fn wait_until_it_serves(&self, id: u64) -> anyhow::Result<()> {
         let begun = Instant::now();
         loop {

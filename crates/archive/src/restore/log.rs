@@ -10,7 +10,8 @@ use crate::session::{Retry, Session};
 use crate::snapshot::log_file::Entries;
 use crate::snapshot::log_reader::LogReader;
 
-/// The number of replicas to create a log with. On too few stores it gets the default, which grows to three as stores join.
+/// Returns the replica count to request for a restored log: `wanted` if the cluster has that many stores.
+/// Otherwise 0, which selects the default: up to three replicas, added as stores join.
 async fn possible_replicas(name: &str, wanted: u32, session: &Session) -> anyhow::Result<u32> {
     let stores = session
         .admin(Retry::Idempotent, async |client| client.list_stores(ListStoresRequest {}).await)

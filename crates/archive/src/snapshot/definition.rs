@@ -1,4 +1,5 @@
-//! A keyspace's definition in the cluster and in a snapshot file. The value is `pontoon.v1.NewKeyspace` everywhere.
+//! Reads a keyspace's definition (its replica count, access rules, limits and settings) from a cluster, and
+//! stores it in snapshot files. Both use the message `pontoon.v1.NewKeyspace`.
 //!
 //! A file has a definition only if it differs from the default. It is the last blocks before the file's checksum:
 //!
@@ -59,8 +60,8 @@ impl KeyspaceSpec {
     }
 }
 
-/// Whether a restored keyspace gets the default replica count. The keyspace `default` and the audit log
-/// report a count that varies with the number of stores, which must not become the copy's fixed count.
+/// Whether to restore a keyspace with the default replica count instead of the saved one. That includes the
+/// keyspace `default` and the audit log: their saved count only reflects how many stores the old cluster had.
 fn has_default_replicas(saved: &NewKeyspace) -> bool {
     [0, REPLICAS_DEFAULT].contains(&saved.replicas)
         || [DEFAULT_KEYSPACE, AUDIT_NAME].contains(&saved.name.as_str())
@@ -120,8 +121,8 @@ pub(crate) fn blocks(definition: &NewKeyspace) -> Vec<u8> {
     [&zeros[..], &encoded, &(encoded.len() as u32).to_le_bytes(), MAGIC, &[VERSION]].concat()
 }
 
-/// Reads the definition of a checked file, whose checksum begins at `body`. Also returns the file's length without
-/// the definition and the checksum.
+/// Reads the keyspace definition from a verified snapshot file, whose checksum begins at the offset `body`.
+/// Also returns the file's length without the definition and the checksum.
 pub(crate) fn read(path: &Path, body: u64) -> anyhow::Result<(Option<NewKeyspace>, u64)> {
     let reading = || format!("cannot read the keyspace's definition in {}", path.display());
     let file = File::open(path).with_context(reading)?;

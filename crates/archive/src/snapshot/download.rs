@@ -131,7 +131,7 @@ pub(crate) struct SnapshotStream {
 }
 
 impl SnapshotStream {
-    /// Reads as one of the keyspace's clients, subject to its limits and its users.
+    /// Opens a keyspace's snapshot through the etcd API, so the keyspace's limits and authentication apply.
     pub(crate) async fn as_client(
         name: &str,
         format: SnapshotFormat,
@@ -154,8 +154,8 @@ impl SnapshotStream {
         Ok(Self { store, name: name.to_owned(), format, chunks, has_credentials })
     }
 
-    /// Reads through the admin API, which bypasses the keyspace's limits and users. Falls back to [`Self::as_client`] if the
-    /// caller lacks the role.
+    /// Opens a keyspace's snapshot through the admin API, to which the keyspace's limits and etcd users do
+    /// not apply. Falls back to [`Self::as_client`] if the caller may not use that API.
     pub(crate) async fn as_cluster(
         name: &str,
         user: Option<&str>,
@@ -189,8 +189,8 @@ impl SnapshotStream {
         self.chunks.try_next().await.map_err(|status| self.store.refusal(&status))
     }
 
-    /// Passes the snapshot in Pontoon's format, including the definition, to `put`, with an estimate of its length. Returns its
-    /// revision.
+    /// Streams a complete snapshot file in Pontoon's format, including the keyspace's definition, to `put`.
+    /// Each call passes a chunk and an estimate of the total length. Returns the snapshot's revision.
     pub(crate) async fn write(
         mut self,
         mut put: impl AsyncFnMut(Bytes, u64) -> anyhow::Result<()>,
@@ -205,8 +205,8 @@ impl SnapshotStream {
         Ok(revision)
     }
 
-    /// Whether the keyspace name that the snapshot was requested by still belongs to the keyspace with this
-    /// id.
+    /// Whether the keyspace that now has the requested name has the id `id`. If not, the keyspace was
+    /// deleted, and the snapshot may be of a new one with the same name.
     pub(crate) async fn has_id(&self, id: u64) -> anyhow::Result<bool> {
         match definition::describe(&self.store, &[&self.name]).await {
             Ok(found) => Ok(found.iter().any(|(found, _)| *found == id)),
@@ -263,7 +263,7 @@ impl SnapshotStream {
 /// Verifies a snapshot as it is streamed.
 struct StreamChecker {
     sum: Context,
-    /// The trailing bytes so far, which are the checksum if the stream ends here.
+    /// The last 32 bytes received. They are held back, because they are the checksum if the stream ends here.
     last: Vec<u8>,
     head: Vec<u8>,
 }
@@ -275,8 +275,8 @@ impl Default for StreamChecker {
 }
 
 impl StreamChecker {
-    /// Takes the snapshot's next bytes, and returns those that are known not to belong to its trailing
-    /// checksum.
+    /// Hashes the snapshot's next chunk, and returns the bytes to write out. It holds back the last 32 bytes
+    /// received, because they may be the trailing checksum.
     fn feed(&mut self, piece: &[u8]) -> Bytes {
         let missing = HEAD_BYTES.saturating_sub(self.head.len());
         self.head.extend_from_slice(&piece[..missing.min(piece.len())]);

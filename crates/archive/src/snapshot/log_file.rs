@@ -15,7 +15,7 @@ use pontoon_kv::archive::LOG_MAGIC as MAGIC;
 use pontoon_proto::v1::LogEntry;
 use prost::Message as _;
 
-/// The size limit of a log entry. A greater length means corruption.
+/// The size limit of a log entry. A length prefix above it means that the file is damaged.
 const ENTRY_BYTES_MAX: u64 = 4 << 20;
 
 /// A sequential reader of a file's entries.

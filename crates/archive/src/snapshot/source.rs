@@ -51,7 +51,8 @@ impl Source {
         Self::open_prefix(path, users, Bytes::new())
     }
 
-    /// As [`Self::open`], for the keys of an etcd that have a prefix.
+    /// Like [`Self::open`], but takes only the keys that start with `prefix`. With a non-empty prefix, `path`
+    /// must be an etcd snapshot or data directory.
     pub fn open_prefix(path: &Path, users: bool, prefix: Bytes) -> anyhow::Result<Self> {
         let is_saved = || {
             let mut magic = [0; MAGIC.len()];
@@ -74,7 +75,8 @@ impl Source {
         checked().with_context(|| format!("{shown} cannot be restored"))
     }
 
-    /// Refuses an etcd file without a checksum, as `etcdutl snapshot restore` does. A data directory has none.
+    /// Refuses an etcd snapshot file without a checksum, as `etcdutl snapshot restore` does. Accepts a data
+    /// directory, which never has a checksum.
     pub fn require_checksum(&self) -> anyhow::Result<()> {
         match self {
             Self::Etcd { path, file, .. } if !file.has_checksum() && !path.is_dir() => bail!(

@@ -182,8 +182,8 @@ impl<'a> PendingToken<'a> {
         NewToken { id: self.token.id(), sha256: self.token.sha256().into(), ends_ms: self.ends_ms }
     }
 
-    /// Handles a failed call. After a rejection, deletes the token file. Without a response the token may be valid, so it is
-    /// kept.
+    /// Cleans up after the call that registers the token has failed. If a store rejected the call, deletes
+    /// the token file. If no store responded, keeps the file, because the token may be valid.
     fn failed(&self, error: anyhow::Error) -> anyhow::Error {
         let is_refused = !error.is::<Unanswered>();
         match self.file {
@@ -372,8 +372,8 @@ async fn add(args: AddArgs, global: &Global) -> anyhow::Result<()> {
         added.token.as_ref().map_or_else(|| text.clone(), |token| format!("{text}; {token}"))
     })?;
     let Some(pending) = pending else { return print_text(&text) };
-    // Prepare the undo for the case that the token cannot be printed. Set `open_to_all`, because the operator
-    // to remove may be the first and only admin.
+    // If the token cannot be printed, the new operator is removed again. Set `open_to_all`, because removing
+    // the only admin is refused without it.
     let remove = RemoveOperatorRequest { name: request.name.clone(), open_to_all: true };
     let undo = async |global: &Global| {
         let removed = ask_any(global, Retry::Always, async |channel| {

@@ -19,8 +19,9 @@ use crate::login::refuse_if_open;
 /// Every environment variable begins with this; the flag follows in upper case, `-` as `_`.
 pub(crate) const ENV_PREFIX: &str = "PONTOON_";
 
-/// Flags that only the command line may set. The file cannot name another file, and `help`, `version` and `exit-with-parent` concern one
-/// invocation. `listen` belongs to `bench`; in a store's file it is more likely a mistake for one of the `listen-*` flags.
+/// Flags that the environment and the configuration file may not set. `config` is excluded so that one file
+/// cannot name another. `help`, `version` and `exit-with-parent` concern one invocation. `listen` belongs to
+/// `bench`; in a store's file it is more likely a mistake for a `listen-*` flag.
 const COMMAND_LINE_ONLY: [&str; 5] = ["help", "version", "config", "exit-with-parent", "listen"];
 
 /// The global flags that `serve` uses. The others configure commands that call a store.
@@ -121,8 +122,8 @@ pub(crate) fn unused_by_serve(
     let warning = |(flag, origin): (&String, &String)| {
         let meant = suggestion(flag, &used);
         let spelled = if origin.starts_with(ENV_PREFIX) {
-            // A shell or a container exports its variables to all commands, so warn only about variables that
-            // look like misnamed TLS settings.
+            // Environment variables reach every command, so one that `serve` ignores is usually meant for
+            // another command. Warn only if it looks like a misnamed TLS setting.
             let meant =
                 meant.filter(|meant| *meant == "tls-cert" || *meant == "tls-key" || *meant == "tls-ca")?;
             let has_tls = origins.contains_key(&meant) || typed.contains(&meant.as_str());

@@ -82,7 +82,8 @@ pub(crate) fn obtain(command: &Command, matches: &ArgMatches) -> Result<Password
     Ok(passwords)
 }
 
-/// Makes the user flags append their passwords when the command line is parsed again.
+/// Changes the parser of each flag such as `--user`, so that parsing the command line again turns `NAME` into
+/// `NAME:PASSWORD`.
 pub(crate) fn supply(command: Command, passwords: &Passwords) -> Command {
     let append = |argument: Arg| match user_flag(&argument).and_then(|flag| passwords.get(flag)).cloned() {
         Some(password) => {

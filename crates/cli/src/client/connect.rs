@@ -77,7 +77,8 @@ impl Dialer {
         Ok(Self { login: Login::new(global)?, flags: "--", ..dialer })
     }
 
-    /// A dialer for an etcd. It uses TLS if `authority` is set, and never sends the operator's token. `certificate` is the chain and the key.
+    /// Creates a dialer for an etcd, which never sends the operator's token. It uses TLS if `authority`, the
+    /// CA bundle, is set. `certificate` holds the paths of the client's certificate chain and private key.
     ///
     /// # Errors
     /// A file is unusable. The message names it.
@@ -325,7 +326,8 @@ fn with_cause(dialer: &Dialer, status: &Status) -> String {
     format!("{}: {}; {}", status.message(), root_cause(source), dialer.hint())
 }
 
-/// Whether the server accepted the connection and then closed it. A slow client can see this before it sends a request.
+/// Whether the error means that the server accepted the connection and then closed it. A slow client can get
+/// this error while connecting, before it sends a request.
 fn has_hung_up(error: &(dyn Error + 'static)) -> bool {
     let ended = |error: &io::Error| {
         matches!(

@@ -28,7 +28,8 @@ pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<Healt
     if let Some(health) = answer.await? {
         return Ok(health);
     }
-    // The store predates the `Health` call. Its `Status` response has the most important facts.
+    // The store is too old for the `Health` call, so build a reduced health report from its `Status`
+    // response.
     let request = StatusRequest::default();
     let answer = ask(global, Retry::Always, async |client| client.status(request.clone()).await).await?;
     match answer.view {

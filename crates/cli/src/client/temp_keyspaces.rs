@@ -47,7 +47,7 @@ pub async fn create_keyspaces(
     let responses = KeyspacesClient::new(channel.clone()).create_many(stream::iter(requests)).await;
     let mut responses = match responses {
         Ok(responses) => responses.into_inner(),
-        // The store predates `CreateMany`.
+        // The store is too old for `CreateMany`, so create each keyspace with a call of its own.
         Err(status) if status.code() == Code::Unimplemented => {
             return create_singly(dialer, address, channel, names).await;
         }

@@ -76,7 +76,7 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
     let first = &summary.stores[0];
     let last = &summary.stores[summary.stores.len() - 1];
     let all = plan.endpoints();
-    // With the default base port, the first store is the commands' default endpoint.
+    // The suggested commands need no `--endpoints` if the first store listens on the default port.
     let endpoints = if first.client.port() == DEFAULT_BASE_PORT {
         String::new()
     } else {

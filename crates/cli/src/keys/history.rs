@@ -54,8 +54,7 @@ struct Version {
     version: i64,
     lease: String,
     value_bytes: u64,
-    /// The first bytes of the value. They are only a prefix if there are fewer than `value_bytes`, the full
-    /// size.
+    /// The value, possibly truncated. `value_bytes` is its full length.
     value: JsonBytes,
     author: Option<Identity>,
 }

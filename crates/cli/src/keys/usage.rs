@@ -119,7 +119,8 @@ pub(crate) async fn run(args: UsageArgs, global: &Global) -> anyhow::Result<()> 
     global.output.print(&report, |_| text(&usage, encoding))
 }
 
-/// Appends the rows of a subtree, whose root is its first element. A last row `(other)` accounts for the keys in no child.
+/// Appends the table rows of a prefix tree. `subtree` lists its root first, and then the descendants in
+/// depth-first order. A last row `(other)` sums the keys that no listed child covers.
 fn add_rows(subtree: &[PrefixUsage], encoding: Encoding, rows: &mut Vec<(String, PrefixUsage)>) {
     let Some((root, mut rest)) = subtree.split_first() else { return };
     let indent = "  ".repeat(root.depth as usize);
@@ -135,7 +136,8 @@ fn add_rows(subtree: &[PrefixUsage], encoding: Encoding, rows: &mut Vec<(String,
         other.writes_per_second = (other.writes_per_second - child.writes_per_second).max(0.0);
         rest = &rest[len..];
     }
-    // Estimates are rounded, so ignore a remainder of up to one byte per child.
+    // Add the row `(other)` only if the children leave something uncovered. Their sizes are rounded
+    // estimates, so ignore a difference of up to one byte per child.
     if subtree.len() > 1 && (other.keys > 0 || other.history_bytes > subtree.len() as u64) {
         rows.push((format!("{indent}  (other)"), other));
     }

@@ -124,7 +124,7 @@ fn render(args: &CredentialsArgs, dir: &Path, endpoints: &[String], ca: &str, is
             )
         }
         OutputForm::Kubeadm => {
-            // A JSON string is a quoted YAML scalar.
+            // Format the paths as JSON strings, which are also valid quoted strings in YAML.
             let [ca, certificate, key] = paths(&args.install_dir).map(serde_json::Value::from);
             let list: String = endpoints.iter().map(|url| format!("      - {url}\n")).collect();
             format!(

@@ -69,7 +69,8 @@ fn names_and_json(text: &str) -> Vec<Located> {
             let mut values = serde_json::Deserializer::from_str(start).into_iter();
             match values.next() {
                 Some(Ok(value)) => found.extend(json::entries(&value, &location)),
-                // The end of an invalid value is unknown, so the rest of the file cannot be checked.
+                // Stop at invalid JSON: the parser cannot tell where the value ends, so the rest of the file
+                // cannot be checked.
                 invalid => {
                     let error = invalid.and_then(Result::err);
                     let line = line + error.as_ref().map_or(0, |error| error.line().saturating_sub(1));
@@ -115,7 +116,7 @@ fn deduplicate(found: Vec<Located>) -> Result<Vec<Entry>, String> {
                 continue;
             }
         };
-        // The id is part of the key, because several deleted keyspaces can share a name.
+        // Detect duplicates by name and id together, because several deleted keyspaces can share a name.
         let key = (entry.name.clone(), entry.id);
         match seen.get(&key) {
             None => {

@@ -52,7 +52,8 @@ pub(crate) fn retention(text: &str) -> Result<Retention, String> {
     match (text.as_str(), units::duration(&text)) {
         ("default", _) => Ok(Retention(None)),
         ("off" | "0", _) => own(0, 0),
-        // A bare number is refused: etcd reads it as hours or as revisions, depending on another flag.
+        // Refuse a number without a unit, because it is ambiguous: etcd reads it as hours or as revisions,
+        // depending on `--auto-compaction-mode`.
         (_, Ok(period)) if period >= Duration::from_secs(1) && text.parse::<f64>().is_err() => {
             own(u64::try_from(period.as_millis()).unwrap_or(u64::MAX), 0)
         }

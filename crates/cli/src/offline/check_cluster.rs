@@ -80,8 +80,8 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
             OpenError::Group { group, .. } => Some(GroupId(*group)),
             _ => None,
         };
-        // A log that a store would refuse to open has usually been reported already, under the invariant that
-        // it violates.
+        // A log that a store would refuse to open usually also violates a Raft invariant. Do not report it a
+        // second time in that case.
         if violations.iter().any(|v| group.is_none_or(|group| v.group == group) && v.store == n) {
             continue;
         }

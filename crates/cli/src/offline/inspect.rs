@@ -152,7 +152,8 @@ fn state(stopped: &Stopped, joins: bool) -> &'static str {
 pub(crate) fn run(args: &InspectArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let mut stopped = Stopped::read(&args.dir)?;
     if let Some(refused) = stopped.records.refused.take() {
-        // An inconsistent log has no index range or commit index to show.
+        // Fail if a store would refuse to open this log, because an inconsistent log has no index range or
+        // commit index to show.
         return Err(UsageError::new(one_line(&refused.into())).into());
     }
     let joins = JoinNote::load(&stopped.dir)?;

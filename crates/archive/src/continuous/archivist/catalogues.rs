@@ -16,9 +16,11 @@ use crate::continuous::cleaning;
 use crate::format::catalogue::{Catalogue, GoneGroup};
 use crate::now_ms;
 
-/// The capacity of the queue of registry changes that are not uploaded yet. When the queue is full, later changes are merged and get a later time.
+/// The most registry versions that can wait to be uploaded as catalogues (backup manifests). Changes made
+/// while the queue is full are uploaded as one version, dated when the queue has room again.
 const QUEUED_MAX: usize = 256;
-/// The longest interval between checks of the newest catalogue, which also prune deleted groups.
+/// The longest interval between runs of `clean`, which prunes the backups of deleted groups and repairs the
+/// newest catalogue (backup manifest).
 const CLEAN_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
 /// A version of the registry, and the time at which it took effect.
@@ -30,7 +32,7 @@ struct Change {
     is_first: bool,
 }
 
-/// The state of the newest uploaded catalogue.
+/// The time and the list of deleted groups of the newest catalogue (backup manifest) in the bucket.
 #[derive(Default)]
 struct Uploaded {
     /// The time of the newest catalogue.
@@ -134,12 +136,14 @@ impl Uploaded {
         if change.is_first
             && let Some(at_ms) = Catalogue::times(bucket).await?.pop()
         {
-            // Take over the list of deleted groups from the stored catalogue. If that is unreadable, losing
-            // the list only delays their pruning.
+            // A new leader copies the list of deleted groups from the newest catalogue (backup manifest) in
+            // the bucket. If that is damaged, it starts with an empty list, which only delays the pruning of
+            // those groups.
             let stored = bucket.get(&Catalogue::object(at_ms)).await?;
             let gone = stored.and_then(|bytes| Catalogue::from_bytes(&bytes)).unwrap_or_default().gone;
-            // If this change was queued during an outage, the newest stored catalogue may come from a later
-            // leader. The change must then keep its own time, so that it does not supersede that catalogue.
+            // A new catalogue (backup manifest) is normally dated after the newest one in the bucket. But if
+            // this change waited through an outage, a later leader may have uploaded a newer registry
+            // meanwhile. The change then keeps its own time, so that it does not supersede that one.
             let is_late = now_ms().saturating_sub(change.at_ms) > 5 * RETRY_DELAY.as_millis() as u64;
             *self = Self { at_ms: if is_late { self.at_ms } else { at_ms }, gone };
         }

@@ -19,12 +19,12 @@ struct Current {
 #[derive(Debug)]
 pub(super) struct Segments {
     writer: u64,
-    /// The age at which a segment (a run of uploaded batches) stops taking new batches. Its batches then stay
-    /// within the period of recent segments that stores read, and it can eventually be pruned.
+    /// The age at which a segment (a run of uploaded batches) stops taking new batches. Stores decide by a
+    /// segment's creation time whether to read or prune it, so its batches must not be much newer than that.
     age_max: Duration,
     current: Option<Current>,
     last_start_ms: u64,
-    /// The number of uploads in flight into each segment.
+    /// The number of batch uploads in flight, for each segment (a run of batches that share an index).
     in_flight: BTreeMap<Segment, usize>,
     /// The segments (runs of uploaded batches) that take no more batches, and whose index is not written yet.
     closed: BTreeSet<Segment>,
@@ -58,8 +58,8 @@ impl Segments {
             }
             None => {
                 let segment = self.begin(is_cold);
-                // A cold segment (one with only full copies) has a single batch, so that the pruner can
-                // rewrite it in memory.
+                // Do not keep a cold segment (one with only full copies) open for more batches. With a single
+                // batch, the pruner can rewrite it in memory.
                 if !is_cold {
                     self.current = Some(Current { segment, next: 1, begun: Instant::now() });
                 }
@@ -76,7 +76,8 @@ impl Segments {
         self.in_flight.retain(|_, count| *count > 0);
     }
 
-    /// Queues a segment to have its index written, if this store wrote the segment and has closed it.
+    /// Queues a segment (a run of batches) to have its index written. Ignores the segments of other stores,
+    /// and the one that still takes new batches.
     pub(super) fn add_unindexed(&mut self, segment: Segment) {
         if segment.writer == self.writer
             && self.current.as_ref().is_none_or(|current| current.segment != segment)

@@ -34,7 +34,8 @@ mod maintenance;
 /// The limits on concurrent uploads of large full copies and of large incremental backups. Each upload takes
 /// up to 40 MiB of memory.
 const SLOTS: Slots = Slots { full_copies: 2, changes: 2 };
-/// A request that has been retried for this long is reported as a failure, although its retries continue.
+/// If the upload of a batch takes longer than this, the backup's status reports an error. The upload's
+/// retries continue.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 /// The longest time for which new batches are added to one segment (a run of batches that share an index).
 const SEGMENT_AGE_MAX: Duration = Duration::from_secs(600);
@@ -53,11 +54,11 @@ struct Group {
     is_busy: bool,
     /// Whether a full copy of the group is being uploaded in addition to its incremental backups.
     is_copying: bool,
-    /// Whether the last check of the bucket found that restoring the group's latest state needs old batches,
-    /// so that the group is due for a full copy.
+    /// Whether the group is due for a new full copy, because restoring its latest state needs batches that
+    /// are older than `--backup-keep` or a day, whichever is shorter.
     is_aged: bool,
-    /// The group's next piece (a full or incremental backup) is too large for a shared batch, and waits for
-    /// an upload slot of this kind.
+    /// Set while the group's next backup, which is too large for a shared batch, waits for a free upload
+    /// slot. Full copies and incremental backups have separate slots; the value says which it needs.
     needs_slot: Option<Kind>,
     /// The time of the group's oldest change that has not been uploaded to the bucket.
     behind: Option<Instant>,
@@ -66,7 +67,8 @@ struct Group {
     trouble: Option<String>,
 }
 
-/// The kind of object that an upload writes: a shared batch, a batch with one streamed piece, or an object in `copies/`.
+/// The kind of object that an upload writes: a batch with the backups of many groups, a batch with one large
+/// incremental backup, or one large full copy in `copies/`.
 #[derive(Clone, Copy, Debug)]
 enum Target {
     Shared(Segment),
@@ -77,7 +79,8 @@ enum Target {
 /// The result of one of the uploader's jobs: packing a batch, uploading an object, or background maintenance.
 enum Done {
     Packed(Instant, Box<Packed>),
-    /// The `Instant` is the time at which the pieces were read.
+    /// An upload has finished. The fields are the time at which its groups were read, the kind of object, the
+    /// metadata of the backups in it, and the result.
     Uploaded(Instant, Target, Vec<Receipt>, Result<(), UploadError>),
     Maintained(maintenance::Done),
 }
@@ -91,7 +94,8 @@ pub(super) struct Uploader<'a> {
     groups: BTreeMap<GroupId, Group>,
     leaderships: u64,
     changed: ChangedGroups,
-    /// The groups that may have something to upload, or have failed.
+    /// The groups that the uploader's loop must visit again: they may have changes to upload, or their last
+    /// upload failed.
     pending: BTreeSet<GroupId>,
     /// The time at which the positions of the changed groups were last sampled, in milliseconds since 1970.
     observed_ms: u64,
@@ -140,8 +144,8 @@ impl<'a> Uploader<'a> {
     pub(super) async fn run(mut self) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL.min(self.interval));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Whether the groups were sampled after the time `next_batch`, and had nothing to upload. If so, the
-        // next timer tick starts a batch, and the loop does not wait for `next_batch` again.
+        // Whether the next batch is already due, but no group had anything to upload at the last check. The
+        // loop then waits for the timer tick only: `next_batch` has passed, so waiting for it would spin.
         let mut has_polled = true;
         loop {
             let is_waiting = !has_polled && self.batch_since.is_none();
@@ -172,7 +176,8 @@ impl<'a> Uploader<'a> {
         engine.keyspace(group).map(Source::Keyspace).or_else(|| directory.log(group).map(Source::Log))
     }
 
-    /// Resets a group's upload state for a new leadership. Keeps only its commit times and its lag.
+    /// Resets a group's upload state, and makes the uploader ignore the results of its uploads in flight.
+    /// Keeps the commit times that are not uploaded yet, and the time since which its backup has lagged.
     fn begin_leadership(&mut self, id: GroupId, term: u64, progress: Option<Progress>) {
         let (timeline, behind) =
             self.groups.remove(&id).map(|old| (old.timeline, old.behind)).unwrap_or_default();
@@ -207,16 +212,17 @@ impl<'a> Uploader<'a> {
                 self.pending.remove(&id);
                 continue;
             };
-            // Check whether all committed entries are applied before reading the group's state. If not, the
-            // group must be sampled again, because applying them triggers no notification.
+            // If some committed entries are not applied yet, the group must stay in `pending`, because
+            // nothing notifies the uploader when they are applied. Check that before reading the group's
+            // state.
             let is_applied = node.progress(id).is_some_and(|(commit, applied)| commit == applied);
             let Some(source) = self.source(id) else { continue };
             if self.groups.get(&id).is_none_or(|group| group.term != term) {
                 self.begin_leadership(id, term, None);
             }
             let Some(group) = self.groups.get_mut(&id).filter(|_| source.is_readable()) else { continue };
-            // Read the applied index before the revision. If a write lands in between, that only causes one
-            // more sample.
+            // Read the applied index before the revision. If a write lands in between, the index is stale, so
+            // the group merely counts as changed again in the next iteration.
             let (index, revision) = (source.moment(term).index, source.revision());
             group.timeline.observe(Sample { from_ms, at_ms: now_ms(), revision, index });
             if group.progress.is_none() {
@@ -272,8 +278,8 @@ impl<'a> Uploader<'a> {
         true
     }
 
-    /// Returns the group's upload state, unless this store has lost the leadership since the period that
-    /// `leadership` identifies. Also schedules the group for another sample.
+    /// Returns the group's upload state, and makes the uploader's loop visit the group again. Returns `None`
+    /// if the period of leadership in which the upload began (`leadership`) has ended.
     fn group(&mut self, leadership: Leadership) -> Option<&mut Group> {
         let group =
             self.groups.get_mut(&leadership.group).filter(|group| group.leadership == leadership.number)?;
@@ -380,8 +386,8 @@ impl<'a> Uploader<'a> {
             if position.is_some() {
                 progress.last = position;
                 group.timeline.uploaded(piece.at.index);
-                // Any change of the group that is not uploaded yet was committed after this batch was read,
-                // so the backup lag starts then.
+                // The upload has all changes up to `began`, when the group was read. So the group's backup
+                // now lags only since that time.
                 group.behind = Some(began);
             }
         }
@@ -390,7 +396,8 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// Publishes the continuous backup's lag and its first error.
+    /// Publishes the status of the continuous backup: the number of groups that are up to date, the lag, and
+    /// one of the current errors, if any.
     fn report(&self) {
         let pending = || self.pending.iter().filter_map(|id| self.groups.get(id));
         let behind = pending().filter_map(|group| group.behind).chain(self.maintenance.behind()).min();
@@ -409,7 +416,8 @@ impl<'a> Uploader<'a> {
 }
 
 impl Group {
-    /// Records a failure. Returns whether it is the first since a success.
+    /// Records that an upload of this group failed, and starts the back-off. Returns `false` if the previous
+    /// upload had failed too.
     fn fail(&mut self, error: &UploadError) -> bool {
         if let Some(progress) = &mut self.progress {
             progress.record_failure();

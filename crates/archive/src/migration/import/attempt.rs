@@ -37,7 +37,7 @@ impl Attempt {
             || (self.0 >> 24) & BITS_24 == source_bits(source)
     }
 
-    /// Whether the id records a hash of the snapshot's users.
+    /// Whether this import copied the etcd's users, in which case its attempt id holds a hash of them.
     pub(super) fn records_users(self) -> bool {
         self.0 >> 48 == WITH_USERS
     }

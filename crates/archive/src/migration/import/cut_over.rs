@@ -18,20 +18,23 @@ use crate::migration::watch::position;
 /// The default time for which the etcd must get no writes before the cut-over. It is longer than the 10 s
 /// interval at which kubelets renew their leases.
 const QUIET_DEFAULT: Duration = Duration::from_secs(15);
-/// The default time without writes before the cut-over with `--fence`, which makes the etcd refuse puts but
-/// not deletions.
+/// The default time for which the source etcd must get no writes before a cut-over with `--fence`. The wait
+/// is still needed because the fence blocks only puts, not deletions.
 const QUIET_FENCED: Duration = Duration::from_secs(1);
 /// The cut-over fails if the source still gets a write this long after the cut-over began.
 const WRITERS_STOP_WITHIN: Duration = Duration::from_secs(10);
 
-/// The protection against lost writes during the cut-over.
+/// The options that keep writes from being lost when an import switches from the source etcd to the keyspace
+/// (the cut-over).
 #[derive(Clone, Copy, Debug)]
 pub struct CutOverOptions {
     /// Makes the etcd refuse puts from the cut-over on, by raising its NOSPACE alarm. It stops all tenants of a shared etcd.
     pub fence: bool,
-    /// The time without writes that the etcd needs before the keyspace opens. `None` means 15 s, or 1 s with the fence.
+    /// The time for which the source etcd must get no writes before the keyspace starts serving clients.
+    /// `None` means 15 s, or 1 s if `fence` is set.
     pub quiet_for: Option<Duration>,
-    /// The time for which a write to the etcd still fails the import after the keyspace has opened.
+    /// How long the import keeps watching the source etcd after the keyspace starts serving clients. A write
+    /// to the etcd in that time fails the import, because the keyspace lacks it.
     pub watch_for: Duration,
 }
 
@@ -56,7 +59,8 @@ fn describe(change: &Change) -> String {
 }
 
 impl Follower<'_> {
-    /// Opens the keyspace. Returns its revision, and the time from the last check of the source until it was open.
+    /// Waits until writes to the source etcd have stopped, and lets the keyspace serve clients. Returns the
+    /// keyspace's revision, and the time from the last check for new writes until it served clients.
     pub(super) async fn cut_over(&mut self, options: CutOverOptions) -> anyhow::Result<(i64, Duration)> {
         // Catch up before `--fence` makes the etcd refuse puts, so that writers are blocked only briefly.
         let revision = self.source_revision().await?;
@@ -86,7 +90,8 @@ impl Follower<'_> {
             }
             (checked, _) => checked?,
         };
-        // The keyspace may serve clients even if the call fails, so the etcd must keep refusing puts.
+        // Do not lift `--fence` if opening the keyspace fails. The keyspace may serve clients despite the
+        // error, so the source etcd must keep refusing puts.
         let revision = self.open().await.inspect_err(|_| {
             if options.fence {
                 self.session.note("the etcd stays fenced; run the import again, or `etcdctl alarm disarm`");
@@ -196,8 +201,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Describes the first change that a client made, as opposed to a lease expiry. A change that cannot be
-    /// classified counts as a client's.
+    /// Returns the key and revision of a change in `changes` that a client made, or `None` if all are
+    /// deletions by lease expiry. A deletion whose cause cannot be determined counts as a client's.
     async fn client_write(&self, changes: &[Change]) -> Option<String> {
         if let Some(put) = changes.iter().find(|change| !change.deleted) {
             return Some(describe(put));

@@ -20,7 +20,8 @@ use crate::migration::watch::{Compacted, Watch, position};
 use crate::session::Session;
 use crate::snapshot::Scratch;
 
-/// After this long without a change, the member is probed: a hung one keeps its watch open.
+/// After this long without a watch event, the import sends the etcd member a read to check that it is alive.
+/// A hung member keeps the watch open, and so looks idle.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The offset and length of a batch of changes in the temporary file that buffers them.
@@ -48,8 +49,8 @@ impl Drop for Feed {
 }
 
 impl Feed {
-    /// Starts watching the source etcd at the revision `from`, whose changes the reader already has, at least
-    /// in part. After a failover to another member, the changes of the last revision are repeated too.
+    /// Starts watching the source etcd at the revision `from`, inclusive. The caller must drop duplicates: it
+    /// already has some or all changes of `from`, and a failover to another member repeats the last revision.
     pub(super) fn start(etcd: &Etcd, from: i64, session: &Session) -> anyhow::Result<Self> {
         let spool = Arc::new(Spool { file: Scratch::new()?, unread: AtomicUsize::new(0) });
         // The channel can be unbounded: each message is a 16-byte offset and length, and the changes
@@ -90,8 +91,9 @@ impl Feed {
 struct Watcher {
     etcd: Etcd,
     session: Session,
-    /// The last revision in the temporary file. A new watch starts there and not at the next one: etcd 3.4.23
-    /// and other versions silently omit the deletions of a start revision that it has compacted to.
+    /// The last revision that was written to the temporary file. A new watch starts at this revision and not
+    /// at the next: etcd 3.4.23 and other versions silently omit the deletions of a watch's first revision if
+    /// they were compacted to exactly that revision.
     revision: i64,
     spool: Arc<Spool>,
     offset: u64,
@@ -142,7 +144,8 @@ impl Watcher {
 
     fn append(&mut self, changes: Vec<Change>) -> anyhow::Result<()> {
         for revision in changes.iter().map(|change| position(change).revision) {
-            // Every revision has a change, so a gap means that a compaction overtook the watch and removed deletions.
+            // Every revision has at least one change. So a skipped revision means that the source etcd
+            // compacted its deletions before the watch delivered them.
             if revision > self.revision + 1 {
                 return Err(Compacted { from: self.revision, compacted: revision - 1 }.into());
             }

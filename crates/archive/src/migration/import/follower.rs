@@ -24,8 +24,8 @@ use crate::session::{Session, Store, addressed};
 /// The interval at which the source's leases are polled.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time limit for querying the leases' remaining TTLs, which prolongs the cut-over. Leases that were not queried in time
-/// get their full TTL.
+/// The time limit for querying the remaining TTLs of the source etcd's leases. It is short because the
+/// cut-over waits for the queries. Leases that were not queried in time get their full TTL.
 const TTL_QUERY_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The reason why the keyspace cannot catch up with the source through the watch, and needs a new snapshot.
@@ -38,8 +38,8 @@ pub(super) enum Stale {
     Users,
     #[error("the import began without --without-users")]
     UnwantedUsers,
-    /// An interrupted cut-over has already raised the keyspace's revision above the source's
-    /// ([`Follower::is_raised`]), so the keyspace accepts no more changes.
+    /// The source etcd has new changes, but the keyspace can no longer apply them: an interrupted cut-over
+    /// has already raised its revision above the source's ([`Follower::is_raised`]).
     #[error("the etcd has changed since an interrupted cut-over")]
     Raised,
 }
@@ -55,18 +55,20 @@ pub(super) struct Follower<'a> {
     pub(super) etcd: Etcd,
     pub(super) store: Store,
     pub(super) feed: Feed,
-    /// The changes up to this revision came with the snapshot.
+    /// The revision of the imported snapshot. Watch events up to it are dropped, because the keyspace already
+    /// has them.
     pub(super) copied: i64,
     /// The position, in the source etcd's history, of the last change that the keyspace has applied.
     pub(super) last: Place,
     /// The revision of the source up to which changes were read.
     pub(super) revision: i64,
-    /// `None` if the whole etcd is imported.
+    /// The key prefix and the leases of an import with `--prefix`; `None` if the whole etcd is imported.
     pub(super) tenant: Option<Tenant>,
     /// Whether the cut-over of a `--prefix` import has raised the keyspace's revision above the source's. The
     /// keyspace then accepts no more changes.
     pub(super) is_raised: bool,
-    /// The number of log entries that the keyspace has applied. `Restore.Open` fails if another command has added some.
+    /// The number of this import's Raft log entries that the keyspace has applied. The final `Restore.Open`
+    /// call passes it, and fails if a concurrent import command has added entries.
     pub(super) pieces: u64,
     /// The TTL of each lease in the keyspace, in seconds.
     pub(super) leases: BTreeMap<i64, i64>,
@@ -96,8 +98,8 @@ impl Follower<'_> {
         } else {
             Stale::Users
         };
-        // The keyspace `default` cannot be replaced, and would never serve clients if the import failed. So
-        // only warn.
+        // Other keyspaces are imported again from a new snapshot in this case. The keyspace `default` cannot
+        // be replaced, and would never serve clients if the import failed, so only warn.
         if self.name == DEFAULT_KEYSPACE {
             self.session.note(&format!(
                 "warning: {why}; the keyspace keeps those of the snapshot, so correct them with etcdctl"
@@ -156,7 +158,7 @@ impl Follower<'_> {
         Ok(changes)
     }
 
-    /// Drops the changes of other tenants.
+    /// In an import with `--prefix`, drops the changes to keys outside the prefix.
     pub(super) fn select(&mut self, changes: &mut Vec<Change>) {
         if let Some(tenant) = &mut self.tenant {
             tenant.select(changes);

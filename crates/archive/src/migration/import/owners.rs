@@ -1,4 +1,5 @@
-//! Carries the owners over when an import replaces its keyspace. Ownership is bound to a keyspace's id, which changes.
+//! Preserves a keyspace's owners (the operators who may manage it) when an import deletes and recreates it.
+//! Ownership is bound to the keyspace's id, and the new keyspace has another id.
 
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{AddOperatorRequest, ListOperatorsRequest, Operator, OperatorRole};
@@ -30,7 +31,8 @@ pub(super) async fn names(store: &Store, keyspace: &str) -> anyhow::Result<Vec<S
     }
 }
 
-/// Assigns a keyspace to the named operators. It reads their records again, so that it does not undo a change made during the copy.
+/// Makes the named operators owners of a keyspace. It replaces each operator's whole record, so it reads the
+/// records again first, to keep changes made while the snapshot was copied.
 pub(super) async fn assign(store: &Store, keyspace: &str, names: &[String]) -> Result<(), Status> {
     if names.is_empty() {
         return Ok(());

@@ -1,8 +1,9 @@
-//! `import --prefix`: one tenant of a shared etcd.
+//! `import --prefix`: imports one tenant (key prefix) of a shared etcd.
 //!
-//! The import watches all keys, so that it knows the source's revision, and drops the changes of other tenants. Those also
-//! advance the revisions that the tenant's clients see. So the cut-over raises the keyspace's revision beyond all of them:
-//! a watch that resumed from a future revision would silently miss events.
+//! The import watches all keys, so that it knows the source's revision, and drops the changes of other
+//! tenants. The tenant's clients have seen those higher revisions too, and a watch that resumed from a
+//! revision ahead of the keyspace's would silently miss events. So the cut-over raises the keyspace's
+//! revision above the source's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +16,12 @@ use pontoon_proto::v1::{Change, LookResponse, Place};
 
 use crate::migration::client::Etcd;
 
-/// The amount by which the cut-over raises the keyspace's revision above the source's. It covers the revisions that clients
-/// still see in the source until they are switched.
+/// The amount by which the cut-over raises the keyspace's revision above the source etcd's. Other tenants
+/// keep advancing the source's revision, and clients that switch late must still find the keyspace ahead of
+/// any revision they have seen.
 const REVISION_MARGIN: i64 = 1_000_000_000;
-/// The key that is put and deleted to raise the revision. It is no tenant's key: a prefix on a command line cannot begin with a
-/// zero byte.
+/// The key that the cut-over puts and deletes, only to raise the keyspace's revision. It cannot clash with an
+/// imported key, because a `--prefix` argument cannot begin with a zero byte.
 const MARKER: &[u8] = b"\0pontoon-import";
 /// The number of keys in one response of the scan.
 const PAGE_KEYS: i64 = 10_000;
@@ -33,8 +35,9 @@ pub(super) struct Tenant {
 }
 
 impl Tenant {
-    /// Finds the leases of the keys with a prefix. Start the watch first, so that it reports the leases attached during the scan. With
-    /// `must_exist`, fails if there is no such key.
+    /// Scans the etcd's keys with `prefix`, and collects their leases. With `must_exist`, fails if there is
+    /// no such key. The caller must already watch the etcd, so that leases attached during the scan are not
+    /// missed.
     pub(super) async fn scan(etcd: &Etcd, prefix: &str, must_exist: bool) -> anyhow::Result<Self> {
         let mut range_end = prefix.as_bytes().to_vec();
         // Incrementing the last byte cannot overflow, because UTF-8 never contains the byte 255.
@@ -74,7 +77,8 @@ impl Tenant {
     }
 }
 
-/// Returns the transaction that raises the keyspace's revision when the source is at `revision`. It leaves no key behind.
+/// Returns a transaction that raises the keyspace's revision far above `revision`, the source etcd's. It puts
+/// and deletes a marker key, so the keyspace's contents do not change.
 pub(super) fn raise(revision: i64) -> Vec<Change> {
     let revision = revision.saturating_add(REVISION_MARGIN);
     let change =
@@ -82,8 +86,8 @@ pub(super) fn raise(revision: i64) -> Vec<Change> {
     vec![Change { create_revision: revision, version: 1, ..change(0) }, Change { deleted: true, ..change(1) }]
 }
 
-/// Returns the source's revision at the cut-over, if an interrupted import has already raised the keyspace's
-/// revision above it.
+/// If an interrupted `--prefix` import has already raised the keyspace's revision above the source etcd's,
+/// returns the revision that the source had then.
 pub(super) fn raised_from(found: &LookResponse) -> Option<i64> {
     let restore = found.restore.filter(|_| found.last_change_hash == change_hash(MARKER, b"", true))?;
     Some(restore.revision - REVISION_MARGIN)

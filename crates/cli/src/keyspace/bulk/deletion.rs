@@ -66,7 +66,8 @@ fn deletion_step(id: Option<u64>, ids: &Ids, purge: bool) -> Step {
         )),
         (Some(_), None, _) => Step::Unchanged,
         (None, None, [only]) if purge => Step::ById(*only),
-        // A purge cannot be undone, so reject a name that matches several keyspaces.
+        // With `--grace 0` the data is removed for good, so reject a name that matches several live or
+        // deleted keyspaces.
         (None, _, [_, ..]) if purge => ambiguous(),
         (None, ..) => Step::ByName,
     }

@@ -55,7 +55,8 @@ fn find_header(text: &str) -> Option<(usize, char)> {
             has_name.then_some((titles.len(), delimiter))
         };
         match DELIMITERS.into_iter().rev().filter_map(header).max_by_key(|(columns, _)| *columns) {
-            // A one-column `name` row below other names is a keyspace in a plain list, not a header.
+            // A line with only `name` that follows other keyspace names is not a CSV header. The file is a
+            // plain list, with a keyspace called `name`.
             Some((1, _)) if follows_a_name => return None,
             Some((_, delimiter)) => return Some((index, delimiter)),
             None => follows_a_name |= Entry::named(line.split('#').next()?.trim().trim_matches('"')).is_ok(),

@@ -20,7 +20,7 @@ pub(crate) struct Entry {
     pub(crate) is_output: bool,
     replicas: Option<u32>,
     closed: Option<bool>,
-    /// The entry's limits. A value of 0 removes the limit that the command's flag would set.
+    /// The limits that this entry sets. A value of 0 means no limit, even if the command's flag sets one.
     limits: KeyspaceLimits,
     settings: KeyspaceSettings,
 }
@@ -124,7 +124,8 @@ impl Entry {
 
     /// Returns the keyspace to create. Settings that this entry lacks are taken from `flags`.
     pub(crate) fn definition(&self, flags: &NewKeyspace) -> NewKeyspace {
-        // Decoding concatenated messages merges them: the fields present in the second override the first.
+        // Merge the limits by decoding both protobuf encodings in a row: the limits that this entry sets
+        // override those of the flags.
         let both = [flags.limits.unwrap_or_default().encode_to_vec(), self.limits.encode_to_vec()].concat();
         let limits = KeyspaceLimits::decode(both.as_slice()).expect("both parts are valid encodings");
         let mut definition = flags.clone();

@@ -17,20 +17,23 @@ use crate::continuous::pruning;
 use crate::continuous::source::Progress;
 use crate::format::segment::Method;
 
-/// A new leader whose cached view of the bucket may be stale uploads up to this many revisions a second time,
-/// instead of reading the newest batches of the other stores.
+/// The most revisions that a group's new leader may upload a second time because its cached summary of the
+/// bucket is stale. If the group is further ahead of that summary, the leader refreshes the summary first.
 const OVERLAP_REVISIONS_MAX: i64 = 64;
-/// The longest delay of the first check that the uploads are in the bucket. Pruning follows that check, so a
-/// store that restarts often still prunes. Also the delay after a failure.
+/// The longest delay from the uploader's start to its first check that the uploaded objects are in the
+/// bucket, and from a failed check to the next one. It is short because pruning runs only after a check, and
+/// a store that restarts often must still prune.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(600);
-/// The rate limit for loading dormant groups, per sampling tick.
+/// The maximum number of dormant (unloaded) groups that the uploader opens for backup in one iteration of its
+/// loop.
 const WOKEN_PER_TICK: usize = 200;
 
 /// The result of a background job of the uploader, with the time at which the job began.
 pub(super) enum Done {
     Refreshed(Instant, Result<BucketView, BucketError>),
-    /// A check of the bucket has finished. Includes the Raft positions whose uploads had been confirmed when
-    /// the check started.
+    /// The periodic check that the uploaded objects are in the bucket has finished. The fields are its start
+    /// time, the Raft position up to which each group had been uploaded at that time, and the summary of the
+    /// bucket that it read.
     Checked(Instant, Vec<(Leadership, Moment)>, Result<BucketView, BucketError>),
     Pruned,
     Indexed,
@@ -38,7 +41,8 @@ pub(super) enum Done {
 
 #[derive(Debug)]
 pub(super) struct Maintenance {
-    /// The cached summary of the bucket, and the time up to which it reflects every upload.
+    /// The cached summary of each group's backup in the bucket, and the time at which reading it began. It
+    /// includes every upload that had finished by then.
     bucket_view: Option<(Arc<BucketView>, Instant)>,
     /// Whether a group's upload waits for a newer bucket view (the cached summary of the bucket).
     wants_refresh: bool,
@@ -50,8 +54,9 @@ pub(super) struct Maintenance {
     is_indexing: bool,
     /// The dormant (unloaded) groups that are still to be opened, so that their leaders can back them up.
     groups_to_wake: Vec<GroupId>,
-    /// The time at which the uploader started. It is cleared once every dormant (unloaded) group is known to
-    /// be in the bucket or has been opened. Until then, the elapsed time counts as backup lag.
+    /// The uploader's start time, from which the backup is reported as lagging, because dormant (unloaded)
+    /// groups may have changes that the bucket lacks. `None` once each of them is known to be backed up or
+    /// has been opened for an upload.
     unverified_since: Option<Instant>,
     pub(super) trouble: Option<String>,
 }
@@ -143,12 +148,12 @@ impl Uploader<'_> {
         }
     }
 
-    /// Returns the Raft position at which each group's confirmed uploads end. If the periodic check of the
-    /// bucket does not find a position, the group is uploaded again.
+    /// Returns the Raft position up to which each group has been uploaded successfully. If the periodic check
+    /// finds that a group's backup in the bucket ends earlier, the group is uploaded again.
     fn confirmed(&self) -> Vec<(Leadership, Moment)> {
         let position = |(id, group): (&GroupId, &Group)| {
-            // Skip a group that is due for a full copy. Its backup may begin in segments (runs of uploaded
-            // batches) that are too old for the check of the bucket to read.
+            // Skip a group whose backup depends on old batches: the check reads only recent ones, and would
+            // report the backup as missing. The group is due for a new full copy anyway.
             let progress =
                 group.progress.as_ref().filter(|progress| !self.archivist.is_aged(progress.hot_since_ms))?;
             Some((Leadership { group: *id, number: group.leadership }, progress.moment()?))
@@ -188,7 +193,8 @@ impl Uploader<'_> {
         }
     }
 
-    /// Schedules a full copy of each group whose objects are missing, or that depends on old batches.
+    /// Schedules a full copy of each group whose backup in `bucket_view` does not reach its uploaded position
+    /// in `confirmed`, and of each group whose latest state can be restored only with old batches.
     fn repair(&mut self, bucket_view: &BucketView, confirmed: Vec<(Leadership, Moment)>) {
         let mut groups = 0;
         for (leadership, moment) in confirmed {
@@ -209,13 +215,14 @@ impl Uploader<'_> {
             group.is_aged =
                 self.archivist.is_aged(group.progress.as_ref().and_then(|progress| progress.hot_since_ms));
         }
-        // Queue all groups for sampling, which also drops the upload state of the groups that were deleted.
+        // Make the uploader's loop visit every group again. The visit also drops the upload state of deleted
+        // groups.
         self.pending.extend(self.groups.keys());
     }
 
-    /// Queues this store's segments (runs of batches) that lack an index. Also queues the dormant (unloaded)
-    /// groups that are missing in the bucket or due for a full copy: only a leader uploads, so these groups
-    /// have to be opened.
+    /// Queues the work that `bucket_view` shows to be needed: writing the missing indexes of this store's
+    /// segments (runs of batches), and opening the dormant (unloaded) groups whose backup is behind or due
+    /// for a full copy. A dormant group has no leader to upload it.
     fn queue_work(&mut self, bucket_view: &BucketView) {
         bucket_view.unindexed.keys().for_each(|segment| self.segments.add_unindexed(*segment));
         let mut groups_to_wake = self.archivist.node.dormant_groups(GroupId(0), usize::MAX);
