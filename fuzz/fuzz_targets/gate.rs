@@ -1,5 +1,5 @@
-//! A frame whose bytes the fuzzer chooses arrives from a peer. It may be refused; it may not panic, nor have a count or a length
-//! believed, and what passes obeys the rules.
+//! Fuzzes the validation of frames from a peer. Validation may reject a frame, but must not panic or allocate
+//! by an unchecked count or length. An accepted frame must satisfy the protocol's rules.
 #![no_main]
 
 #[path = "../../crates/transport/tests/common/hostile.rs"]

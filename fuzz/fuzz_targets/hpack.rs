@@ -1,4 +1,4 @@
-//! Requests whose compressed header blocks the fuzzer chooses.
+//! Fuzzes the HTTP/2 server with requests that have arbitrary HPACK header blocks.
 #![no_main]
 #![allow(dead_code, reason = "the tests use more of the shared files")]
 

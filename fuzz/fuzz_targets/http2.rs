@@ -1,4 +1,4 @@
-//! An HTTP/2 connection whose frames the fuzzer chooses.
+//! Fuzzes the HTTP/2 server with a connection that sends arbitrary frames.
 #![no_main]
 #![allow(dead_code, reason = "the tests use more of the shared files")]
 

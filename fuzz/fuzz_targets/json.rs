@@ -1,4 +1,4 @@
-//! A JSON request body, a response and WebSocket frames whose bytes the fuzzer chooses.
+//! Fuzzes the JSON gateway with arbitrary bytes as a request body, a response and WebSocket frames.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -1,5 +1,6 @@
-//! A log store is opened over a directory whose bytes the fuzzer chooses: header, marker, record, segment, or any part of
-//! the cold tier. It may refuse; it may not panic, nor believe a length.
+//! Fuzzes opening a log store. The input replaces one part of its directory: the header, the marker, a
+//! record, a segment, or a part of the checkpointed state. Opening may fail, but must not panic or allocate
+//! by an unchecked length.
 #![no_main]
 
 #[path = "../../crates/storage/tests/common/format.rs"]

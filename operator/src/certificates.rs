@@ -8,15 +8,15 @@ use crate::units;
 
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 const LIFETIME_MIN: Duration = Duration::from_secs(30);
-/// The maximum numbers of replaced client certificates and CAs that stay valid. A keyspace accepts at most 64
-/// certificates and 4 CAs in total.
+/// The maximum numbers of client certificates and of CAs that stay valid after they have been replaced. They
+/// are needed because a keyspace accepts at most 64 certificates and 4 CAs in total.
 const REPLACED_CLIENTS_MAX: usize = 8;
 const REPLACED_CAS_MAX: usize = 1;
 
 pub struct Schedule {
     pub lifetime: Duration,
-    /// The time for which a replaced certificate stays valid. `None`: an eighth of its lifetime, which ends before
-    /// `pontoon status` warns of its expiry.
+    /// The seconds for which a certificate stays valid after it has been replaced. `None` means an eighth of
+    /// its lifetime, so that it is revoked before `pontoon status` would warn of its expiry.
     overlap: Option<i64>,
 }
 
@@ -38,8 +38,8 @@ impl Schedule {
         if lifetime < LIFETIME_MIN {
             return Err(Failure::invalid("credentials.lifetime: the minimum is 30s"));
         }
-        // For Cluster API, keep a replaced certificate valid until it expires: each machine gets a copy once, and uses
-        // it until the next rollout.
+        // For Cluster API, keep a replaced certificate valid until it expires. Each machine copies the
+        // certificate once, and uses that copy until the next rollout.
         let until_expiry = (spec.layout == Layout::ClusterApi).then_some(pontoon_tls::issue::LIFETIME_MAX);
         let overlap = parse("credentials.overlap", &spec.overlap)?.or(until_expiry);
         Ok(Self { lifetime, overlap: overlap.map(|overlap| overlap.as_secs() as i64) })
@@ -52,7 +52,8 @@ impl Schedule {
         (replaced.0.as_second() + overlap).min(certificate.expiry_time.0.as_second())
     }
 
-    /// Records that the Secret now holds the keys `current`, and returns the keys to revoke. `certificates` is in order of issue.
+    /// Records that the Secret now holds the certificates whose public key digests are `current`. Returns the
+    /// digests of the replaced certificates that must now be revoked. `certificates` is in order of issue.
     pub fn settle(&self, certificates: &mut [Certificate], current: &[String], now: i64) -> Vec<String> {
         let (mut clients_left, mut cas_left) = (REPLACED_CLIENTS_MAX, REPLACED_CAS_MAX);
         let mut revoked = Vec::new();

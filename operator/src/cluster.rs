@@ -39,7 +39,7 @@ macro_rules! call {
     };
 }
 
-/// Hands out the connection, and replaces it when the certificate files change.
+/// Provides the connection to the Pontoon cluster, and replaces it when the controller's certificate files change.
 pub struct Connector {
     connection: Connection,
     current: Mutex<Option<Arc<Cluster>>>,
@@ -81,14 +81,14 @@ pub struct Cluster {
     client: Client,
     admin: Admin,
     port: u16,
-    /// The contents of [`TLS_FILES`].
+    /// The contents of the CA, certificate and key files ([`TLS_FILES`]) that this connection uses.
     files: [String; 3],
-    /// Connections to single stores, by store id.
+    /// Admin API connections to individual stores, by store id.
     stores: Mutex<HashMap<u64, Admin>>,
     health: tokio::sync::Mutex<Option<(Instant, Option<Arc<api::HealthResponse>>)>>,
 }
 
-/// A keyspace's entry in the registry.
+/// A keyspace's entry in Pontoon's cluster metadata (the registry).
 #[derive(Debug, Default)]
 pub struct Described {
     pub cluster: u64,
@@ -98,7 +98,8 @@ pub struct Described {
 }
 
 impl Described {
-    /// A keyspace's id is unique only within its cluster.
+    /// Returns `CLUSTER/KEYSPACE`, both ids in hex. It includes the cluster's id because a keyspace's id is
+    /// unique only within its cluster.
     pub fn id(&self) -> String {
         format!("{:016x}/{:016x}", self.cluster, self.keyspace.id)
     }
@@ -169,7 +170,8 @@ impl Cluster {
         }
     }
 
-    /// Deletes exactly this keyspace. `None` is the cluster's default grace period.
+    /// Deletes the keyspace with this name and id, and never a newer one of the same name. If `grace_ms` is
+    /// `None`, the cluster's default grace period for undeletion applies.
     pub async fn delete(&self, keyspace: &api::Keyspace, grace_ms: Option<u64>) -> Result<()> {
         let request = api::RetireRequest { name: keyspace.name.clone(), id: keyspace.id, grace_ms };
         unless(Code::NotFound, call!(self.admin, KeyspacesClient.retire, request))

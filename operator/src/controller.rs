@@ -1,4 +1,4 @@
-//! Watches the resources and schedules their passes.
+//! Watches the `Keyspace` resources and schedules their reconciliations (*passes*).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
@@ -24,7 +24,7 @@ use crate::resource::Keyspace;
 const CONCURRENT_PASSES_MAX: u16 = 32;
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Bounds a pass whose connection to the API server hangs.
+/// The timeout of one reconciliation, in case its connection to the Kubernetes API server hangs.
 const PASS_TIMEOUT: Duration = Duration::from_secs(120);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -35,7 +35,7 @@ type Watched = PartialObjectMeta<Keyspace>;
 /// The generation, the annotations, and whether the resource is being deleted. A write of the status changes none of them.
 type Inputs = (Option<i64>, BTreeMap<String, String>, bool);
 
-/// The schedule of one resource.
+/// The reconciliation schedule of one `Keyspace` resource.
 struct Timer {
     inputs: Inputs,
     due: Instant,
@@ -44,7 +44,7 @@ struct Timer {
 
 struct Context {
     shared: Shared,
-    /// By UID.
+    /// The reconciliation schedule of each resource, by the resource's UID.
     timers: Mutex<HashMap<String, Timer>>,
 }
 
@@ -54,7 +54,8 @@ impl Context {
     }
 }
 
-/// Runs a pass if the resource has changed or is due. Otherwise each write of the status would cause the next.
+/// Reconciles the resource only if its inputs have changed or its timer is due. Without this filter, the
+/// status that one reconciliation writes would trigger the next.
 async fn on_event(resource: Arc<Watched>, context: Arc<Context>) -> Result<Action, Infallible> {
     let (uid, metadata) = (resource.uid().unwrap_or_default(), &resource.metadata);
     let inputs = (metadata.generation, resource.annotations().clone(), metadata.deletion_timestamp.is_some());
@@ -71,8 +72,8 @@ async fn on_event(resource: Arc<Watched>, context: Arc<Context>) -> Result<Actio
         Err(failure) => {
             tracing::warn!("{failure}");
             let backoff = BACKOFF_MIN * (1 << failures.min(10));
-            // Use the maximum back-off after a failed import or restore. The failure count does not grow, because
-            // the reconciliation that starts the next attempt succeeds.
+            // Use the maximum back-off after a failed import or restore. Exponential back-off would not work
+            // here: the reconciliation that starts the next attempt succeeds, which resets the failure count.
             let backoff = if failure.reason == "SourceFailed" { BACKOFF_MAX } else { backoff };
             (backoff.min(BACKOFF_MAX).min(context.shared.config.resync), failures.saturating_add(1))
         }
@@ -122,7 +123,7 @@ pub async fn run(kube: kube::Client, config: Config) -> anyhow::Result<()> {
     });
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     tracing::info!("watching Keyspace resources");
-    // Any step may be interrupted, so a shutdown does not wait for running passes.
+    // Shut down without waiting for running reconciliations, because they are safe to interrupt at any step.
     tokio::select! {
         _ = join_all(running) => anyhow::bail!("the watch has ended"),
         () = clean_up(&context, caches) => Ok(()),

@@ -99,7 +99,7 @@ impl Wanted<'_> {
     }
 }
 
-/// Revokes the recorded certificates with these keys, and drops their records.
+/// Revokes the certificates whose public key digests are in `keys`, and removes them from the resource's status.
 pub async fn revoke(pass: &mut Pass<'_>, described: &Described, keys: &[String]) -> Result<()> {
     for listed in described.certificates.iter().filter(|listed| !listed.revoked) {
         if keys.contains(&hex(&listed.key_sha256)) {

@@ -1,4 +1,4 @@
-//! The error of a reconciliation, in the form of a condition.
+//! The error of a reconciliation, as the reason and message of a Kubernetes status condition.
 
 use pontoon_client::{CallError, Outcome};
 

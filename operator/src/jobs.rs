@@ -14,10 +14,11 @@ use tokio::task::JoinHandle;
 
 use crate::failure::{Failure, Result};
 
-/// Limits on concurrent jobs. An import counts until its cut-over, so one namespace must not be able to take all places.
+/// The limits on concurrent jobs, in total and per namespace. An import runs until its tenant requests the
+/// cut-over, so one namespace must not be able to take all job slots.
 const JOBS_MAX: usize = 16;
 const JOBS_PER_NAMESPACE_MAX: usize = 4;
-/// The lines of standard error that a failure reports.
+/// The maximum number of lines from a failed job's standard error that are included in its error message.
 const ERROR_LINES_MAX: usize = 3;
 
 /// A `pontoon` command. It runs in a temporary directory of its own.
@@ -25,7 +26,7 @@ const ERROR_LINES_MAX: usize = 3;
 pub struct Invocation {
     pub args: Vec<String>,
     pub env: Vec<(&'static str, String)>,
-    /// Files for the directory, by name.
+    /// The name and contents of each file to create in the command's temporary directory.
     pub files: Vec<(&'static str, Vec<u8>)>,
 }
 
@@ -119,7 +120,7 @@ impl Jobs {
         Ok(true)
     }
 
-    /// Returns a job's state. An ended job is reported once.
+    /// Returns the state of a resource's job. A finished job is returned as `Ended` once, and is `Absent` after that.
     pub async fn poll(&self, uid: &str) -> State {
         let ended = {
             let mut jobs = self.lock();

@@ -6,13 +6,14 @@ use serde_json::{Value, json};
 
 use crate::resource::{Keyspace, Layout};
 
-/// The keys of the keyspace's own CA in Kamaji's Secret. Its `ca.crt` has the stores' CAs after that certificate.
+/// The names of the entries in Kamaji's Secret that hold the certificate and the private key of the
+/// keyspace's own CA. In `ca.crt`, the certificates of the stores' CAs follow that certificate.
 pub const CA_KEYS: [&str; 2] = ["ca.crt", "ca.key"];
 const VCLUSTER_MOUNT: &str = "/pontoon";
 
 /// The values that go into the Secrets.
 pub struct Contents<'a> {
-    /// `HOST:PORT`.
+    /// The keyspace's client address, as `HOST:PORT`.
     pub address: &'a str,
     pub store_ca: &'a str,
     pub client: &'a Issued,
@@ -29,7 +30,7 @@ pub fn secret_names(resource: &Keyspace) -> Vec<String> {
     }
 }
 
-/// The keys of the client's certificate and private key.
+/// Returns the names of the Secret's entries that hold the client certificate and its private key.
 pub fn client_keys(layout: Layout) -> [&'static str; 2] {
     match layout {
         Layout::HyperShift => ["etcd-client.crt", "etcd-client.key"],
@@ -48,7 +49,7 @@ fn secret(type_: &str, entries: Vec<(&str, String)>) -> Value {
     json!({ "type": type_, "data": data.collect::<Value>() })
 }
 
-/// The Secrets, in the order of [`secret_names`].
+/// Builds the Kubernetes Secrets of a resource, in the order of [`secret_names`].
 pub fn secrets(resource: &Keyspace, contents: &Contents<'_>) -> Vec<Value> {
     let Contents { address, store_ca, client, ca } = *contents;
     let layout = resource.spec.credentials.layout;
@@ -79,7 +80,8 @@ pub fn secrets(resource: &Keyspace, contents: &Contents<'_>) -> Vec<Value> {
     secrets
 }
 
-/// Values for vcluster's chart, which takes file paths and leaves the mount to the user. JSON is valid YAML.
+/// Builds the Helm values that connect vcluster to the keyspace. Its chart takes only the paths of the
+/// certificate files, so the values also mount the Secret. They are JSON, which is valid YAML.
 fn vcluster_values(resource: &Keyspace, address: &str) -> Value {
     let [ca, certificate, key] =
         ["ca.crt", "tls.crt", "tls.key"].map(|file| format!("{VCLUSTER_MOUNT}/{file}"));
@@ -96,7 +98,8 @@ fn vcluster_values(resource: &Keyspace, address: &str) -> Value {
     } })
 }
 
-/// A `DataStore` is cluster-scoped. Namespaces have no dots, so this name is unique.
+/// Returns `NAMESPACE.NAME` as the name of the resource's Kamaji `DataStore`. That object is cluster-scoped,
+/// and the name is unique because namespaces contain no dots.
 pub fn data_store_name(resource: &Keyspace) -> String {
     format!("{}.{}", resource.namespace(), resource.name())
 }

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use crate::failure::{Failure, Result};
 use crate::resource::Keyspace;
 
-/// Owner references cannot cross namespaces, so a label marks all owned objects.
+/// The label that holds the UID of the `Keyspace` resource that owns an object. Owner references are not
+/// enough, because they cannot cross namespaces.
 const OWNER_LABEL: &str = "pontoon.dev/owner-uid";
 
 /// A handle to one Kubernetes object that a resource owns. The object may not exist yet.
@@ -15,7 +16,7 @@ pub struct Owned {
     api: Api<DynamicObject>,
     kind: ApiResource,
     name: String,
-    /// The metadata of a new object.
+    /// The Kubernetes metadata with which the object is created if it does not exist.
     metadata: Value,
     owner_uid: String,
 }
@@ -98,7 +99,8 @@ impl Owned {
         }
     }
 
-    /// Creates or updates the object. `existing` is the result of [`Self::get`]; the write fails if that is out of date.
+    /// Creates or updates the object. `existing` is the result of [`Self::get`], and the write fails if the
+    /// object has changed since then.
     pub async fn write(&self, existing: Option<&Value>, mut wanted: Value) -> Result<()> {
         match existing {
             Some(existing) if contains(existing, &wanted) => {}

@@ -20,7 +20,7 @@ pub struct Shared {
     pub config: Config,
     pub connector: Connector,
     pub jobs: Jobs,
-    /// Serializes adoptions, so that two resources cannot both find a keyspace free.
+    /// Held while a resource claims (adopts) an existing keyspace, so that two resources cannot both find it unclaimed.
     pub adoption: tokio::sync::Mutex<()>,
 }
 
@@ -28,7 +28,7 @@ pub struct Shared {
 pub struct Pass<'a> {
     pub shared: &'a Shared,
     pub cluster: Arc<Cluster>,
-    /// The resources of the same namespace.
+    /// The Kubernetes API for the `Keyspace` resources in this resource's namespace.
     pub api: Api<Keyspace>,
     pub resource: Keyspace,
     /// The keyspace's name in Pontoon.
@@ -47,7 +47,8 @@ impl<'a> Pass<'a> {
         Ok(Some(Self { shared, cluster, api, resource, keyspace, saved }))
     }
 
-    /// The `HOST:PORT` of the keyspace's Service. Its first label selects the keyspace, and the stores' certificate covers it.
+    /// The `HOST:PORT` of the keyspace's Service. The stores select the keyspace by the host's first DNS
+    /// label, and their certificate is valid for the host.
     pub fn address(&self) -> String {
         format!("{}.{}.svc:{CLIENT_PORT}", self.keyspace, self.shared.config.store_namespace)
     }

@@ -1,4 +1,5 @@
-//! One pass over one resource. Each step checks the current state first, so the controller may be killed between any two.
+//! One reconciliation (*pass*) of one `Keyspace` resource. Each step checks the current state first, so the
+//! controller may be killed between any two steps.
 
 use std::time::Duration;
 
@@ -13,9 +14,10 @@ use crate::resource::{ACCEPT_ID, DeletionPolicy, Layout};
 use crate::source::{self, Progress};
 use crate::{credentials, layout, settings, units};
 
-/// The interval of passes that wait for something.
+/// The delay until the next reconciliation while a resource waits for an operation to finish.
 const POLL: Duration = Duration::from_secs(2);
-/// Kamaji uses a `DataStore`'s name as a label value.
+/// The maximum length of a `DataStore`'s name. Kamaji uses the name as a label value, which Kubernetes limits
+/// to 63 bytes.
 const DATA_STORE_NAME_BYTES_MAX: usize = 63;
 
 /// Returns the time until the next pass, or `None` if the resource needs no more.
@@ -74,7 +76,8 @@ async fn apply(pass: &mut Pass<'_>) -> Result<Duration> {
     Ok(until_event.min(config.resync).min(if is_settled { Duration::MAX } else { POLL * 5 }))
 }
 
-/// Describes the keyspace that the status names. A missing one is not created again: its clients would see empty data.
+/// Describes the keyspace that the resource's status records. Fails if that keyspace is missing: recreating
+/// it would show its clients an empty database.
 async fn bound(pass: &Pass<'_>) -> Result<Described> {
     let keyspace = &pass.keyspace;
     pass.authorize(keyspace)?;

@@ -10,7 +10,8 @@ use crate::naming;
 use crate::units::{self, Size};
 
 pub const FINALIZER: &str = "pontoon.dev/keyspace";
-/// Binds a resource to the keyspace with this id, after its keyspace was replaced by one of the same name.
+/// The annotation that rebinds a resource after its keyspace was replaced by another of the same name. Its
+/// value is the new keyspace's id.
 pub const ACCEPT_ID: &str = "pontoon.dev/accept-keyspace-id";
 /// The longest message of a condition, in characters.
 const MESSAGE_CHARS_MAX: usize = 2000;
@@ -168,7 +169,8 @@ pub struct Status {
     pub conditions: Vec<Condition>,
     pub observed_generation: Option<i64>,
     pub keyspace_name: Option<String>,
-    /// `CLUSTER/KEYSPACE`, both ids in hex. Set once the keyspace is complete; from then on no other keyspace is accepted.
+    /// The keyspace's id as `CLUSTER/KEYSPACE`, both parts in hex. It is set once provisioning is complete.
+    /// From then on, the controller rejects another keyspace of the same name.
     pub keyspace_id: Option<String>,
     pub endpoint: Option<String>,
     pub secret_name: Option<String>,
@@ -187,7 +189,7 @@ pub struct Status {
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Certificate {
-    /// The SHA-256 of its public key, in hex.
+    /// The SHA-256 of the certificate's public key, in hex.
     pub key_sha256: String,
     #[serde(rename = "isCA")]
     pub is_ca: bool,
@@ -216,7 +218,8 @@ impl Keyspace {
         matches!(self.spec.source, Some(Source::Existing(_)))
     }
 
-    /// The keyspace's name in Pontoon. It follows from immutable fields, and never from the status.
+    /// The keyspace's name in Pontoon. It is derived only from the resource's immutable fields, and never
+    /// from its status.
     pub fn keyspace_name(&self) -> String {
         match &self.spec.source {
             Some(Source::Existing(existing)) => existing.keyspace_name.clone().unwrap_or_default(),

@@ -67,8 +67,8 @@ pub async fn run(kube: kube::Client, args: Args) -> anyhow::Result<()> {
             .await
             .with_context(|| format!("cannot remove the store {pod}"))?;
     }
-    // Delete the volume claims last, because a pod that was recreated with an empty volume would join again. Kubernetes
-    // keeps each claim until its pod is gone.
+    // Delete the volume claims only after all surplus stores are removed, because a pod that was recreated
+    // with an empty volume would join the cluster again. Kubernetes keeps each claim until its pod is gone.
     for (_, pod) in &surplus {
         claims.delete_opt(&format!("data-{pod}"), &Default::default()).await?;
         tracing::info!(store = pod, "removed the store and its volume claim");

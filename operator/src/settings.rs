@@ -31,7 +31,7 @@ fn compaction(spec: &Spec) -> Result<Option<AutoCompaction>> {
 
 fn limits(spec: &Spec, now: &KeyspaceLimits) -> Result<Option<Change>> {
     let size = |field, size: &Option<Size>| size.as_ref().map(|size| size.bytes(field)).transpose();
-    // In a change, an absent limit stays and 0 removes it.
+    // Returns the value to send for one limit: `None` if it is unchanged, and 0 to remove it.
     let diff = |wanted: Option<u64>, now: Option<u64>| {
         Some(wanted.unwrap_or(0)).filter(|wanted| *wanted != now.unwrap_or(0))
     };

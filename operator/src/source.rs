@@ -46,7 +46,8 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
             return complete(existing(pass).await?);
         }
         State::Ended(Err(error)) => {
-            // Delete the keyspace even if it looks complete: the command may have failed only its final verification.
+            // The clone, restore or import failed. Delete its keyspace even if that looks complete, because
+            // the command may have copied all data and then failed to verify it.
             if let Some(filled) = filled(pass).await? {
                 pass.cluster.delete(&filled.keyspace, Some(0)).await?;
             }
@@ -58,8 +59,8 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
         return complete(filled);
     }
     let invocation = invocation(pass, &source).await?;
-    // Create the private keyspace first. The command then fills it, and leaves it private even if the source
-    // was public.
+    // Create the keyspace as private before the clone, restore or import fills it. It then stays private even
+    // if its source is public.
     ensure_exists(pass).await?;
     if !jobs.start(uid, pass.resource.namespace(), &pass.shared.config.pontoon, invocation)? {
         return Ok(Progress::Pending("Queued", "too many clones, restores and imports are running"));
@@ -100,7 +101,7 @@ async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
     let Source::Etcd(etcd) = source else { return Ok(COPYING) };
     let (jobs, uid) = (&pass.shared.jobs, pass.resource.uid());
     if !jobs.runs(uid, &invocation(pass, source).await?) {
-        // The next pass resumes the import with the new flags.
+        // The spec has changed, so stop the import. The next reconciliation resumes it with the new flags.
         jobs.stop(uid).await;
         return Ok(COPYING);
     }
@@ -134,19 +135,21 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
         let message = format!("the resource {} has the keyspace {}", holder.name(), pass.keyspace);
         return Err(Failure::new("InUse", message));
     }
-    // The list above covers only this namespace. If a resource in another namespace has the keyspace, it owns the
-    // keyspace's Service, and this lookup fails.
+    // The check above covers only resources in this namespace. If a resource in another namespace has claimed
+    // the keyspace, that resource owns the keyspace's Service, and reading the Service fails here.
     Owned::service(&pass.shared.kube, &pass.resource, &pass.shared.config.store_namespace).get().await?;
     pass.resource.status.keyspace_id = Some(described.id());
     if let Err(failure) = pass.save_status().await {
-        // Undo the claim in memory, so that a later status update cannot write it without holding the adoption lock.
+        // Clear the unsaved keyspace id. Otherwise a later status update would save it, and so claim the
+        // keyspace without holding the adoption lock.
         pass.resource.status.keyspace_id = None;
         return Err(failure);
     }
     Ok(described)
 }
 
-/// Resolves a reference to a keyspace that the namespace may read. For a resource, also returns its keyspace's id.
+/// Returns the name of the keyspace that `reference` points to, if this namespace may read it. If `reference`
+/// names a `Keyspace` resource, also returns the keyspace's id.
 async fn resolve(pass: &Pass<'_>, reference: &Reference) -> Result<(String, Option<String>)> {
     let (keyspace, id) = match &reference.name {
         Some(name) => {
@@ -164,7 +167,8 @@ async fn resolve(pass: &Pass<'_>, reference: &Reference) -> Result<(String, Opti
     Ok((keyspace, id))
 }
 
-/// Builds the command. Tenants' values are always joined to their flag, so that none can become a flag itself.
+/// Builds the `pontoon` command that fills the keyspace from `source`. Values from the resource's spec are
+/// always passed as `--flag=value`, so that a tenant cannot inject a flag.
 async fn invocation(pass: &Pass<'_>, source: &Source) -> Result<Invocation> {
     let mut invocation = match source {
         Source::Clone(reference) => clone(pass, reference).await?,
@@ -197,8 +201,8 @@ async fn clone(pass: &Pass<'_>, reference: &Reference) -> Result<Invocation> {
     Ok(Invocation { args, ..Invocation::default() })
 }
 
-/// Builds the restore command. Only the cluster's own backup is accepted, because a backup holds aliases and
-/// revocations, which affect other tenants.
+/// Builds the restore command. It always reads the cluster's own backup. A tenant must not supply another,
+/// because a backup holds keyspace aliases and certificate revocations, which affect other tenants.
 async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
     let config = &pass.shared.config;
     let (original, _) = resolve(pass, &backup.of).await?;
@@ -229,7 +233,8 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
             .data
             .unwrap_or_default();
     }
-    // The controller connects from its own pod. Without this check, a tenant could copy any etcd that only a NetworkPolicy protects.
+    // Require a client certificate for the source etcd. The import connects from the controller's pod, so a
+    // tenant could otherwise copy any etcd that only a NetworkPolicy protects.
     let has_certificate = TLS_FILES.iter().all(|file| data.contains_key(*file))
         && etcd.endpoints.iter().all(|url| url.starts_with("https://"));
     if !has_certificate && !pass.shared.config.import_without_certificate.iter().any(|it| it == namespace) {
@@ -239,8 +244,8 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
              namespace to the chart's operator.importWithoutCertificate",
         ));
     }
-    // Do not watch the etcd for late writes: clients get their credentials only when the import has ended, so that
-    // would prolong their outage.
+    // `--watch-for=0s` skips watching the source etcd for writes after the cut-over. Clients get their
+    // credentials only when the import has ended, so watching would prolong their outage.
     let args = ["keyspace", "import", &pass.keyspace, "--closed", "--watch-for=0s"].map(str::to_owned).into();
     let mut invocation = Invocation { args, ..Invocation::default() };
     let args = &mut invocation.args;

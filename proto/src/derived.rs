@@ -1,4 +1,5 @@
-//! `Eq` and `Hash` for messages that have them in released versions. prost derives neither for a message with a repeated message field.
+//! Implements `Eq` and `Hash` for the generated message types that have these traits in released versions.
+//! prost derives neither trait for a message with a repeated message field.
 
 use std::hash::{Hash, Hasher};
 

@@ -30,7 +30,7 @@ pub mod keyspace {
 
 /// The protocol between stores, `pontoon.peer.v1` (`proto/pontoon/peer/v1/peer.proto`).
 pub mod peer {
-    /// Version 1.
+    /// Version 1 of the protocol between stores.
     pub mod v1 {
         #![allow(missing_docs, unreachable_pub, unused_qualifications, elided_lifetimes_in_paths)]
         #![allow(clippy::all)]

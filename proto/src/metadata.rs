@@ -19,7 +19,7 @@ pub const OUTCOME: &str = "pontoon-outcome";
 /// gRPC's standard retry pushback: the delay before a retry, in milliseconds.
 pub const RETRY_AFTER: &str = "grpc-retry-pushback-ms";
 
-/// In a failed prerequisite's error: the id of the log's last entry.
+/// In the error of a log append whose prerequisite failed: the id of the log's last entry.
 pub const LAST_ENTRY_ID: &str = "pontoon-last-eid";
 
 /// Between stores: the request's hop count, which prevents forwarding loops between stores that disagree.
@@ -28,14 +28,16 @@ pub const FORWARDED: &str = "pontoon-forwarded";
 /// Between stores: the request is only for the keyspace's leader. Any other store rejects it.
 pub const AS_LEADER: &str = "pontoon-as-leader";
 
-/// Between stores: the address that the client of a request used.
+/// In a request that one store forwards to another: the address that the client dialled.
 pub const DIALLED: &str = "pontoon-dialled";
 
-/// Between stores: the client's certificate user, signed by the forwarding store.
+/// In a request that one store forwards to another: the etcd user named by the client's certificate, signed
+/// by the forwarding store.
 pub const VOUCHED: &str = "pontoon-vouched";
 
-/// With `Maintenance.Snapshot`: the format, [`SNAPSHOT_FORMAT_ETCD`] or [`SNAPSHOT_FORMAT_PONTOON`]. Without it, clients
-/// that name the keyspace by [`KEYSPACE`] get the latter.
+/// In a `Maintenance.Snapshot` request: the snapshot's format, [`SNAPSHOT_FORMAT_ETCD`] or
+/// [`SNAPSHOT_FORMAT_PONTOON`]. The default is Pontoon's format if the request has the [`KEYSPACE`] key, and
+/// etcd's otherwise.
 pub const SNAPSHOT_FORMAT: &str = "pontoon-snapshot-format";
 
 /// The format of an etcd database file.
@@ -44,8 +46,9 @@ pub const SNAPSHOT_FORMAT_ETCD: &str = "etcd";
 /// The format that Pontoon's stores send to each other.
 pub const SNAPSHOT_FORMAT_PONTOON: &str = "pontoon";
 
-/// Between stores: the calling operator, signed by the forwarding store.
+/// In a request that one store forwards to another: the admin API user (operator) that sent it, signed by the
+/// forwarding store.
 pub const OPERATOR: &str = "pontoon-operator";
 
-/// With `Keyspaces.CreateMany`: a keyspace may want more replicas than the cluster has stores.
+/// In a `Keyspaces.CreateMany` request: allows keyspaces whose replica count exceeds the cluster's number of stores.
 pub const ALLOW_FEWER_STORES: &str = "pontoon-allow-fewer-stores";

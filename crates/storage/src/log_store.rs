@@ -182,8 +182,8 @@ impl LogStore {
     /// Queues a batch for the writer thread, or fails it immediately if that thread has exited.
     fn enqueue(&self, mut state: MutexGuard<'_, State>, pending: Pending) {
         if state.writer_gone {
-            // The writer thread has exited, so no earlier batch's `done` callback is outstanding. Calling
-            // this batch's callback here preserves their order.
+            // Callbacks must run in submission order. Calling this one here keeps that order, because the
+            // writer thread called all earlier ones before it exited.
             drop(state);
             (pending.done)(Err(closed_error()));
         } else {
@@ -491,9 +491,9 @@ impl Encoded {
     fn of(batch: &Batch) -> Self {
         let mut slots = Vec::with_capacity(batch.groups.len());
         let mut broken = None;
-        // Encode into the scratch buffer, then copy. The result stays cached for readers, so it should have
-        // no spare capacity, and writing to recently used memory is much faster than writing to a fresh
-        // allocation.
+        // Encode into the reused scratch buffer, then copy the result to an allocation of exactly its size.
+        // The copy stays cached for readers, so it should have no spare capacity. Encoding into recently used
+        // memory is also much faster than into a fresh allocation.
         let bytes = SCRATCH.with_borrow_mut(|scratch| {
             scratch.clear();
             codec::encode_batch_begin(scratch);

@@ -185,8 +185,8 @@ impl StoreRecords {
         let mut refused = None;
         let scanned = scan::run(&files, &marker, |found| {
             let damaged = gathered.add(&found).err();
-            // Keep reading after an error that would fail recovery, so that the offline checker can name the
-            // violated property.
+            // Remember the first error that would fail recovery, but keep reading the journal, so that the
+            // offline checker can name the violated safety property.
             if refused.is_none() {
                 refused = replay.apply(found).err().or(damaged);
             }
@@ -409,7 +409,8 @@ fn insert(history: &mut Vec<Recorded>, as_of: u64, event: Event) {
 /// Builds the group state that the metadata in sled describes. Its entries come from sled or, if no
 /// checkpoint has moved them yet, from the journal.
 fn base(meta: &Meta, cold: Vec<(LogIndex, EntryMark)>, history: &[Recorded]) -> Base {
-    // `Replay::load_cold` has checked this length against the size of the store, so it is safe to allocate.
+    // Allocating for this many entries is safe, because `Replay::load_cold` has checked the log's length
+    // against the size of the store.
     let len = meta.last_index.0.saturating_sub(meta.snapshot.index.0) as usize;
     let mut entries = vec![None; len];
     let mut set = |index: LogIndex, mark: &EntryMark| {

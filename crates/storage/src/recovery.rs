@@ -164,8 +164,8 @@ fn finish(
     // If the previous process was killed, the replayed records may be only in the page cache.
     scanned.active.file.sync().map_err(OpenError::io("sync", &name))?;
     if !marker.cold_has_digest {
-        // Upgrade from format 1: write the digest of sled's contents before the new `MARKER` file claims that
-        // it exists.
+        // Upgrade from format 1, in which sled has no digest of its contents. Make the digest durable first,
+        // because the new `MARKER` file will require it.
         let path = || tier.place.name(marker.cold_generation);
         let reason = |e: std::io::Error| OpenError::Cold { path: path(), reason: e.to_string() };
         tier.apply(Changes::default()).map_err(reason)?;
@@ -237,8 +237,8 @@ fn finish(
         pending_bytes: 0,
         next_batch: scanned.next_batch,
         durable: last_batch,
-        // Count all segments over the journal's size limit as retained for lagging followers. Such segments
-        // do not trigger write throttling while checkpoints free them.
+        // The journal may be over its size limit at start-up. Count the excess segments as retained for
+        // lagging followers, so that writes are not throttled while checkpoints free those segments.
         kept_segments: segments.len().saturating_sub(options.live_segments_max),
         segments,
         spares: scanned.spares.into(),
@@ -319,7 +319,8 @@ fn create(
     let journal = random();
     let mut changes = Changes::default();
     changes.put(cold::journal_key(), cold::encode_number(journal));
-    // An interrupted earlier attempt to create the store may have left its own journal id in sled.
+    // An interrupted earlier attempt to create the store may have left a journal id in sled. Include it in
+    // the digest of sled's contents, so that the digest stays correct when the id is overwritten.
     let mut contents = Contents::default();
     if let Some(old) = cold.get(&cold::journal_key()).map_err(reason)? {
         contents.add(&cold::journal_key(), &old);

@@ -46,8 +46,8 @@ impl AtomicSpace {
         self.0.store(space as u8, Relaxed);
     }
 
-    /// Degrades the free-space status to `Low`, unless it is already worse, after a write was prevented by a
-    /// lack of space.
+    /// Sets the free-space status to `Low`, unless it is already worse. Called when a write was prevented by
+    /// a lack of space.
     pub(crate) fn at_best_low(&self) {
         self.0.fetch_max(Space::Low as u8, Relaxed);
     }

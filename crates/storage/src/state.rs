@@ -88,8 +88,8 @@ impl LiveSegment {
 #[derive(Debug)]
 pub(crate) struct SpareError {
     pub(crate) what: String,
-    /// Whether the journal's writer was blocked on this segment, so that the preallocation was allowed to use
-    /// the disk space that is normally kept free.
+    /// Whether the journal's writer was waiting for the segment that could not be preallocated. Such an
+    /// attempt may also use the disk space that is normally kept free.
     pub(crate) urgent: bool,
 }
 
@@ -359,9 +359,10 @@ impl State {
         self.segments.len().saturating_sub(options.live_segments_max + self.kept_segments)
     }
 
-    /// Returns the bytes of entries that active groups still need from the oldest segment, which holds
-    /// `batches`. Stops counting at `enough`. Idle groups, which have no newer entries, do not count: their
-    /// entries will not be compacted soon, so they should move to sled.
+    /// Returns the bytes of active groups' entries in the oldest journal segment, which holds the write
+    /// batches `batches`. Stops counting at `enough`. A group is active if it also has newer entries. Idle
+    /// groups do not count: their entries will not be compacted soon, so a checkpoint should move them to
+    /// sled.
     pub(crate) fn needed_bytes(&self, batches: &Range<u64>, enough: usize) -> usize {
         let mut bytes = 0;
         for group in self.groups.values() {

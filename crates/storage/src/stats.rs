@@ -77,8 +77,8 @@ pub(crate) struct Counters {
     pub(crate) last_sync_micros: AtomicU64,
     pub(crate) sync_micros_max: AtomicU64,
     pub(crate) sync_times: Histogram,
-    /// Start time of the current group commit in microseconds since the store was opened, plus one. 0 if none
-    /// is in flight.
+    /// Start time of the current group commit, in microseconds since the store was opened. One is added, so
+    /// that 0 can mean that no group commit is in flight.
     pub(crate) round_began: AtomicU64,
 }
 

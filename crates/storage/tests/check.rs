@@ -62,7 +62,8 @@ fn history(store: u64) -> Vec<GroupWrite> {
         GroupWrite { commit: commit(7), ..write(G) },
         GroupWrite { entries: vec![configuration_entry(8, 2, 4)], ..write(G) },
         GroupWrite { commit: commit(8), ..write(G) },
-        // In term 3, store 3 led, and appended entry 9, which the leader of term 4 received.
+        // The writes of term 3 are omitted. Store 3 led that term and appended entry 9, which the leader of
+        // term 4 received.
         GroupWrite { hard_state: state(4, 1), ..write(G) },
         GroupWrite { entries: entries(last), leads: leads(4, 1), ..write(G) },
         GroupWrite { commit: commit(9), ..write(G) },
@@ -129,7 +130,8 @@ fn replace(body: &mut Vec<u8>, from: &[u8], to: &[u8]) {
     body.splice(at..at + from.len(), to.iter().copied());
 }
 
-/// Sets `flag` for the batch's first group and inserts the field's `bytes` before the other fields.
+/// Adds an optional field to the first group of an encoded write batch: sets the field's `flag`, and inserts
+/// its `bytes` before the group's other fields.
 fn add_field(body: &mut Vec<u8>, flag: u8, bytes: &[u8]) {
     assert_eq!(body[FLAGS_AT] & flag, 0);
     body[FLAGS_AT] |= flag;
@@ -159,7 +161,8 @@ fn entry_bytes(entry: &Entry, term: u64, data: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Changes the term or the data of the history's entry at `index` and `term`.
+/// In the record `body`, replaces the entry at `index` and `term` with one that has `new_term` and, if given,
+/// `new_data`.
 fn change_entry(body: &mut Vec<u8>, index: u64, term: u64, new_term: u64, new_data: Option<&[u8]>) {
     let good = entry(G, index, term, 20);
     let Payload::Command(data) = &good.payload else { unreachable!("a command") };
@@ -251,11 +254,12 @@ fn two_leaders_in_a_term() {
 #[test]
 fn a_term_that_begins_twice() {
     let corrupt = |disks: &[MemoryDisk; 3]| {
-        // Store 3 has entry 9 as the first of term 4, not of term 3, and has committed less.
+        // Change entry 9 on store 3 from term 3 to term 4, so that term 4 starts one index earlier there.
+        // Also lower that store's commit index to 8.
         rewrite(&disks[2], ENTRIES_9, |body| change_entry(body, 9, 3, 4, None));
         rewrite(&disks[2], COMMIT_9, |body| replace(body, &9u64.to_le_bytes(), &8u64.to_le_bytes()));
     };
-    // The violation is reported against both stores that have the entries of term 4 from its real leader.
+    // The checker reports one violation each for stores 1 and 2, on which term 4 starts at index 10.
     let disks = good_cluster();
     corrupt(&disks);
     let found = check_recovery(&disks).violations;
@@ -334,7 +338,7 @@ fn two_entries_that_are_committed_at_one_index() {
     let corrupt = |disks: &[MemoryDisk; 3]| {
         rewrite(&disks[2], ENTRIES_9, |body| change_entry(body, 9, 3, 2, None));
     };
-    // The violation is reported against stores 1 and 2, which committed a different entry 9 from store 3.
+    // The checker reports one violation each for stores 1 and 2, whose committed entry 9 differs from that of store 3.
     let disks = good_cluster();
     corrupt(&disks);
     let found = check_recovery(&disks).violations;
@@ -371,8 +375,8 @@ fn configurations_that_do_not_follow() {
 /// entry, so the checker reports a violation for each.
 #[test]
 fn a_configuration_that_jumps() {
-    // Use fresh disks: a leftover file from another store, such as a spare segment, would not match these
-    // histories.
+    // Write the modified histories to fresh disks. A file left over from the healthy cluster, such as a
+    // preallocated segment, would not match them.
     let disks = [1, 2, 3].map(|store| {
         let jump = Configuration::of_voters([replica(1), replica(5), replica(6)]);
         let jump = Entry { payload: Payload::Configuration(jump), ..entry(G, 8, 2, 0) };

@@ -97,9 +97,9 @@ fn entries_per_round() -> u64 {
     std::env::var("PONTOON_SPACE_ENTRIES").map_or(20_000, |n| n.parse().unwrap())
 }
 
-/// After a long log in sled is compacted, the store must reopen however far the checkpoints have got. If the
-/// entries were deleted while the group's metadata in sled still listed them, recovery would reject the log's
-/// length as impossible.
+/// After a long log that was moved to sled is compacted, the store must be able to reopen after any
+/// checkpoint. If a checkpoint deleted the entries while the group's metadata in sled still listed them,
+/// recovery would reject the log's length as impossible.
 #[test]
 fn a_long_log_that_was_compacted_opens_again_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
@@ -191,8 +191,8 @@ fn a_backlog_is_kept_in_the_journal_and_idle_groups_are_moved() {
 }
 
 /// A lagging follower catches up group by group, so the live data in each journal segment shrinks gradually.
-/// Checkpoints must not copy the last quarter of each segment to sled just before it is compacted: for a 1
-/// GiB backlog, that uses as much of the disk as all other work together.
+/// Checkpoints must not copy a segment's last quarter of live data to sled, because it is about to be
+/// compacted. For a 1 GiB backlog, that copying would cause as much disk I/O as all other work together.
 #[test]
 fn a_shrinking_backlog_is_not_checkpointed() {
     const GROUPS: u64 = 16;
@@ -286,8 +286,8 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
         compact_to(&store, 1, first - 1 - 10);
         sizes.push(disk_bytes(dir.path()) >> 20);
     }
-    // Later checkpoints delete the compacted entries and rewrite sled. Its file is then within the space
-    // amplification limit plus `cold_slack_bytes`.
+    // Later checkpoints delete the compacted entries and rewrite the sled database. Its file must then be no
+    // larger than a fixed multiple of its live data, plus the tolerated waste (`cold_slack_bytes`).
     let given_back = |stats: &pontoon_storage::Stats| {
         stats.cold_rewrites > 0
             && stats.cold_live_bytes <= 4 << 20
@@ -336,7 +336,8 @@ fn a_rewrite_keeps_everything_and_readers_do_not_notice() {
         let writer = scope.spawn(|| {
             let began = std::time::Instant::now();
             let mut n = 0;
-            // The checkpoint thread decides when to rewrite, so keep writing until it has done so several times.
+            // The checkpoint thread decides when to rewrite the sled database, so keep writing until it has
+            // done so several times.
             while n < 300 || store.stats().cold_rewrites <= 3 {
                 assert!(began.elapsed() < std::time::Duration::from_secs(60), "{:?}", store.stats());
                 put(&store, vec![append(1, n * 8 + 1, 8, 1, 500)]).unwrap();

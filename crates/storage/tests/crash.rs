@@ -46,7 +46,8 @@ fn batch(model: &mut Model, n: u64) -> Vec<pontoon_storage::GroupWrite> {
 /// In every other test round, sled is rewritten after each checkpoint.
 fn options(round: u64) -> Options {
     let mut options = if round.is_multiple_of(2) { small() } else { small_sled() };
-    // Every third test round also keeps journal segments with much live data instead of checkpointing them.
+    // In every third test round, the journal may also retain up to eight extra segments whose entries are
+    // still needed, instead of checkpointing them.
     options.kept_segments_max = if round.is_multiple_of(3) { 8 } else { 0 };
     options
 }
@@ -95,7 +96,8 @@ impl tracing::Subscriber for KillAt {
         if self.micros == 0 {
             kill_self();
         }
-        // Delay killing the process, so that the thread that logged the message dies during its next steps.
+        // Kill the process from another thread after a short delay, so that the thread that logged the
+        // message is interrupted in the steps that follow it.
         let wait = Duration::from_micros(self.micros);
         thread::spawn(move || {
             thread::sleep(wait);
@@ -222,8 +224,8 @@ fn survives_kills_at_random_and_chosen_points() {
     eprintln!("{rounds} kills, {last} batches, {torn} torn tails; on purpose: {reached:?}");
     assert!(last > 100, "only {last} batches in {rounds} rounds");
     if rounds >= 24 {
-        // The two crash points within a sled rewrite may be missed: sled is large enough for a rewrite in
-        // only half of the test rounds.
+        // Allow two crash points to be missed. They are inside a rewrite of the sled database, which happens
+        // in only half of the test rounds.
         assert!(reached.len() >= CRASH_POINTS.len() - 2, "{reached:?}");
     }
 }

@@ -14,8 +14,8 @@ fn one_segment() -> Options {
     options
 }
 
-/// Calls `killed_after` with successive seeds and returns the first usable result. For up to 100 batches, a
-/// result is usable only if the whole workload fits in the first journal segment.
+/// Calls `killed_after` with successive seeds until the last batch lands in the first journal segment, and
+/// returns that result. With more than 100 batches, the first seed is always used.
 fn killed(batches: u64, options: &Options) -> (MemoryDisk, MemoryDisk, Vec<Model>) {
     (11..)
         .map(|seed| killed_after(batches, options, seed))
@@ -37,8 +37,8 @@ fn killed_after(batches: u64, options: &Options, seed: u64) -> (MemoryDisk, Memo
         models.push(model.clone());
         put(&store, batch).unwrap();
     }
-    // Wait until the next segment is preallocated. Before that, no other file proves that the newest segment
-    // should exist.
+    // Wait until the next segment is preallocated. Recovery can detect the loss of the newest segment only if
+    // that later file exists.
     while store.stats().spare_segments == 0 {
         std::thread::sleep(std::time::Duration::from_millis(1));
     }

@@ -249,8 +249,8 @@ fn a_disk_that_fills_at_any_point_loses_nothing() {
         }
         *outcomes.entry(outcome).or_insert(0) += 1;
         disk.set_capacity(None);
-        // The store takes up to a second to notice that disk space is free again, so wait for that only in
-        // some iterations.
+        // The store takes up to a second to notice that disk space is free again. To keep the test fast,
+        // check that only in every fourth iteration.
         if store.failed().is_none() && n % 4 == 0 {
             until("free space again", || store.space() == Space::Enough);
         }

@@ -170,9 +170,9 @@ fn repeated_power_failures(seed: u64, lives: u64) -> u64 {
     models.len() as u64
 }
 
-/// A checkpoint with nothing to copy must still wait for the batch that compacted the last live entry of its
-/// segment. If a crash loses that batch after the segment is freed, the entry is neither in the journal nor
-/// in sled. `crash.rs` hits this case only about once in 400 kills.
+/// A checkpoint must not free a journal segment until the batch that removed the segment's last live entry is
+/// durable, even if there is nothing to copy. If a crash lost that batch, the entry would be needed again,
+/// but would be neither in the journal nor in sled. `crash.rs` hits this case only about once in 400 kills.
 #[test]
 fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     let disk = MemoryDisk::recording();
@@ -180,7 +180,8 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     options.live_segments_max = 2;
     options.kept_segments_max = 0;
     let (store, _) = open_memory(&disk, options.clone()).unwrap();
-    // Each filler entry takes up a segment, and the next filler compacts it away.
+    // `filler(n)` appends an entry that is large enough to need a new journal segment, and compacts the
+    // previous filler entry.
     let filler = |n: u64| GroupWrite { compact: (n > 1).then(|| meta(n - 1, 1)), ..append(1, n, 1, 1, 9000) };
     put(&store, vec![create(1), create(6), append(6, 1, 1, 1, 10), filler(1)]).unwrap();
     put(&store, vec![append(6, 2, 1, 1, 10), filler(2)]).unwrap();

@@ -218,7 +218,8 @@ fn a_hard_state_that_is_older_than_the_log_is_named() {
     dir.cold[2].1 = format::cold_meta(0, (2, None), (4, 2), (6, 3));
     let error = refused(&dir, &["group 2", "the log is of term 3, the hard state only of 2"]);
     assert_named!(error, OpenError::Group { group: 2, .. });
-    // A decreasing term, a changed vote, a truncated committed entry, and an unknown group.
+    // Each case is a journal that violates one log invariant: a decreasing term, a changed vote, a truncated
+    // committed entry, or a write to an unknown group.
     let voted = |term, store| Group { id: 1, hard_state: Some((term, Some((store, 1)))), ..Group::default() };
     let cut = Group { commit: Some(4), ..more(4, &[1]) };
     let cases = [
@@ -278,7 +279,7 @@ fn files_of_another_store_are_named() {
     let mut dir = Dir::good();
     dir.files.push(("journal-00000009.seg", format::segment(1, JOURNAL, 2, &dir.records[1])));
     assert_named!(refused(&dir, &["segment 2", "segment ids are unique"]), OpenError::Damaged { .. });
-    // The header belongs to another store. `initialize` rejects it; see also the contract tests.
+    // `initialize` must reject a header with another store's id than the directory has. See also `contract.rs`.
     let (store, _) = open_memory(&Dir::good().disk(), options()).unwrap();
     let other = pontoon_storage::Header { cluster: 1, store: StoreId(3), ..Default::default() };
     let refused = store.initialize(other).unwrap_err().to_string();
@@ -300,7 +301,8 @@ fn a_newer_format_is_named() {
     assert_named!(error, OpenError::NewerFormat { found: 2, known: 1, .. });
 }
 
-/// sled's own checks detect none of these losses, because every remaining record is valid.
+/// Recovery must detect checkpointed keys that are missing or outdated. sled's own checks cannot, because
+/// every remaining record is valid.
 #[test]
 fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
     let with_sum_of = |all: &Pairs, kept: Pairs| {
@@ -313,7 +315,7 @@ fn a_cold_tier_that_lost_something_in_its_middle_is_named() {
     let dir = with_sum_of(&all, all[..2].to_vec());
     let error = refused(&dir, &["COLD", "2 keys", "5 keys", "lost or corrupted"]);
     assert_named!(error, OpenError::ColdIncomplete { found_keys: 2, expected_keys: 5, .. });
-    // The metadata rolled back to an older hard state, which would let the replica vote twice.
+    // A group's checkpointed metadata has reverted to an older hard state, which would let the replica vote twice.
     let mut old = all.clone();
     old[2].1 = format::cold_meta(0, (3, Some((9, 1))), (4, 2), (6, 3));
     assert_named!(refused(&with_sum_of(&all, old), &["lost or corrupted"]), OpenError::ColdIncomplete { .. });
@@ -337,7 +339,8 @@ fn an_implausible_length_is_rejected_before_allocating() {
     dir.cold[2].1 = format::cold_meta(0, (3, None), (4, 2), (1 << 60, 3));
     let error = refused(&dir, &["group 2", "can hold at most"]);
     assert_named!(error, OpenError::Group { group: 2, .. });
-    // An entry count, an entry length and a note length that each exceed the size of the record.
+    // Three corrupt records, each of which claims more data than it holds: in its entry count, in an entry's
+    // length, and in the length of a note (a small metadata record).
     let count =
         [&[0, 1][..], &1u64.to_le_bytes(), &[0x10], &4u64.to_le_bytes(), &u32::MAX.to_le_bytes()].concat();
     let mut long = format::batch(&[more(4, &[1])]);

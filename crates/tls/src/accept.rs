@@ -30,7 +30,8 @@ use crate::trust::{BoundCredential, Verifier};
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// The most concurrent TLS handshakes of one listener. Further connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 1024;
-/// A handshake counts against [`HANDSHAKES_MAX`] for at most this long, so that silent clients cannot stall the listener.
+/// A TLS handshake counts against the concurrency limit [`HANDSHAKES_MAX`] for at most this long, so that
+/// silent clients cannot stall the listener.
 const HANDSHAKE_COUNTED_MAX: Duration = Duration::from_secs(1);
 /// The timeout for a connected client to send the HTTP/2 preface or its first HTTP/1 request header.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,7 +81,8 @@ pub struct ClientStream {
     preface: Option<PrefaceTimeout>,
     /// Fires when the client's certificate expires, which ends the connection and all its streams.
     expiry: Option<Pin<Box<Sleep>>>,
-    /// Fires when the client's certificate is revoked. Closing the connection makes the client reconnect with its renewed files.
+    /// Fires when the client's certificate is revoked. The connection is then closed, so that the client
+    /// reconnects with its renewed certificate.
     revocation: Option<oneshot::Receiver<()>>,
     is_revoked: bool,
     slot: ConnectionSlot,

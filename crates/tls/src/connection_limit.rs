@@ -14,8 +14,9 @@ use crate::eviction::{Candidates, Eviction, EvictionHandle};
 /// The time that a new connection waits for an evicted one to close.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A connection limit, shared by one or more listeners. A connection over the limit is closed at once, so that its client
-/// can try another server. In the kernel's accept queue it would look like a working connection.
+/// A connection limit, shared by one or more listeners. A connection over the limit is closed at once, so
+/// that its client can try another server. If it were left in the kernel's accept queue, the client would
+/// take it for a working connection.
 #[derive(Debug)]
 pub struct ConnectionLimit {
     max: usize,

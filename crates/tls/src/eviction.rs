@@ -13,8 +13,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::sync::oneshot;
 
-/// The eviction order among the connections from one client address: whether the connection has sent a
-/// request, then its arrival number.
+/// A connection's sort key among those from one client address: whether it has sent a request, and its
+/// arrival number. The lowest is evicted first.
 type Rank = (bool, u64);
 
 /// The connections that may be evicted.
@@ -24,7 +24,8 @@ pub(crate) struct Candidates(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     by_source: BTreeMap<u64, BTreeMap<Rank, oneshot::Sender<()>>>,
-    /// For each client address in `by_source`: its number of evictable connections, and the address.
+    /// One `(number of evictable connections, client address)` pair for each address in `by_source`. The last
+    /// pair is the address to evict from.
     counts: BTreeSet<(usize, u64)>,
     arrivals: u64,
 }
@@ -121,7 +122,7 @@ impl EvictionHandle {
 }
 
 /// The receiver for the signal that a connection has been evicted and must close. The connection holds it,
-/// while the server holds the matching [`EvictionHandle`] handle.
+/// while the server holds the matching [`EvictionHandle`].
 #[derive(Debug)]
 pub(crate) struct Eviction {
     pub(crate) eviction_handle: Arc<EvictionHandle>,

@@ -174,7 +174,7 @@ fn server_config(
         }
     };
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
-    // HTTP/1.1 has the lower preference. It is for requests other than gRPC, on listeners that serve them.
+    // Offer HTTP/2 first in ALPN. HTTP/1.1 is for requests other than gRPC, on listeners that serve them.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Loaded { config: Arc::new(config), verifier, leaf, valid, authority_keys, authority_valid })
 }

@@ -21,7 +21,9 @@ use tokio::sync::{oneshot, watch};
 use crate::files::provider;
 use crate::summary::{Sha256, Summary};
 
-/// Bounds on the work for one unauthenticated handshake: intermediate certificates that are considered, and CAs that are tried.
+/// Limits on the work that an unauthenticated client can cause in one TLS handshake: the number of its
+/// intermediate certificates that are considered (`INTERMEDIATES_MAX`), and the number of CAs that are tried
+/// (`CANDIDATES_MAX`).
 const INTERMEDIATES_MAX: usize = 3;
 const CANDIDATES_MAX: usize = 8;
 

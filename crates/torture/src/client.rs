@@ -72,7 +72,7 @@ pub(crate) fn classify(status: &Status) -> CallError {
         return CallError::NotSent(text);
     }
     match status.code() {
-        // A server returns these codes before it executes anything.
+        // A server returns these status codes only before it executes a request, so the request had no effect.
         Code::InvalidArgument
         | Code::NotFound
         | Code::FailedPrecondition

@@ -66,8 +66,8 @@ pub(crate) struct Cluster {
     pub(crate) stores: Vec<Store>,
 }
 
-/// Executes the program, and returns only if that fails. The kernel kills the program when the thread that spawned this
-/// process ends.
+/// Replaces this process with the program in `child`, and returns only if that fails. The kernel kills the
+/// program when the thread that spawned this process ends.
 pub(crate) fn become_child(child: &ChildArguments) -> std::io::Error {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return error.into();

@@ -78,7 +78,7 @@ impl Engine {
         Ok(())
     }
 
-    /// `docker VERB`, for one container: `kill`, `start`, `restart`, `pause`, `unpause`.
+    /// Runs `docker VERB` on one container. `verb` is `kill`, `start`, `restart`, `pause` or `unpause`.
     pub(crate) async fn control(&self, verb: &str, number: usize) -> anyhow::Result<()> {
         docker(&[verb, &self.named(number)]).await.map(drop)
     }

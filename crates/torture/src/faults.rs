@@ -16,7 +16,8 @@ pub(crate) struct FaultLog {
     pub(crate) stops: u32,
     /// The number of resource exhaustion faults.
     pub(crate) losses: u32,
-    /// The timeline for the summary of a failed run, in seconds from the origin of the history.
+    /// One line per event, printed in the summary of a failed run. Times are in seconds since the start of
+    /// the clients' history.
     pub(crate) lines: Vec<String>,
     /// Stores that exited without being killed.
     pub(crate) deaths: Vec<String>,
@@ -43,7 +44,8 @@ pub(crate) async fn inject(
     let start = Instant::now();
     let mut due = every;
     while !faults.is_empty() && due < length {
-        // The order of random choices does not depend on timing, so the seed determines the schedule.
+        // Make all random choices for this fault up front, independently of timing, so that the seed alone
+        // determines the schedule.
         let index = random.below(STORES);
         let fault = faults[random.below(faults.len())];
         let kill_pause = random.millis(700, 1_300);

@@ -34,8 +34,7 @@ const STREAM_PAUSE: Duration = Duration::from_millis(500);
 const CONNECT_PAUSE: Duration = Duration::from_millis(10);
 /// The time after which a client's pings detect a stopped store.
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The value of `stopped`, the index of the store that is suspended with SIGSTOP, while there is no such
-/// store.
+/// A sentinel store index, which means that no store is suspended with SIGSTOP.
 const NO_STORE: usize = usize::MAX;
 /// The longest time that an abandoned lease may outlive its TTL. It lives longer because a new leader
 /// restarts the TTL.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// SplitMix64: small, and the same stream in every version.
+/// The SplitMix64 generator. It is small, and a seed yields the same numbers in every version of this program.
 #[derive(Clone, Debug)]
 pub(crate) struct SplitMix64(u64);
 

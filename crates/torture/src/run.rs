@@ -120,7 +120,8 @@ pub(super) async fn phase(
     summary(&results, &faults, plan);
     records.extend(results.records);
     let mut findings = verify(&cluster.addresses(), plan, records).await?;
-    // Save the history first, because the checker is slowest when there is a violation.
+    // Save the history before checking it. The linearizability checker is slowest on a history with a
+    // violation, which is when the file is needed.
     write_file(&cluster.dir().join(HISTORY), records)?;
     check_history(records, &mut findings);
     findings.violations.extend(faults.deaths.iter().cloned());

@@ -26,8 +26,8 @@ const CREATE_BATCH: usize = 500;
 const CONCURRENT_WRITES: usize = 64;
 /// Clients that saturate one keyspace.
 const SATURATING_CLIENTS: usize = 64;
-/// The number of saturation rounds, of which the median is reported. One round is not enough, because a
-/// single disk stall determines its p99.
+/// The number of rounds that measure the quiet keyspace's p99 while another keyspace is saturated. The median
+/// is reported, because a single disk stall can determine one round's p99.
 const SATURATION_ROUNDS: usize = 5;
 /// The interval between writes to the quiet keyspace.
 const QUIET_EVERY: Duration = Duration::from_millis(20);
@@ -347,7 +347,7 @@ fn ran(cluster: &Cluster, store: usize) -> anyhow::Result<HashMap<String, u64>> 
     Ok(threads)
 }
 
-/// The anonymous memory of the largest store, in MiB.
+/// Returns the highest anonymous memory use (`RssAnon`) among the stores, in MiB.
 fn memory(cluster: &Cluster) -> anyhow::Result<f64> {
     let mut most = 0.0_f64;
     for store in 0..STORES {

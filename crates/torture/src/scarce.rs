@@ -26,9 +26,10 @@ const OPEN_FILES_MAX: &str = "512";
 /// The free space that the full-disk fault leaves: less than a store's reserve, and more than the store
 /// writes before it notices.
 const FULL_DISK_FREE_BYTES: u64 = 40 << 20;
-/// More connections than a store accepts under the file limit `OPEN_FILES_MAX`.
+/// The number of idle connections that exhaust a store's connection slots. It exceeds what a store accepts
+/// under the file limit `OPEN_FILES_MAX`.
 const IDLE_CONNECTIONS: usize = 300;
-/// An arbitrary user and group id for stores that root starts.
+/// The arbitrary unprivileged user and group id under which the stores run if this program runs as root.
 const USER: u32 = 65_531;
 
 /// The state of the reader of a store's standard error.
@@ -81,7 +82,8 @@ impl ResourceFaults {
     pub(crate) fn prepare(cluster: &mut Cluster, faults: &[Fault]) -> anyhow::Result<Self> {
         cluster.through = ["prlimit", &format!("--nofile={OPEN_FILES_MAX}")].map(str::to_owned).to_vec();
         if is_root() {
-            // Changing the user clears the parent-death signal, so it is set again.
+            // Changing the user clears the signal that kills a store when this program dies, so `--pdeathsig`
+            // sets it again.
             let become_user =
                 format!("setpriv --reuid={USER} --regid={USER} --clear-groups --pdeathsig KILL --");
             cluster.through.extend(become_user.split(' ').map(str::to_owned));
@@ -201,7 +203,8 @@ impl ResourceFaults {
         Ok(())
     }
 
-    /// Lowers a soft limit to 1, so that the store keeps its resources and gets no new ones.
+    /// Lowers one of a store's soft resource limits (rlimits) to 1. The store keeps the files or threads that
+    /// it has, but cannot get new ones.
     async fn limit(
         &mut self,
         cluster: &Cluster,
@@ -229,7 +232,8 @@ impl ResourceFaults {
     }
 }
 
-/// Changes a limit as the store's own user, because root may lack the capability to change another user's.
+/// Changes a resource limit of a store's process. `prlimit` runs as the store's own user, because root may
+/// lack the capability to change the limits of another user's process.
 async fn prlimit(process: u32, limit: &str) -> anyhow::Result<()> {
     let mut command = Command::new("prlimit");
     command.arg(format!("--pid={process}")).arg(limit);

@@ -127,7 +127,8 @@ async fn settled(connections: &mut [Connection], keyspace: Option<&str>) -> anyh
     Ok(None)
 }
 
-/// Records a store's value of every key in the history as a read.
+/// For every key in the history, adds a read to the history that returns the key's value in `content`, one
+/// store's final data.
 fn note(
     plan: &Plan,
     records: &mut Vec<Recorded>,

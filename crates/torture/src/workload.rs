@@ -46,7 +46,7 @@ pub(crate) struct Plan {
     /// The keyspaces' names; `None` for the default one.
     pub(crate) keyspaces: Vec<Option<String>>,
     pub(crate) clients: u32,
-    /// Contended keys in each keyspace.
+    /// The number of keys in each keyspace that all clients read and write concurrently.
     pub(crate) keys: u32,
     pub(crate) value_size: usize,
     pub(crate) timeout: Duration,
@@ -101,7 +101,7 @@ pub(crate) struct Results {
     pub(crate) unreachable: u64,
     /// The longest time that a client waited for a response, including failovers.
     pub(crate) longest_wait: Duration,
-    /// Responses that do not fit their request.
+    /// Descriptions of responses that are invalid for their request. Each counts as a violation.
     pub(crate) nonsense: Vec<String>,
     /// The count of each error text.
     pub(crate) errors: std::collections::BTreeMap<String, u64>,
@@ -131,7 +131,8 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts the clients. `phase` keeps values and keys of several phases apart.
+    /// Starts the clients. `phase` numbers the phase of the test, so that unique values and write-once keys
+    /// do not repeat across phases.
     pub(crate) fn start(plan: &Arc<Plan>, phase: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();

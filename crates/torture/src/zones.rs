@@ -255,7 +255,8 @@ pub(crate) async fn run(arguments: &ZonesArguments) -> anyhow::Result<bool> {
     }
     cluster.launch().await?;
     let survivors = cluster.clients()[..FAILING[0]].to_vec();
-    // The stores report their zones shortly after their start. Keyspaces created earlier would have to move.
+    // Wait until the stores have reported their zones, which they do shortly after starting. The replicas of
+    // keyspaces created before that would have to be moved between zones.
     sleep(Duration::from_secs(2)).await;
     make_all(&survivors[0], arguments.keyspaces.into()).await.context("cannot create the keyspaces")?;
     let load = Load::start(&survivors, arguments).await?;

@@ -68,8 +68,8 @@ pub struct Limits {
     pub batch_bytes: usize,
     /// Maximum size of a frame with several messages. Default 1 MiB.
     pub frame_bytes_max: usize,
-    /// Maximum size of a single message, and so of any frame, in both directions. Default 16 MiB. A peer can make this
-    /// store reserve this much per connection.
+    /// Maximum size of a single sent or received message, and so of any frame. Default 16 MiB. A peer can
+    /// make this store allocate a buffer of this size for each connection.
     pub message_bytes_max: usize,
     /// Budget for received but unprocessed messages from all peers. Default 64 MiB. If it is too small, appends are
     /// dropped and retransmitted when this store is merely busy.

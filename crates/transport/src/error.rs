@@ -128,7 +128,7 @@ pub enum WireError {
         found: u64,
         /// The lowest allowed term, which is that of the preceding entry.
         min: u64,
-        /// The message's term.
+        /// The highest allowed term, which is that of the message that carries the entry.
         max: u64,
     },
     /// A fragment of a large message is inconsistent with the earlier fragments.

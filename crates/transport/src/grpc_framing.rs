@@ -97,7 +97,7 @@ impl Frames {
         }
     }
 
-    /// Consumes the buffered chunk, and returns a frame if that completes one.
+    /// Consumes bytes from the buffered HTTP/2 body chunk. Returns the current frame if they complete it.
     fn take(&mut self) -> Result<Option<Bytes>, Status> {
         if self.prefix_len < PREFIX_BYTES {
             let part = self.chunk.len().min(PREFIX_BYTES - self.prefix_len);
@@ -126,7 +126,7 @@ impl Frames {
             return Ok(None);
         }
         if self.chunk.is_empty() {
-            // An empty slice would still pin the connection's buffer and prevent its reuse.
+            // Drop the consumed chunk: even when empty, it pins the connection's read buffer and prevents its reuse.
             self.chunk = Bytes::new();
         }
         self.prefix_len = 0;

@@ -34,8 +34,8 @@ use losses::Losses;
 pub(crate) use waiting::KEEP_CAPACITY;
 use waiting::Waiting;
 
-/// With fewer bytes than this in flight, the peer may not send an acknowledgement unprompted (it sends one
-/// every 64 KiB). A blocked queue then requests one with a ping.
+/// The peer acknowledges by itself only after every 64 KiB. If the queue is blocked with fewer bytes than
+/// this in flight, it cannot count on that, and requests an acknowledgement with a ping.
 const ACK_REQUEST_BELOW_BYTES: usize = 256 << 10;
 
 /// Flow-control credit that is requested in addition to what the next message needs; about one frame.
@@ -48,8 +48,9 @@ pub(crate) struct QueueLimits {
     pub(crate) bytes: AtomicUsize,
 }
 
-/// Returns the part of the byte limit that may be in flight. The rest is for queued messages. The split is needed
-/// because an append is tiny in the queue, but takes the size of its entries in a frame.
+/// Returns the in-flight window: the part of the queue's byte limit that may be sent but unacknowledged. The
+/// rest is for queued messages. The two are limited separately because a queued append holds only an index
+/// range, whereas a sent one includes its entries.
 const fn window(bytes_max: usize) -> usize {
     bytes_max / 2
 }

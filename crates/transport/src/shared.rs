@@ -28,7 +28,7 @@ use crate::status::Lane;
 /// Allowance for a frame's overhead beyond its largest message.
 pub(crate) const FRAME_SLACK_BYTES: usize = 64 << 10;
 
-/// Allowance for the headers of an append message and of its one entry, beyond the entry's command.
+/// The bytes by which an append message with one entry may be larger than that entry's command, to cover headers.
 pub(crate) const ENTRY_SLACK_BYTES: usize = 1 << 10;
 
 /// The state shared by all tasks of a transport.

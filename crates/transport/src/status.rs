@@ -79,7 +79,7 @@ pub enum WaitsFor {
     Credit,
     /// The in-flight window is full: the link is slow, or the peer is not reading.
     Acknowledgement,
-    /// The HTTP/2 connection has not yet polled for the next frame.
+    /// The queue is ready to send, but the HTTP/2 connection has not yet polled it for the next frame.
     Connection,
 }
 

@@ -170,8 +170,8 @@ impl Transport {
                 // appends arrived, and the follower would reject it if it overtook them on the control
                 // connection.
                 None if matches!(message.body, Body::AppendEntries(_)) => {
-                    // At the first append, reserve space for all messages, because a leader's batch consists
-                    // mostly of appends.
+                    // At the first append, size the list of appends for all messages of this call, because a
+                    // leader sends mostly appends.
                     if log.is_empty() {
                         log.reserve(at_least);
                     }
@@ -268,8 +268,8 @@ impl Transport {
         PeerService::new(Arc::clone(&self.shared))
     }
 
-    /// Returns the peer service as routes, to which the application can add its own. It is not inlined, so
-    /// that the service is compiled at this crate's optimisation level.
+    /// Returns the peer gRPC service as tonic `Routes`, to which the application can add its own services.
+    /// This method is never inlined, so that the service is compiled at this crate's optimisation level.
     #[must_use]
     #[inline(never)]
     pub fn peer_routes(&self) -> Routes {

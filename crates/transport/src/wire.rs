@@ -265,7 +265,8 @@ fn split(
     let mut merge = |from, to| {
         if from == to { Ok(()) } else { rest.merge(encoded.slice(from..to)).map_err(|e| malformed(&e)) }
     };
-    // The offset at which the current sequence of fields other than Raft messages starts.
+    // The offset of the first byte after the last Raft message. The fields from there to the next Raft
+    // message are decoded together.
     let mut run = 0;
     let mut fields = scan::Fields::new(encoded);
     loop {
@@ -344,7 +345,8 @@ fn with_beats(
     ends: Endpoints,
     reports: &mut Vec<Report>,
 ) -> Result<Vec<(GroupId, Message)>, WireError> {
-    // The frame's ordinary messages are already decoded, so their count is safe to allocate for.
+    // Preallocating for `listed.len()` messages is safe: it counts messages that are already decoded, and is
+    // not a length that the peer merely claims.
     let last = listed.len() as u64;
     let mut messages = Vec::with_capacity(listed.len());
     let mut runs = beats.iter().peekable();

@@ -86,8 +86,8 @@ fn all_senders_together_stay_within_the_receive_budget() {
         received() == SENDERS * APPENDS
     });
     assert!(most > CREDITS / 2, "the budget is used: {most}");
-    // Each sender's share depends on its speed, so check only that all make progress. `pontoon_flow` tests
-    // fairness.
+    // Each sender's share of the credit depends on its speed, so check only that every sender makes progress.
+    // Fairness is tested in `pontoon_flow`.
     assert!(halfway.iter().zip(&begun).all(|(now, then)| now > then), "{begun:?}, and then {halfway:?}");
     for sender in &senders {
         let inbound = slow.link(sender.id, Lane::Log, Direction::Inbound).unwrap();

@@ -24,8 +24,8 @@ struct Found {
     after: Duration,
     /// Peak of the queued and in-flight bytes, according to the connection's status.
     held: usize,
-    /// Peak of the bytes written to both connections but not read by the proxy, an external measure of the HTTP/2 and
-    /// kernel buffers.
+    /// The peak number of bytes that the store had written to its control and log connections and the proxy
+    /// had not read. This measures the HTTP/2 and kernel buffers from outside the transport.
     seen: usize,
 }
 
@@ -41,7 +41,8 @@ impl Fixture {
         let b = Store::start(0xb);
         let proxy = Proxy::to(b.address);
         let a = Store::start(0xa);
-        // Keep b from dialling a, so that only probes can detect the failure.
+        // Give store `b` an unreachable address for `a`, so that `a` can detect the failure only by its own
+        // keep-alive probes.
         b.transport.set_peer(a.id, "127.0.0.1:1");
         b.host.count_only.store(true, Ordering::Relaxed);
         a.transport.set_backlog_threshold(10_000, QUEUE_BYTES);
@@ -133,8 +134,8 @@ fn fault(what: &str, fault: ProxyFault) {
     let mut fixture = Fixture::new();
     let found = fixture.find(|fixture| fixture.proxy.set(fault));
     fixture.assert_found(what, &found);
-    // Check the reported error only if the peer process is alive. If it is dead, the next connection attempt
-    // fails immediately and replaces the error.
+    // The peer process is still alive, so the probe timeout remains the last error. With a dead peer, the
+    // next connection attempt would fail immediately and replace that error.
     for lane in [Lane::Control, Lane::Log] {
         let link = fixture.link(lane);
         assert_eq!(link.last_error_kind, Some(LinkErrorKind::Silent), "{what}: {link:?}");
@@ -186,8 +187,8 @@ fn a_changed_election_timer_changes_the_bound() {
     let found = fixture.find(|fixture| fixture.proxy.set(ProxyFault::BlackHole));
     for found in &found {
         eprintln!("election timer 1 s: dropped after {:.2} s (bound 4.0 s)", found.after.as_secs_f64());
-        // A reply may have been in flight when the fault began, so only one probe interval is certain to
-        // pass. That is still longer than detection would take with the old timeout.
+        // Detection now takes 2 s until the probe is sent and 2 s until it times out, less a small margin.
+        // With the previous election timeout of 0.1 s it would take only 2.2 s.
         assert!(found.after > Duration::from_millis(3800), "{found:?}");
     }
     fixture.assert_recovers();

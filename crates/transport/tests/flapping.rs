@@ -53,8 +53,8 @@ fn a_flapping_link_costs_the_others_nothing() {
         std::thread::sleep(Duration::from_millis(5));
     }
     let lost = a.host.with(|log| log.unreachable.iter().filter(|r| r.0 == b.id).count() as u64);
-    // A group may be notified of a loss once per failed connection attempt or broken stream. Allow for a few
-    // that happened just now.
+    // A group may be notified of a loss once per failed connection attempt or broken stream. Add 4 for
+    // attempts that are still in progress and not counted yet.
     let epochs = 2 * (epochs() - before) + 4;
     eprintln!("{rounds} rounds, {lost} reports of {GROUPS} groups in at most {epochs} epochs");
     assert!(lost <= GROUPS * epochs, "{lost} reports of {GROUPS} groups in {epochs} epochs");

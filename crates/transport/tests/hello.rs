@@ -218,7 +218,8 @@ fn a_newer_stream_replaces_the_older_one() {
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         assert!(first.over().await);
     });
-    // The test's client posed as store `a` and replaced its stream. Store `a` reconnects by itself.
+    // The test's raw client claimed to be store `a`, and so replaced the real store's stream. The real store
+    // must reconnect by itself.
     eventually("a's own stream", || {
         b.host.with(|log| log.received.clear());
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));

@@ -29,11 +29,11 @@ const GROUPS: u64 = 500;
 /// Returns the currently allocated bytes.
 fn live_bytes() -> usize {
     let stats = ALLOCATOR.stats();
-    // The allocator includes reallocations in both totals, so they need no separate term.
+    // Both totals already include reallocations, so `bytes_reallocated` must not be added.
     stats.bytes_allocated - stats.bytes_deallocated
 }
 
-/// Returns the allocated bytes when idle: the minimum, once it has been stable for a while.
+/// Waits until the allocated bytes have stopped falling, and returns their minimum.
 fn idle_bytes() -> usize {
     let (mut least, mut since) = (live_bytes(), Instant::now());
     // Wait longer than the probe interval, because the probe's reply acknowledges all frames.
@@ -95,8 +95,8 @@ fn an_idle_link_frees_its_buffers() {
             assert_eq!((link.disconnections, link.dropped), (0, 0), "{link:?}");
         }
     }
-    // The limit on idle memory applies to each of the two directions. Retaining even one frame would add 256
-    // KiB.
+    // Each of the two stores may keep `IDLE_BYTES_MAX`, plus the HTTP/2 read buffers of its connections.
+    // Retaining even one frame would add 256 KiB.
     assert!(
         after <= before + 2 * (IDLE_BYTES_MAX + CONNECTIONS * CONNECTION_BYTES),
         "the idle connections still hold {} bytes",

@@ -38,8 +38,8 @@ fn a_large_entry_stays_in_order_within_its_group() {
     a.transport.send_all(b.id, large.into_iter().chain(small).chain(behind));
     b.host.wait("everything", |log| log.received.len() == 203);
     b.host.with(|log| {
-        // Only the order is checked here. The frame builder's unit tests check that the small messages do not
-        // wait.
+        // This test checks only the order of group 1's messages. The frame builder's unit tests check that
+        // other groups' small messages do not wait for the large one.
         let large = log.received.iter().position(|r| is_large(&r.2)).unwrap();
         eprintln!("{large} of 200 small messages came before the large one that was sent first");
         let prev: Vec<_> = log
@@ -103,7 +103,8 @@ fn a_stream_that_breaks_mid_message_is_reported() {
     b.wait_up(a.id);
     a.host.set_entries(GroupId(7), 1, 1000);
     a.host.set_entries(GroupId(1), 1, LARGE);
-    // Drop the acknowledgements, so that the sender stops after half of the queue's byte limit.
+    // Drop the acknowledgements, so that the sender stalls in the middle of the large message once its
+    // in-flight window (half of the queue's byte limit) is full.
     proxy.set(ProxyFault::DropReplies);
     a.transport.send_proposal(b.id, proposal(7, 42, 6 << 20)).unwrap();
     let out = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap();

@@ -97,7 +97,8 @@ fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled() {
     let (a, b) = pair();
     a.host.set_entries(GroupId(1), 3000, 1000);
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 3000));
-    // Two stale appends: one beyond the log, and one of an unknown group.
+    // The transport cancels the next two appends: the first ends beyond the log, and the second is for an
+    // unknown group.
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 3001));
     a.transport.send(b.id, GroupId(2), append(a.id, b.id, 0, 1));
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 2999, 3000));
@@ -194,7 +195,8 @@ fn a_killed_store_is_noticed_at_once_and_found_again() {
 fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
     let (a, mut b) = pair();
     let (id, address) = (b.id, b.address);
-    // Retry a few times, because a busy machine may occasionally take longer than the back-off to reconnect.
+    // Allow five attempts: on a busy machine, even an immediate reconnection may take longer than the
+    // back-off that it should skip.
     for _ in 0..5 {
         b.kill();
         // Wait until `a` has used up its immediate reconnection attempts and its back-off is long.
@@ -227,8 +229,8 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     for group in 1..=3 {
         a.host.set_entries(GroupId(group), 1, 10);
     }
-    // The peer stops reading. Fill the sockets and windows until messages stay queued. Half of the limit may be in
-    // flight, plus one message.
+    // The peer stops reading. Send proposals until the send queue rejects one. Before any stay queued, half
+    // of the queue's byte limit plus one message can be in flight.
     proxy.set(ProxyFault::NeverReads);
     let more_than_goes = u32::try_from(bound / 2 / size).unwrap() + 2;
     let mut accepted = 0u32;
@@ -250,16 +252,17 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     }
     assert_eq!(link().disconnections, 0);
     a.transport.set_election_timer(500);
-    // A keep-alive probe detects the dead connection. The queue is dropped, and each proposal in it is
-    // reported as not sent. Their number is unknown, because the sockets may have accepted more meanwhile.
+    // A keep-alive probe detects the dead connection. The send queue is then emptied, and each proposal in it
+    // is reported as not sent. The test cannot know how many, because the sockets may have accepted more
+    // proposals since the queue filled up.
     eventually("the probe", || link().disconnections == 1);
     a.host.wait("not sent", |log| log.replies.last().is_some_and(|r| r.1.id.0 == u128::from(accepted)));
     a.host.wait("reports", |log| log.unreachable.len() >= 3);
     a.host.with(|log| {
         assert!(log.replies.iter().all(|r| r.1.outcome == ProposalOutcome::NotSent));
         let ids: Vec<u128> = log.replies.iter().map(|r| r.1.id.0).collect();
-        // Exactly the newest proposals are reported as not sent, in order. The outcome of the older ones is
-        // unknown.
+        // The proposals that are reported as not sent must be the newest ones, in order and without gaps. The
+        // older ones were written to the stream, so their outcome is unknown.
         let first = u128::from(accepted) - ids.len() as u128 + 1;
         assert_eq!(ids, (first..=u128::from(accepted)).collect::<Vec<_>>());
         // The queue never drained and no new stream opened, so each group is notified of its losses only
@@ -416,8 +419,8 @@ fn a_peer_that_moved_is_followed() {
 fn the_backlog_threshold_acts_at_once() {
     let (a, b) = pair();
     a.transport.set_backlog_threshold(0, 0);
-    // An empty queue always accepts one message. Heartbeats with the `doubt` field set (the sender may have
-    // lost its log tail) are never coalesced, so each of these counts as a separate message.
+    // With a limit of zero, the queue accepts a message only while it is empty. Set the heartbeats' `doubt`
+    // field (the sender may have lost its log tail), so that they are not coalesced into one message.
     let one_by_one = |group| {
         let doubt = Some(pontoon_raft_core::types::DoubtId(7));
         (GroupId(group), pontoon_raft_core::message::Message { doubt, ..heartbeat(a.id, b.id, group) })

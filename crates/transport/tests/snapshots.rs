@@ -232,7 +232,8 @@ fn a_broken_link_resumes_instead_of_starting_over() {
     a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), Box::new(counted));
     for pieces in [10, 35, 60, 85] {
         common::eventually("more of it", || read.load(Ordering::Relaxed) >= pieces);
-        // Dropping the proxy kills all connections. Its replacement has a new address.
+        // Break the snapshot's connection by dropping the proxy. The new proxy has another address, which the
+        // sender must be told.
         proxy = {
             drop(proxy);
             Proxy::to(b.address)

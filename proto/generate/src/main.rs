@@ -29,7 +29,8 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Error> {
     files.sort();
     let mut compiler = protox::Compiler::new([proto])?;
     compiler.include_imports(true).include_source_info(true).open_files(&files)?;
-    // The compiler's own encoding keeps the HTTP paths, which prost's descriptor types would drop.
+    // Let protox encode the descriptors. It keeps the methods' HTTP path options, which prost's descriptor
+    // types would drop.
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     tonic_prost_build::configure()
         .build_client(true)

@@ -42,7 +42,7 @@ fn between<'a>(text: &'a str, begin: &str, end: &str) -> Option<&'a str> {
     text.split_once(begin)?.1.split_once(end).map(|(found, _)| found)
 }
 
-/// Replaces every part of the code from `begin` to the next `end`.
+/// Replaces every span of `code` that runs from `begin` to the next `end` with the result of `replace`.
 fn each(
     code: &str,
     begin: &str,

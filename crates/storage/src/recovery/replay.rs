@@ -20,7 +20,8 @@ use crate::metadata::marker::Marker;
 use crate::recovery::scan::{Replayed, ReplayedItem};
 use crate::state::{Note, TombstoneState};
 
-/// A group's checkpointed state from sled. It is used until the replay passes the batch `meta.as_of`.
+/// A group's checkpointed state from sled, as of the write batch `meta.as_of`. It stands in for the group's
+/// index until the journal replay has passed that batch.
 #[derive(Debug)]
 struct Base {
     meta: Meta,
@@ -245,7 +246,8 @@ impl Replay {
     pub(crate) fn apply(&mut self, found: Replayed<'_>) -> Result<(), OpenError> {
         let Replayed { batch, batch_at, file, item, .. } = found;
         match item {
-            // Records of leadership are used only by the offline checker; see `records`.
+            // Recovery ignores the items that record which terms a replica led. Only the offline checker
+            // reads them; see `records.rs`.
             ReplayedItem::Leads(..) => Ok(()),
             ReplayedItem::Note(key, value) => {
                 let note = self.notes.entry(key).or_insert(Note { value: Bytes::new(), dirty: CLEAN });

@@ -337,7 +337,7 @@ fn replay_record(
     if *next_batch == first { Err(damaged("the record holds no batch")) } else { Ok(()) }
 }
 
-/// Files with an unreadable header are harmless only if they hold no record that is needed.
+/// Fails if a segment file with an unreadable header holds a record that recovery needs.
 fn check_headerless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
     // A segment file with an unreadable header can have any size, so read it in windows. They overlap,
     // because a record header may span a boundary.

@@ -241,7 +241,7 @@ pub(crate) fn cold_base(journal: u64, checkpoint: u64) -> Pairs {
     vec![(b"j".to_vec(), sealed(&journal.to_le_bytes())), (b"c".to_vec(), sealed(&checkpoint.to_le_bytes()))]
 }
 
-/// Returns the key and value of the contents digest for `pairs`.
+/// Returns the key-value pair in which a checkpoint stores the digest of all other `pairs`.
 pub(crate) fn cold_sum(pairs: &Pairs) -> (Vec<u8>, Vec<u8>) {
     let sum = pairs.iter().fold(0u64, |sum, (key, value)| sum.wrapping_add(hash(key, value)));
     let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -251,7 +251,8 @@ pub(crate) fn cold_sum(pairs: &Pairs) -> (Vec<u8>, Vec<u8>) {
     (b"s".to_vec(), sealed(&out))
 }
 
-/// Encodes the file that replaces sled on a simulated disk, with one batch of `pairs`.
+/// Encodes the file that stands in for the sled database on a simulated disk. It holds exactly `pairs`, and
+/// no digest is added.
 pub(crate) fn cold_file(pairs: &Pairs) -> Vec<u8> {
     let mut inside = Vec::new();
     for (key, value) in pairs {

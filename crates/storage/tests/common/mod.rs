@@ -106,13 +106,13 @@ pub(crate) fn small() -> Options {
     options.space_reserve_bytes = 0;
     options.checkpoint_bytes_per_second = 1 << 30;
     options.cold_cache_bytes = 1 << 20;
-    // With this little tolerated waste, the cold tier (the checkpointed state) is often rewritten to reclaim
-    // space. With real sled, whose file is at least 8 MiB, a rewrite follows every checkpoint.
+    // Tolerate so little wasted space in the cold tier (the checkpointed state) that it is rewritten often.
+    // With real sled, whose file is at least 8 MiB, a rewrite follows every checkpoint.
     options.cold_slack_bytes = 32 << 10;
     options
 }
 
-/// Like `small`, but sled is rewritten only when its file grows to a second sled segment.
+/// Like `small`, but the sled database is rewritten only once its file has outgrown its initial 8 MiB.
 pub(crate) fn small_sled() -> Options {
     let mut options = small();
     options.cold_slack_bytes = 12 << 20;

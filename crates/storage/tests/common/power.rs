@@ -106,8 +106,9 @@ impl PowerDisk {
         self.lock().syncs
     }
 
-    /// Writes to `to` the directory that a power failure now could leave. Calls `acknowledged` while syncs
-    /// are blocked, and returns its result.
+    /// Simulates a power failure at this instant, and writes the surviving files to the directory `to`.
+    /// Returns the result of `acknowledged`, which is called while syncs are blocked so that it describes the
+    /// same instant.
     pub(crate) fn cut(&self, to: &Path, seed: u64, acknowledged: impl FnOnce() -> u64) -> u64 {
         let layer = self.lock();
         let acknowledged = acknowledged();

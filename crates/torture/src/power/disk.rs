@@ -20,9 +20,9 @@ pub(super) const ROOT: u64 = 1;
 /// The rules for when a directory entry becomes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Rules {
-    /// An entry is durable once its directory is synced. POSIX guarantees no more.
+    /// A directory entry is durable only once its directory is synced. POSIX guarantees no more.
     Posix,
-    /// As on ext4, syncing a file also makes its entry and those of its ancestors durable.
+    /// As on ext4, syncing a file also makes its directory entry durable, and those of its ancestor directories.
     Ext4,
 }
 
@@ -398,8 +398,8 @@ impl Disk {
             survived += usize::from(survives);
             match change {
                 Change::Naming(naming) => {
-                    // A directory change is lost if it depends on an earlier one that was lost. On ext4, each
-                    // depends on all earlier ones.
+                    // An unsynced directory change is lost if it depends on an earlier change that was lost.
+                    // Under the ext4 rules, each directory change depends on all earlier ones.
                     let slots = naming.links.iter().map(|link| (link.directory, link.name.clone()));
                     let mut about: Vec<_> = slots.collect();
                     about.extend(naming.nodes.iter().map(|node| (*node, OsString::new())));
@@ -454,8 +454,8 @@ impl Disk {
                 Node::Directory { kept, .. } => {
                     let mut names = Names::new();
                     for (name, below) in kept {
-                        // If the power cut lost the half of a rename that removes the old directory entry,
-                        // the file or directory has two entries. Keep only one.
+                        // A rename adds one directory entry and removes another. If the power cut lost only
+                        // the removal, the file or directory now has two entries. Keep only one.
                         if !old.contains_key(&below) || known.contains_key(&below) {
                             continue;
                         }

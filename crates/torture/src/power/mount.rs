@@ -42,7 +42,8 @@ struct State {
     waiting: Vec<Request>,
     /// The permissions of the files and directories for which they were set explicitly, by inode number.
     modes: HashMap<u64, u32>,
-    /// The entries of each open directory as of its opening, because they may change during a listing.
+    /// A copy of each open directory's entries, taken when it was opened, because the directory may change
+    /// while it is listed.
     lists: HashMap<u64, Vec<(u64, OsString)>>,
     next_list: u64,
     /// The number of open handles of each file. An unlinked file stays in memory until it has none.

@@ -31,7 +31,7 @@ pub(super) const INTERRUPT: u32 = 36;
 pub(super) const BATCH_FORGET: u32 = 42;
 pub(super) const RENAME2: u32 = 45;
 
-/// A `SETATTR` flag that selects an attribute.
+/// The flags of a FUSE `SETATTR` request that say which attributes it changes.
 pub(super) const SET_MODE: u32 = 1;
 pub(super) const SET_SIZE: u32 = 1 << 3;
 

@@ -29,7 +29,8 @@ const ROOT: &str = "root";
 const ROOT_PASSWORD: &str = "root-password";
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
-/// Repeats a call of the Auth service until it succeeds, or reports that an earlier attempt did.
+/// Retries a call to etcd's Auth service until it succeeds, or until its error shows that an earlier attempt
+/// took effect.
 macro_rules! auth {
     ($session:expr, $method:ident, $message:expr) => {
         retry(async || {
@@ -60,7 +61,7 @@ fn issue(context: &Context, common_name: &str) -> anyhow::Result<ClientTls> {
     load(context, "cluster/client")
 }
 
-/// The admin's certificate, without an etcd user.
+/// Returns credentials with the cluster admin's certificate and no etcd login.
 pub(super) fn admin(context: &Context) -> anyhow::Result<Credentials> {
     Ok(Credentials { tls: load(context, "cluster/admin/admin")?, user: None, token: None })
 }
@@ -125,8 +126,8 @@ pub(super) async fn create_tenant(
     add_user(&mut session, &user, &password, CLIENT).await?;
     let mut root = tenant.session_as(&tenant.root, &name);
     retry(async || {
-        // Ignore the result: a repeated call would be refused, so the login of `root` below shows whether
-        // authentication was enabled.
+        // Ignore the result of `AuthEnable`, because a retry is refused if an earlier attempt took effect.
+        // The login of `root` below shows whether authentication is enabled.
         let _ = session
             .call(
                 AuthEnableRequest {},
@@ -179,8 +180,9 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
             auth!(root, user_change_password, change.clone())?;
             *lock(&tenant.identity) =
                 Credentials { user: Some((CLIENT.into(), password)), token: None, ..old.clone() };
-            // Changing the password must invalidate the cached login token, so test that token without
-            // logging in again.
+            // The password change must invalidate the login token that the old credentials have cached.
+            // Remove their user name and password, so that the check uses that token instead of logging in
+            // again.
             old.user = None;
         }
         Login::Certificate => {

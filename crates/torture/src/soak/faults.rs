@@ -19,7 +19,8 @@ use super::watch::Watch;
 use crate::power::Cut;
 use crate::random::SplitMix64;
 
-/// The space that is left on a full disk. It is below every reserve of a store, and too little for a journal segment.
+/// The free space that the full-disk fault leaves. It is less than any of a store's free-space reserves, and
+/// too little for a journal segment.
 const FULL_DISK_FREE_BYTES: u64 = 4 << 20;
 /// Watches on each stalled stream. Together they fill the HTTP/2 windows within a few seconds.
 const STALLED_WATCHES: i64 = 32;
@@ -93,8 +94,8 @@ async fn expect_problem(context: &Context, names: &[&str], store: Option<usize>)
 }
 
 pub(super) async fn expect_healthy(context: &Context) -> anyhow::Result<()> {
-    // Send all calls to the same store, because a store never reports itself as unresponsive
-    // (`store-silent`).
+    // Send all `status` calls to the same store. A store never reports itself as unresponsive
+    // (`store-silent`), so if the stores took turns, each would seem to have responded once.
     let (asked, mut silent) = (context.cli.next_store(), (0..STORES).collect());
     let healthy = retry(async || {
         let status = context.cli.run_at(asked, "status --problems").await?;
@@ -143,7 +144,8 @@ pub(super) struct Schedule<'a> {
     /// The binary under test. If the stores run an older one, one store is upgraded to this one after each
     /// fault.
     pub(super) binary: &'a Binary,
-    /// From this time on no fault restarts the first store, so that a resource leak has time to show in it.
+    /// From this time on, no fault restarts the first store, so that its process runs long enough for a
+    /// resource leak to show.
     pub(super) spare_first_from: Duration,
     pub(super) seed: u64,
 }
@@ -251,7 +253,8 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
         Fault::FullDisk => {
             let work = async {
                 stores.with_disk(store, |disk| disk.limit_free_space(Some(FULL_DISK_FREE_BYTES)));
-                // A log write that finds no space makes the store restart itself.
+                // `status` may report either problem, because a store fails and restarts itself if a log
+                // write finds no space.
                 hold(context, &["disk-full", "store-failed"], store, extra).await?;
                 stores.with_disk(store, |disk| disk.limit_free_space(None));
                 Ok(())
@@ -302,7 +305,8 @@ async fn replace(context: &Context, store: usize) -> anyhow::Result<()> {
     .await
 }
 
-/// Fails the bucket until `status` reports that the backup is behind, which takes at least 30 s; then pauses, and repeats.
+/// Injects object storage outages, with pauses between them, until the run is over. Each outage lasts until
+/// `pontoon status` reports that the backup is behind, which takes at least 30 s.
 pub(super) async fn fail_bucket(context: &Context, seed: u64) -> anyhow::Result<()> {
     let kinds = [BucketFault::Down, BucketFault::Throttled, BucketFault::Refused, BucketFault::LostResponse];
     let mut random = SplitMix64::new(seed, 5);

@@ -16,7 +16,7 @@ use crate::workload::{FOREIGN, Recorded};
 /// The revision of an empty keyspace.
 pub(super) const FIRST_REVISION: i64 = 1;
 
-/// A key's metadata, and its value as the number that the value encodes.
+/// A key's value and metadata. Each test value encodes a number, and only that number is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pair {
     pub(super) value: u64,

@@ -104,7 +104,8 @@ async fn create(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     if cli.run_until_success(&format!("keyspace describe {NAME}")).await?["closed"] != true {
         context.recorder.violate(Check::Isolation, "a new keyspace is public");
     }
-    // Reads that are in flight while the replicas are destroyed must do no harm.
+    // Keep reading while the keyspace is deleted, to test that the stores tolerate reads of replicas that are
+    // being destroyed.
     let read = async {
         loop {
             let _ = session

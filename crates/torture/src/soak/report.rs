@@ -15,7 +15,7 @@ const STYLE: &str = "body{font:14px/1.45 system-ui,sans-serif;color:#1f2328;max-
     figcaption span{margin-left:10px;white-space:nowrap}svg{width:100%}svg text{font-size:11px;fill:#656d76}";
 /// The Okabe-Ito palette, which stays distinguishable with colour blindness.
 const COLOURS: [&str; 6] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9"];
-/// The plot area within a figure of 560 by 190 units.
+/// The position and size of the plot area, within an SVG figure of 560 by 190 units.
 const LEFT: f64 = 44.0;
 const WIDTH: f64 = 500.0;
 const BOTTOM: f64 = 168.0;

@@ -42,9 +42,9 @@ impl Metric {
         }
     }
 
-    /// The growth that a metric may have from the middle third of the run to the last third: a factor, plus a
-    /// constant in the metric's unit. For comparison, a steady leak that starts from zero grows by the factor
-    /// 1.67.
+    /// Returns the allowed growth of this metric as `(factor, constant)`: its median in the last third of the
+    /// run may be `factor` times that in the middle third, plus `constant`. For comparison, a steady leak
+    /// that starts from zero grows by the factor 1.67.
     fn allowance(self) -> Option<(f64, f64)> {
         match self {
             Self::Writes => None,

@@ -61,8 +61,9 @@ pub(super) async fn from_last_point(context: &Context, tenant: &Tenant, revision
     from_revision(context, tenant, revision, &current_limits(tenant)).await
 }
 
-/// Verifies the continuous backup, once it has recorded the deletion of the last restored copy. Until then it may
-/// list that copy without any data, which `backup verify` reports as a problem.
+/// Runs `backup verify` on the continuous backup. First waits until the backup has recorded the deletion of
+/// the keyspace that the last restore test created. Until then the backup may list that keyspace without any
+/// data, which `backup verify` reports as a problem.
 pub(super) async fn verify_continuous_backup(context: &Context) -> anyhow::Result<()> {
     let url = context.bucket.url(BACKUP_PREFIX);
     let copy_is_gone = retry(async || {
@@ -122,8 +123,9 @@ async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Lim
     let mut session = tenant.session_as(&root.shared(), COPY);
     let state = retry(async || match tenant.list(&mut session, revision).await {
         Ok((_, state)) => Ok(Some(state)),
-        // This is no violation: the copy's leases expired, which advanced its revision, and a fault delayed
-        // this read until automatic compaction had passed the restored revision.
+        // The restored revision can no longer be read, which is not a violation. Expiring leases advanced the
+        // copy's revision, and a fault delayed this read until automatic compaction had passed the restored
+        // one.
         Err(error) if error.text().contains("has been compacted") => Ok(None),
         Err(error) => Err(error.into()),
     });
@@ -139,7 +141,7 @@ async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Lim
             .violate(Check::Restores, format!("{name} had {limits:?}, and its copy is {description}"));
     }
     // A keyspace that is restored under a new name has no owner, and its etcd authentication stays enabled.
-    // Both of these callers must therefore be refused.
+    // It must therefore refuse both the original keyspace's owner and a client without an etcd login.
     let owner = Credentials { user: None, ..lock(&tenant.identity).clone() };
     let without_login = has_users.then(|| admin(context)).transpose()?;
     for (caller, credentials) in

@@ -182,8 +182,8 @@ async fn prepare(
 /// Starts the stores and creates the tenants. The run's duration counts from the end of this.
 async fn set_up(context: &mut Context, arguments: &SoakArguments, seed: u64) -> anyhow::Result<()> {
     (0..STORES).try_for_each(|store| context.stores.start(store))?;
-    // Check that the stores are running, so that a store that rejects its flags fails the run without waiting
-    // for the deadline.
+    // Stop retrying if a store has exited, for example because it rejected its flags. The run then fails at
+    // once instead of at the deadline.
     let started = retry(async || match context.stores.check_running() {
         Ok(()) => context.cli.run("operator list").await.map(|_| Ok(())),
         exited => Ok(exited),

@@ -41,7 +41,7 @@ impl Binary {
 #[derive(Debug)]
 struct Store {
     process: Option<Child>,
-    /// `None` if the store uses the machine's file system.
+    /// The store's simulated disk; `None` if the store uses the machine's file system.
     disk: Option<Mount>,
     binary: Binary,
     /// Whether the store replaces a removed one, and therefore joins instead of bootstrapping.
@@ -251,7 +251,8 @@ impl Stores {
         for store in (0..STORES).filter(|store| keep_data && self.with_disk(*store, |_| ()).is_some()) {
             let paths =
                 [self.disk_dir(store).join("data"), self.launcher.dir.join(format!("{}.data", name(store)))];
-            // Ignore errors: a disk without power cannot be copied, and the logs are kept anyway.
+            // Ignore errors: a simulated disk cannot be copied during a power cut, and the stores' log files
+            // are kept even if the copy fails.
             let _ =
                 tokio::process::Command::new("cp").args(["-r", "--sparse=always"]).args(paths).status().await;
         }

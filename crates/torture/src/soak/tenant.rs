@@ -15,7 +15,7 @@ use crate::client::CallError;
 use crate::random::SplitMix64;
 use crate::workload::FOREIGN;
 
-/// The range that holds all of a tenant's keys.
+/// The start and the exclusive end of the key range that holds all of a tenant's keys.
 pub(super) const PREFIX: &str = "/registry/";
 pub(super) const PREFIX_END: &str = "/registry0";
 /// Keys in one page of a list. It is small so that every list has several pages.
@@ -26,9 +26,9 @@ const PAGE_KEYS: i64 = 8;
 pub(super) enum Login {
     /// The certificate's common name identifies both the keyspace's owner and an etcd user.
     Certificate,
-    /// The certificate identifies the owner, and a password an etcd user.
+    /// The client certificate identifies the keyspace's owner, and the client logs in as an etcd user with a password.
     Password,
-    /// A token identifies the owner. The keyspace has no etcd users.
+    /// An admin API token identifies the keyspace's owner. The keyspace has no etcd users.
     Token,
 }
 
@@ -70,7 +70,8 @@ pub(super) struct Tenant {
     pub(super) login: Login,
     /// The credentials of the tenant's clients.
     pub(super) identity: Identity,
-    /// The admin's certificate, with the password of `root` if the keyspace has etcd users.
+    /// The credentials for full access to the keyspace: the cluster admin's certificate, plus the password of
+    /// `root` if the keyspace has etcd users.
     pub(super) root: Identity,
     /// Every set of limits that the keyspace has had, oldest first.
     pub(super) limits: Mutex<Vec<Limits>>,

@@ -27,8 +27,8 @@ const CHECKED_WATCH: i64 = 1;
 #[derive(Debug)]
 pub(super) struct Watch {
     responses: Streaming<WatchResponse>,
-    /// The request sender, whose drop ends the request stream. Otherwise the HTTP/2 client would keep the
-    /// connection open for ever.
+    /// The sender of the watch requests. Dropping it with the watch ends the request stream, without which
+    /// the HTTP/2 client would keep the connection open forever.
     _requests: mpsc::UnboundedSender<WatchRequest>,
     store: usize,
     /// The revision of the next event.
@@ -99,8 +99,8 @@ impl Watch {
                 }
                 Ok(Ok(None)) | Err(_) => return,
             };
-            // Skip the watches that only add traffic. Responses with the id -1 are checked: they are a
-            // refused watch, or a notification for the whole stream.
+            // Skip the responses of the extra watches, which exist only to add traffic. Do not skip the watch
+            // id -1, which marks a refused watch or a notification for the whole stream.
             if response.watch_id > CHECKED_WATCH {
                 continue;
             }

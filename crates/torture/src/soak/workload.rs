@@ -92,7 +92,7 @@ impl Workload {
     }
 }
 
-/// Whether a key stands for a simulated Kubernetes pod. All other keys have a lease.
+/// Whether a key stands for a simulated Kubernetes pod. The workload's other keys are attached to leases.
 pub(super) fn is_pod(key: &str) -> bool {
     key.starts_with(PODS)
 }
@@ -312,7 +312,8 @@ impl Client {
         call.await
     }
 
-    /// Compacts to the revision of one interval ago, as the API server does.
+    /// Periodically compacts the keyspace to the revision that it had one compaction interval ago, as the
+    /// Kubernetes API server does.
     async fn compact(self) {
         let mut session = self.tenant.session_as(&self.tenant.root, &self.tenant.name);
         let (mut compacted, mut revision) = (FIRST_REVISION, FIRST_REVISION);

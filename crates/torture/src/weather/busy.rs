@@ -30,8 +30,8 @@ impl Busy {
         format!("CPU, in percent of a core: {}", self.since(earlier, (seconds * 10.0) as u64, usize::MAX))
     }
 
-    /// Formats the `threads` busiest threads since the sample `earlier`, each with its CPU milliseconds
-    /// divided by `by`.
+    /// Lists the threads that have used the most CPU time since the sample `earlier`, at most `threads` of
+    /// them. Each is shown with its CPU time in milliseconds, divided by `by`.
     pub(crate) fn since(&self, earlier: &Self, by: u64, threads: usize) -> String {
         let since = |(thread, ms): (&String, &u64)| {
             (ms.saturating_sub(earlier.0.get(thread).copied().unwrap_or(0)) / by.max(1), thread.clone())

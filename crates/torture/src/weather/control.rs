@@ -55,8 +55,8 @@ struct Host {
     /// The send time of each heartbeat, indexed by its round number.
     sent: Arc<Mutex<Vec<Instant>>>,
     delays: Arc<Mutex<Vec<Duration>>>,
-    /// The delays of the small group's appends. Each append's `prev_log_index` is the number of the heartbeat
-    /// round in which it was sent.
+    /// The delays of the appends of `SMALL_GROUP`, the group with small entries. To identify its send time,
+    /// each append has the number of the current heartbeat round as its `prev_log_index`.
     small_delays: Mutex<Vec<Duration>>,
     log_bytes: AtomicU64,
 }

@@ -88,7 +88,7 @@ fn op(request: Op) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// Returns the key range of one resource type.
+/// Returns a request that lists the keys of the simulated Kubernetes resource type number `n`.
 fn resource(n: usize) -> RangeRequest {
     let (key, end) = (format!("/registry/{n}/"), format!("/registry/{n}0"));
     RangeRequest { key: key.into(), range_end: end.into(), ..RangeRequest::default() }
@@ -146,8 +146,8 @@ impl Plane {
                 ..Compare::default()
             };
             let write = || vec![op(Op::RequestPut(put(key.clone(), LEASE_BYTES)))];
-            // Write in both branches. The comparison fails only after a lost response, and writing then too
-            // keeps `revision` current.
+            // Write the key whether or not the revision comparison succeeds. It fails only if the previous
+            // response was lost, and writing in that case too brings `revision` up to date again.
             let txn = TxnRequest { compare: vec![unchanged], success: write(), failure: write() };
             if let Some(response) = self.checked(kv.txn(addressed(txn, &self.keyspace))).await {
                 revision = response.header.map_or(0, |header| header.revision);

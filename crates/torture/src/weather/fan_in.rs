@@ -21,7 +21,8 @@ const HANG_DURATION: Duration = Duration::from_millis(4500);
 const PAUSE_BETWEEN_HANGS: Duration = Duration::from_millis(500);
 /// The interval at which the slow store's received but unprocessed bytes are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// The most groups in the test. Each has nine replicas, so more would overload this machine.
+/// The maximum number of Raft groups in this test. Each has nine replicas, so more groups would overload a
+/// single machine.
 const GROUPS_MAX: u64 = 90;
 /// The size of each value. Small values would not fill the slow store's budget for received data.
 const VALUE_BYTES: usize = 64 << 10;

@@ -114,7 +114,7 @@ pub(super) fn put(key: String, bytes: usize) -> PutRequest {
     PutRequest { key: key.into_bytes().into(), value: vec![b'x'; bytes].into(), ..PutRequest::default() }
 }
 
-/// Returns a request for `keyspace`. etcd ignores the metadata.
+/// Wraps `message` in a request whose gRPC metadata selects `keyspace`. A real etcd ignores that metadata.
 pub(super) fn addressed<T>(message: T, keyspace: &str) -> Request<T> {
     let mut request = Request::new(message);
     if let Ok(keyspace) = keyspace.parse() {
@@ -138,7 +138,7 @@ impl Client {
         self.kv.txn(self.to(TxnRequest { success, ..TxnRequest::default() })).await.map(drop)
     }
 
-    /// Sends one iteration of the requests of the load `kind`.
+    /// Sends the requests of one iteration of a client's loop, for the load `kind`.
     async fn iteration(&mut self, kind: Kind, iteration: usize) -> Result<(), Status> {
         let own = format!("{}/", self.number);
         match kind {
@@ -307,7 +307,7 @@ impl Flood {
         Ok(flood)
     }
 
-    /// The iterations per second and the number of refusals since the last call.
+    /// Returns the clients' loop iterations per second and their number of refused requests, both since the last call.
     pub(crate) fn take(&mut self) -> (f64, u64) {
         let now = Instant::now();
         let seconds = (now - std::mem::replace(&mut self.since, now)).as_secs_f64();

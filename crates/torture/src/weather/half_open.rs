@@ -57,7 +57,8 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
         let at_first = field.settled().await?;
         let led = |store: &usize| field.led_by(&at_first, &[*store]).map_or(0, |led| led.len());
         let store = (0..STORES).max_by_key(led).unwrap_or(0);
-        // Clients use the other stores; at the faulty one they would only measure the fault.
+        // Connect the clients only to the healthy stores. Clients of the faulty store would measure its
+        // outage, and not the effect on the rest of the cluster.
         let others: Vec<_> = (0..STORES).filter(|other| *other != store).collect();
         plan.addresses = others.iter().map(|other| field.cluster.stores[*other].client.clone()).collect();
         let mut load = Load::start(&plan).await?;

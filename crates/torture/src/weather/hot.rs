@@ -11,8 +11,8 @@ use super::{LoadArguments, Verdict};
 const HOT_VALUES: usize = 16;
 /// The hot group's write rate, as a multiple of each other group's.
 const HOT_WRITES: f64 = 10.0;
-/// The number of measurement rounds. The p99 of a few seconds varies more than the bound allows; the median of many rounds
-/// does not.
+/// The number of measurement rounds. The p99 of a single round of a few seconds is too noisy to check against
+/// the bound, so the test checks the median of many rounds.
 const ROUNDS: u32 = 60;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

@@ -19,8 +19,8 @@ use super::probes::Probes;
 use super::proxied_cluster::make_keyspaces;
 use super::{Verdict, median};
 
-/// The minimum fraction of its standalone throughput that a busy tenant must keep when quiet tenants run too,
-/// if it sends puts or gets. The next constant is the bound for other loads.
+/// The minimum fraction of its standalone throughput that a busy tenant must keep when quiet tenants run too.
+/// `KEPT_SIMPLE_MIN` applies if it sends puts or gets, and `KEPT_OTHER_MIN` to all other loads.
 const KEPT_SIMPLE_MIN: f64 = 0.7;
 const KEPT_OTHER_MIN: f64 = 0.6;
 /// The minimum total throughput of several busy tenants, relative to one that runs alone.
@@ -30,8 +30,8 @@ const KEPT_TOGETHER_MIN: f64 = 0.8;
 const SHARE_ERROR_MAX: f64 = 0.2;
 /// The maximum rise of the quiet tenants' p99, in milliseconds, while a busy tenant sends puts or gets.
 const P99_RISE_MS_MAX: f64 = 10.0;
-/// The maximum p99 of the quiet tenants while a busy tenant sends a load other than puts or gets, relative to
-/// the same test on a shared etcd.
+/// The maximum ratio of the quiet tenants' p99 on Pontoon to their p99 in the same test on one shared etcd.
+/// It applies while a busy tenant sends a load other than puts or gets.
 const P99_OF_ETCD_MAX: f64 = 1.0 / 3.0;
 /// The latency bound of a busy tenant's health checks, lease renewals and progress notifications, in
 /// milliseconds.
@@ -132,7 +132,8 @@ struct Round {
     busy_together: Vec<f64>,
     quiet_alone_ms: f64,
     quiet_together_ms: f64,
-    /// The busy tenant's slowest health check, lease renewal and progress notification.
+    /// The highest latencies of the busy tenant's health checks, lease renewals and progress notifications,
+    /// in this order.
     probes_ms: [f64; 3],
     /// Failed requests of quiet tenants, and of busy ones.
     failed: u64,
@@ -217,8 +218,8 @@ impl NeighbourArguments {
                     tokio::time::sleep(if phase == Phase::BusyAlone { SETTLE_ALONE } else { SETTLE }).await;
                 }
 
-                // Returns the tenants' results since its previous call. The first call discards what happened
-                // before this phase.
+                // `take` returns the tenants' results since it was last called. Call it once now, to discard
+                // the results from before this phase.
                 let mut take = || {
                     let rates: Vec<_> = floods.iter_mut().map(Flood::take).collect();
                     (rates, quiet.as_mut().map(Load::take).unwrap_or_default())

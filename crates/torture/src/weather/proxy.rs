@@ -17,7 +17,7 @@ use tokio::time::Instant;
 pub(crate) const UNLIMITED: u64 = u64::MAX;
 /// Connections are interleaved in chunks of this size, like packets on a wire.
 const CHUNK_BYTES: usize = 16 << 10;
-/// The burst that the rate limit allows, as the time that its bytes take at the full rate.
+/// The rate limit allows a burst of as many bytes as the link carries in this time.
 const BURST: Duration = Duration::from_millis(2);
 /// The polling interval while a link is blocked or has rate 0.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -94,7 +94,7 @@ impl Wire {
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     pub(crate) wire: Wire,
-    /// Whether the proxy is blocked towards the target, and in the opposite direction.
+    /// Whether the proxy is blocked in each direction: `[towards the target, from the target]`.
     cut: Arc<[AtomicBool; 2]>,
     task: tokio::task::JoinHandle<()>,
 }

@@ -62,7 +62,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     field.cluster.wait_store(index).await?;
     let kicked = field.cluster.stores[SLOW].name.clone();
     let start = Instant::now();
-    // Retry, because the slow store itself may lead the group that holds the cluster's metadata.
+    // Retry the removal: it can fail if the slow store itself leads the group that holds the cluster's metadata.
     while let Err(status) = client.kick_store(KickStoreRequest { store: kicked.clone() }).await {
         println!("not kicked yet: {}", status.message());
         anyhow::ensure!(start.elapsed() < length, "the slow store cannot be kicked");

@@ -72,7 +72,7 @@ pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {
     println!("all healthy again: {after}");
     load.end().await;
     let calm = Figures::of(vec![before, after]);
-    // Late responses from the warm-up can push the baseline above the offered rate.
+    // Cap the baseline throughput at the offered rate, which it can exceed when responses from the warm-up arrive late.
     let expected = calm.per_second().min(offered);
     for (what, now) in [("a tenth of the rate", slow), ("stopped", stopped), ("it catches up", catching_up)] {
         verdict.at_least(&format!("{what}: throughput / healthy"), now.per_second() / expected, 0.95);

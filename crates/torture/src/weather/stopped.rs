@@ -10,8 +10,8 @@ use super::{LoadArguments, Verdict};
 
 /// The store that is stopped.
 const STOPPED: usize = STORES - 1;
-/// The seconds allowed for the stopped store's leaderships to move, which takes election timeouts and CPU
-/// time.
+/// The seconds allowed for the other stores to elect new leaders for the stopped store's groups. These
+/// seconds are reported separately.
 const ELECTION_SECONDS: usize = 6;
 
 pub(crate) async fn run(arguments: &LoadArguments) -> anyhow::Result<bool> {

@@ -36,7 +36,7 @@ enum Input {
     Unreachable(StoreId),
     LinkUp(StoreId),
     ProcessGone(StoreId),
-    /// A client's command. Dropping the sender rejects it.
+    /// A client's command, and the channel for its response. Dropping the channel's sender rejects the command.
     Propose(String, oneshot::Sender<usize>),
     Stop,
 }
@@ -73,7 +73,7 @@ pub(crate) fn start(
         log.commit(Batch { groups: vec![write] })?;
     }
 
-    // Raft: resume from the log. The map is in memory, so all entries are applied again.
+    // Restore the Raft core from the log. The state machine is an in-memory map, so all entries are applied again.
     let stored = log.group(GROUP).ok_or("the group was not created")?;
     let initial = InitialState {
         hard_state: stored.hard_state,
@@ -245,7 +245,8 @@ impl Inbound for TransportHost {
         }
     }
 
-    // These stores never forward proposals, and never compact their logs, so they send no snapshots.
+    // The callbacks below are unused: this example forwards no proposals, and needs no snapshots because it
+    // never compacts its logs.
     fn proposals(&self, _: StoreId, _: Vec<RelayedProposal>, _: ReceivePermit) {}
     fn proposal_replies(&self, _: StoreId, _: Vec<ProposalReply>) {}
     fn snapshot_sent(&self, _: StoreId, _: GroupId, _: ReplicaId, _: bool) {}

@@ -98,7 +98,9 @@ impl Acceptor {
         store: StoreId,
         incarnation: u64,
     ) -> Option<u64> {
-        // A live peer sends a keep-alive probe after being idle for the election timeout plus one second.
+        // A peer process counts as alive if it has sent a frame within this time. An idle one sends a
+        // keep-alive probe after the election timeout plus one second, and another second is added as a
+        // margin.
         let timeout_ms = election_timer_ms + 2000;
         [Lane::Control, Lane::Log].iter().find_map(|lane| {
             let other = lanes.get(&(store, *lane)).filter(|l| l.stream.is_some() && l.identified)?;

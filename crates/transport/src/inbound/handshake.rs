@@ -134,7 +134,7 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
     let identified = claim.is_some();
     if identified && acceptor.other_process(clocks(shared), &lanes, store, hello.incarnation).is_some() {
-        // Another process with this store id connected while the application was checking this one.
+        // Another process with this store id connected while the application was checking this process's handshake.
         return Err(duplicate(store));
     }
     let is_newer = |known: &InboundLane| {

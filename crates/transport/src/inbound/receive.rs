@@ -40,8 +40,9 @@ const REPLIES_MAX: usize = 16;
 /// slow network, and rare enough to be cheap.
 const ACKNOWLEDGE_BYTES: usize = 64 << 10;
 
-/// Replaces `ACKNOWLEDGE_BYTES` while more data is ready; an eighth of the default in-flight window. A fast stream
-/// would otherwise be acknowledged thousands of times per second, waking its sender each time.
+/// While more data is ready to be read, the receiver acknowledges only after this many bytes instead of
+/// `ACKNOWLEDGE_BYTES`. This is an eighth of the default in-flight window. A fast stream would otherwise be
+/// acknowledged thousands of times per second, waking its sender each time.
 const ACKNOWLEDGE_BUSY_BYTES: usize = 512 << 10;
 
 /// A stream is closed after this many invalid frames, because its peer evidently speaks another protocol.
@@ -153,8 +154,8 @@ async fn serve(
     let stop = accepted_stream.stop.clone();
     let mut stopped = pin!(stop.cancelled());
     let ended = loop {
-        // A live peer sends a keep-alive probe after being idle for the election timeout plus one second.
-        // Allow more than four times that.
+        // Close the stream if no frame arrives for this long. It is more than four times the interval of an
+        // idle peer's keep-alive probes, which is the election timeout plus one second.
         let idle_limit = Duration::from_millis(*shared.election_timer.borrow()) * 4 + Duration::from_secs(9);
         let next = tokio::select! {
             biased;
@@ -446,8 +447,8 @@ fn take_proposals(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, propos
                 outcome: ProposalOutcome::Overloaded,
             })
         };
-        // Dropping a reply is safe: the proposer then sends a status query, and repeats the query until it is
-        // answered.
+        // Ignore a failure to queue the rejections. A proposer that gets no reply sends a status query, and
+        // repeats the query until it is answered.
         let _ = peer.control.queue.push(proposals.into_iter().filter(|p| !p.asks).map(overloaded));
     }
 }

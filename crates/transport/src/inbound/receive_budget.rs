@@ -95,7 +95,8 @@ impl ReceivePermit {
 
 impl Drop for ReceivePermit {
     fn drop(&mut self) {
-        // Release the memory reservation before the flow-control credit, which the sender may use at once.
+        // Release the memory reservation first. Releasing the flow-control credit lets the peer send more at
+        // once, and that data needs the memory.
         if let Some((budget, share)) = &self.held {
             budget.used.fetch_sub(self.bytes, Ordering::AcqRel);
             share.used.fetch_sub(self.bytes, Ordering::AcqRel);
@@ -121,7 +122,8 @@ impl ReceiveBudget {
         let max = if reserve { self.max + self.max / 2 } else { self.max };
         let left = max.saturating_sub(self.used());
         let own = share.used();
-        // An empty budget accepts one message of any size, which could otherwise never be received.
+        // While nothing is reserved, accept one message of any size. A message larger than the budget could
+        // otherwise never be received.
         left == max || bytes <= left && own.saturating_add(bytes) <= left.saturating_mul(2)
     }
 

@@ -40,7 +40,7 @@ pub fn server_builder() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(5)))
-        // A peer needs one stream per connection.
+        // This limit is generous, because a peer needs only one HTTP/2 stream per connection.
         .max_concurrent_streams(16)
         .http2_max_pending_accept_reset_streams(Some(16))
 }

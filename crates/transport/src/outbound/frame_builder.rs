@@ -235,7 +235,7 @@ impl Stream for FrameStream {
 
 /// The result of adding an item to a frame.
 enum Added {
-    /// The queued item was added to the frame, or had nothing left to send.
+    /// The queued item is finished: it was added to the frame, or it had nothing left to send.
     Yes,
     /// The frame is full. The item, or its remainder, goes in the next one.
     NoRoom(Item),
@@ -480,7 +480,8 @@ fn read(
         return Ok(Some(std::mem::take(entries)));
     }
     let Some(interval) = Interval::of(group, append) else { return Ok(Some(Vec::new())) };
-    // The wire carries no entry indexes, so a source that skipped one would corrupt the follower's log.
+    // Check that the entry source returned consecutive entries. The wire format has no entry indexes, so a
+    // gap would corrupt the follower's log.
     let follow = |entries: &Vec<Entry>| {
         let end = entries.last().map(|e| e.index);
         entries.iter().zip(interval.prev.0 + 1..).all(|(e, index)| e.index.0 == index)

@@ -31,8 +31,8 @@ const ATTEMPTS_WITHOUT_BACKOFF: u64 = 10;
 /// would use up all attempts without back-off within a millisecond.
 const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
-/// Minimum duration of a connection that counts as stable. When a stable connection breaks, the next few
-/// connection attempts skip the back-off. A shorter connection earns no such attempts.
+/// A connection that has lasted this long counts as stable. The first few reconnection attempts skip the
+/// back-off only after a stable connection breaks.
 const STABLE_SESSION_MIN: Duration = Duration::from_secs(1);
 
 /// A timer that fires this late indicates that the process was suspended. Pending replies must then be read before a
@@ -107,8 +107,8 @@ struct Driver {
     /// to the connected process, and the id of the process that appeared later. A reply to that ping proves
     /// that both were alive at the same time.
     challenged: Option<(u64, u64)>,
-    /// Whether the connection has broken and the application has not yet been notified that the peer process
-    /// is dead. A refused dial then triggers that notification.
+    /// Set after the connection has broken, until the application is notified that the peer process is dead.
+    /// That notification is sent if a dial is refused while this is set.
     reports_refusal: bool,
 }
 
@@ -180,8 +180,9 @@ impl Driver {
                     if wake.is_some_and(|at| at.elapsed() > TIMER_DELAY_MAX) && self.session.is_some() {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     } else {
-                        // `select!` polled the replies before the timer and found none, so a probe may now
-                        // time out.
+                        // Tell the reconnect state machine that no reply is waiting to be read, so that it
+                        // may time out a keep-alive probe. `select!` polled for replies before it polled the
+                        // timer.
                         self.machine.receive_attempted(self.now());
                     }
                 }

@@ -11,21 +11,21 @@ use pontoon_platform::time::Instant;
 const RUN_BYTES: usize = 16 << 10;
 
 /// Lower bound of the adaptive limit on unacknowledged bytes. It equals the number of bytes after which the
-/// peer sends an acknowledgement unprompted. It is small because on a network of a few hundred KiB/s, a
-/// forwarded command waits behind this much data.
+/// peer sends an acknowledgement unprompted. It must stay small, because a forwarded command waits behind
+/// this much data even on a link of only a few hundred KiB/s.
 const LIMIT_MIN: usize = 64 << 10;
 
-/// An acknowledgement is late if it exceeds twice the minimum round-trip time by this much. That indicates queueing on
-/// the path.
+/// An acknowledgement counts as late if its delay exceeds twice the minimum round-trip time plus this margin.
+/// That indicates queueing on the network path.
 const QUEUEING_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Consecutive unacknowledged frames that are tracked as one record.
 #[derive(Clone, Copy, Debug)]
 struct Run {
-    /// The sequence number of the last frame in this record.
+    /// The sequence number of the last frame in this run of consecutive frames.
     last: u64,
     bytes: usize,
-    /// The time at which the last frame in this record was written to the stream.
+    /// The time at which the last frame in this run of consecutive frames was written to the stream.
     written_at: Instant,
 }
 
@@ -91,8 +91,9 @@ impl InFlight {
         }
     }
 
-    /// Adapts the limit to an acknowledgement that took `after` for frames written at `written_at`. `before` is the number
-    /// of bytes that were in flight.
+    /// Grows the limit on unacknowledged bytes if an acknowledgement was prompt, and halves it if it was
+    /// late. The acknowledged frames were written at `written_at`, and `after` is the acknowledgement's
+    /// delay. `before` is the number of bytes that were in flight until it arrived.
     fn adapt(&mut self, before: usize, after: Duration, written_at: Instant, now: Instant) {
         self.rtt_min = self.rtt_min.min(after);
         if after <= self.rtt_min.saturating_mul(2) + QUEUEING_DELAY_MAX / 2 {

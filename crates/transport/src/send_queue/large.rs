@@ -157,9 +157,9 @@ impl FragmentedSends {
         self.waiting.push_back(group);
     }
 
-    /// Takes all groups that are waiting to start a fragmented message, if none is in progress. Normally the
-    /// end of one fragmented message resumes a waiting group. The others would then wait forever if that
-    /// group sent nothing, because its entries had been truncated or compacted.
+    /// If no fragmented message is in progress, removes and returns all groups that wait to start one.
+    /// Normally each completed message resumes one waiting group. But if that group's entries were truncated
+    /// or compacted, it sends nothing, and without this call the other groups would wait forever.
     pub(super) fn retry(&mut self) -> VecDeque<GroupId> {
         if self.under_way.is_empty() { std::mem::take(&mut self.waiting) } else { VecDeque::new() }
     }

@@ -38,7 +38,7 @@ impl Losses {
         self.newer.extend(groups);
     }
 
-    /// Records that the peer has acknowledged `frames` of the `sent` frames.
+    /// Records that the peer has acknowledged the first `frames` frames of the stream, out of `sent` frames in total.
     pub(super) fn acknowledged(&mut self, frames: u64, sent: u64) {
         if frames >= self.older_until {
             self.older = std::mem::take(&mut self.newer);

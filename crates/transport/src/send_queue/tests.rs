@@ -233,7 +233,8 @@ fn an_oversized_message_requests_an_acknowledgement_and_is_sent_alone() {
     assert_eq!(room, SendCapacity { bytes: (100 << 10) - 48, allows_oversized: false, credit: u64::MAX });
     // Return the proposal to the queue: it did not fit in the in-flight window, so the frame was empty.
     queue.sent(epoch, items.into_iter(), &mut Sent::default(), false);
-    // The peer would not acknowledge a mere 48 bytes unprompted, so the queue sends one ping to request that.
+    // Only 48 bytes are in flight, too few for the peer to acknowledge unprompted. The queue therefore sends
+    // one ping to request an acknowledgement.
     queue.ping(5);
     assert_eq!(poll(&queue, epoch).map(|p| (p.0, p.1)), Some((Some(5), 0)));
     assert_eq!(poll(&queue, epoch), None);

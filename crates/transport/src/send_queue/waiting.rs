@@ -83,10 +83,11 @@ impl Waiting {
         if !self.commands_last {
             self.take_commands(&mut items, TAKE_ITEMS_MAX / 2);
         }
-        // Two passes suffice: the second starts a new round-robin round, in which every group that is not
-        // paused may send.
+        // If the current round-robin round yields no item, try once more. The second iteration starts a new
+        // round, in which every group that is not paused may send.
         for _ in 0..2 {
-            // If no item is deferred, starting a new round early is fair to all groups and fills the batch.
+            // Start a new round if the current one is finished. Also start it early, to fill the batch, if
+            // few items remain in it and none is deferred, because no group then loses its turn.
             if self.in_round == 0 || (self.in_round < TAKE_ITEMS_MAX && self.deferred.is_empty()) {
                 self.begin_round();
             }

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 /// The resolution of tokio's timers. Shorter delays are skipped, so that tiny snapshots are not slowed.
 const DELAY_MIN: Duration = Duration::from_millis(1);
 
-/// A transfer that has fallen behind its rate makes up for at most this much time, which bounds its bursts.
+/// After a delay, a snapshot transfer may exceed its rate limit to catch up, but only by this much time's
+/// worth of data.
 const BURST: Duration = Duration::from_millis(20);
 
 /// Spaces the chunks of a snapshot evenly.

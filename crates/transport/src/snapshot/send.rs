@@ -212,7 +212,7 @@ async fn segment(
     let header = pb::SnapshotHeader { offset: sending.outgoing.begin().offset, ..header.clone() };
     let call = client.snapshot(ReceiverStream::new(waiting));
     let mut fed = None;
-    // The receiver may reject the snapshot before everything is sent.
+    // Poll for the response while sending the chunks, because the receiver may reject the snapshot before all are sent.
     let answer = {
         let feed = feed(frames, Part::Header(header), sending, &shared.snapshot_rate, stall);
         tokio::pin!(call, feed);
@@ -245,7 +245,7 @@ async fn segment(
 /// How much of the snapshot was written to one gRPC call.
 #[derive(Clone, Copy)]
 enum FeedOutcome {
-    /// The call carried all the rest of the snapshot.
+    /// The gRPC call carried the snapshot's last chunk.
     Image,
     /// The call carried a full segment (4 MiB); the rest of the snapshot needs further calls.
     Segment,

@@ -75,7 +75,8 @@ pub(super) fn append(
             keys::MESSAGE_FROM => from = fields.varint()?,
             keys::MESSAGE_TO => to = fields.varint()?,
             keys::MESSAGE_TERM => term = fields.number()?,
-            // A repeated `append` field must be merged, which only the general decoder does.
+            // If the `append` field occurs twice, fall back to the general decoder, which merges the
+            // occurrences as protobuf requires.
             keys::MESSAGE_APPEND if body.is_none() => body = Some(fields.bytes()?),
             _ => return None,
         }

@@ -16,7 +16,7 @@ use super::{
 use crate::api::RelayedProposal;
 use crate::error::WireError;
 
-// Field numbers of peer.proto.
+// Protobuf field numbers from `peer.proto`.
 const ENTRY_COMMAND: u32 = 5;
 const PROPOSAL_DATA: u32 = 4;
 
@@ -65,7 +65,8 @@ pub(crate) fn append(group: GroupId, message: Message, entries: &[Entry]) -> Vec
     // Encoding into a growable buffer cannot fail.
     let _ = head.encode(&mut rope.last);
     for entry in entries {
-        // Protobuf merges repeated occurrences of an embedded message, so each entry can be its own `append` field.
+        // Encode each entry as a separate occurrence of the message's `append` field. A protobuf decoder
+        // merges repeated occurrences of an embedded message into one.
         let (head, command) = match &entry.payload {
             Payload::Command(data) => {
                 let head = Entry { payload: Payload::Noop, ..entry.clone() };

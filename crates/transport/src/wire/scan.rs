@@ -10,7 +10,8 @@ use crate::error::WireError;
 pub(crate) const ITEMS_MAX: usize = 16_384;
 /// Maximum number of integers in all coalesced heartbeats of one frame: eight fields per heartbeat.
 pub(crate) const COLUMNS_MAX: usize = 8 * ITEMS_MAX;
-/// Maximum entries in one frame. This crate sends at most one per 48 bytes of a 1 MiB frame.
+/// Maximum log entries in one frame. This crate stays below it: it counts at least 48 bytes per entry against
+/// a frame limit of 1 MiB.
 pub(crate) const ENTRIES_MAX: usize = 65_536;
 
 // Field numbers of peer.proto.

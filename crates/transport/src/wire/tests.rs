@@ -344,8 +344,8 @@ proptest! {
         prop_assert_eq!(pb::LaneFrame::decode(&encoded[..]).unwrap(), pb::LaneFrame { messages: listed, ..rest });
     }
 
-    /// The fast path accepts only what the general decoder accepts, with the same result. It does accept an append of
-    /// commands.
+    /// Whatever the fast path accepts, the general decoder accepts with the same result. The fast path must
+    /// also accept every uncorrupted append whose entries are all commands.
     #[test]
     fn the_fast_path_agrees_with_the_general_decoder(messages in vec(message(), 0..12), changes in changes()) {
         let commands_only = |message: &Message| match &message.body {
@@ -400,8 +400,8 @@ fn counts_are_refused_before_they_are_decoded() {
         gate(frame.encode_to_vec()).unwrap_err(),
         WireError::TooMany { what: "entries", max: scan::ENTRIES_MAX }
     );
-    // Three cases: the maximum number of coalesced heartbeats, one more than that, and field lists without
-    // any group.
+    // Test the limits on coalesced heartbeats with three frames: one with the maximum number, one with one
+    // more, and one that has per-heartbeat field values but lists no group.
     let beats = |n| pb::Beats { groups: vec![1; n], ..Default::default() };
     let frame = |beats| pb::LaneFrame { beats: vec![beats], ..Default::default() }.encode_to_vec();
     assert_eq!(

@@ -376,7 +376,7 @@ fn message(from: StoreId, to: StoreId, term: u64, body: Body) -> Message {
     }
 }
 
-/// A heartbeat whose term is a serial number.
+/// Returns a heartbeat with `serial` as its term and round number, by which a test can identify it.
 pub fn heartbeat(from: StoreId, to: StoreId, serial: u64) -> Message {
     let body = Body::Heartbeat(Heartbeat { leader_commit: LogIndex(9), round: serial, quiesce: false });
     message(from, to, serial, body)
@@ -457,7 +457,8 @@ pub enum ProxyFault {
     DropRequests,
     /// Forwards one byte a second each way.
     Trickle,
-    /// Keeps the dialer's connection open and keeps reading it after the far side has closed.
+    /// Keeps the connection from the dialer open, and keeps reading from it, after the dialled store has
+    /// closed its end.
     KeepsOpen,
     /// Flips a bit in each large read from the dialer.
     Corrupt,
@@ -527,7 +528,7 @@ async fn carry(
     let upward = taken.is_some();
     let is = |w: ProxyFault| fault.load(Ordering::SeqCst) == w as u8;
     let mut buffer = vec![0u8; 64 << 10];
-    // A TCP stream has no gaps, so once data is dropped, nothing more may be forwarded.
+    // Set once the proxy has dropped data. It forwards nothing after that, because a TCP stream cannot have gaps.
     let mut lost = false;
     loop {
         while is(ProxyFault::NeverReads) && upward {

@@ -89,8 +89,8 @@ impl Reads {
         }
         let stale = |fetched: &Fetched| fetched.entries.is_none() && fetched.interval == interval;
         if let Some(n) = self.fetched.iter().position(stale) {
-            // The prefetch returned no entries. Do not cache that result: a disk error may be transient, and
-            // a truncated log may have grown back.
+            // The prefetch found no entries for this range. Use that result only once, because a later read
+            // may succeed: a disk error may be transient, and a truncated log may have grown back.
             self.fetched.swap_remove(n);
             return Ok(None);
         }
