@@ -9,7 +9,7 @@
 //! without its stale copies.
 //!
 //! Any other segment keeps its stale backups for as long as one group needs the segment. So the object
-//! `PRUNED` records the cutoff, and readers ignore whatever precedes each group's base.
+//! `PRUNED` records the cutoff, and readers ignore whatever precedes each group's base at that cutoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 
