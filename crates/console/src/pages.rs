@@ -202,11 +202,11 @@ struct Identified {
     registry: Arc<Registry>,
 }
 
-/// The state of the HTTP handlers: the console, and whether its listener may be reachable by more clients
-/// than the client port.
+/// The state that the console's HTTP handlers share on one listener.
 #[derive(Clone, Debug)]
 struct Site {
     console: Console,
+    /// Whether this listener may be reachable by clients that cannot reach the store's etcd client port.
     reach: ListenerExposure,
 }
 

@@ -1,15 +1,16 @@
-//! The adaptive rate limit of elastic (background) work: the highest rate that does not slow regular
-//! commands.
+//! Rate-limits background (*elastic*) work, such as follower catch-up and background commands. The limit
+//! adapts to the highest rate that does not increase the latency of regular (foreground) commands.
 //!
-//! Tokens reflect only the destination's capacity. Catch-up and background jobs also use CPU and disk on the leader's
-//! store, which delays regular commands. All elastic work therefore shares a token bucket whose rate follows the
-//! latency of regular commands, from proposal to response. The rate starts low, rises while that latency stays at its
-//! baseline, and falls as soon as it increases.
+//! Flow-control tokens protect only the store that receives the entries. Catch-up and background jobs also
+//! use CPU and disk on the leader's store, which delays regular commands. All elastic work therefore shares a
+//! token bucket whose rate follows the latency of regular commands, from proposal to response. The rate
+//! starts low, rises while that latency stays at its baseline, and falls as soon as the latency increases.
 //!
-//! While followers have a backlog of unsent entries (a send queue), the rate has a floor that exceeds their
-//! growth rate and increases with their size. A lagging follower therefore catches up within minutes even on
-//! a busy store. The floor is lowered only when regular commands are so slow that they are about to be
-//! rejected. Elastic commands have no such guarantee, and may wait for a long time.
+//! While followers have a backlog of unsent entries (a send queue), the rate limit has a floor. The floor
+//! exceeds the rate at which the backlog grows, and increases with the backlog's size. A lagging follower
+//! therefore catches up within minutes even on a busy store. The floor is lowered only when regular commands
+//! are so slow that they are about to be rejected. Elastic commands have no such guarantee, and may wait for
+//! a long time.
 
 use crate::baseline::LatencyBaseline;
 
@@ -23,9 +24,9 @@ const SAMPLE_MS_MAX: u64 = 1_000;
 /// Minimum rate of background work while followers have a backlog of unsent entries, in bytes per second. So
 /// that the backlog shrinks, this floor is raised by 1.25 times the rate at which the backlog grows.
 const RATE_MIN: u64 = 512 << 10;
-/// Sets how fast lagging followers catch up at the least. The minimum rate of background work is raised by
-/// the size of their backlogs of unsent entries divided by this time, so a backlog shrinks by 63 % in each
-/// such period. A follower that lacks a GiB reduces fault tolerance, and must not do so for hours.
+/// Sets the minimum catch-up speed of lagging followers. The minimum rate of background work is raised by the
+/// size of their backlogs of unsent entries divided by this time, so a backlog shrinks by 63 % in each such
+/// period. A follower that lacks a GiB reduces fault tolerance, and must not do so for hours.
 const BACKLOG_SECONDS: u64 = 300;
 /// Latency of regular commands, in microseconds, above which the store counts as overloaded and close to
 /// rejecting them. Beyond it, catch-up is slowed: `BACKLOG_SECONDS` grows in proportion to the latency.
@@ -67,12 +68,13 @@ pub(crate) struct ElasticRateLimit {
     allowance: i64,
     refilled_at: u64,
     sampled_at: u64,
-    /// Number of regular commands completed in this sampling interval. `micros` is their total latency.
+    /// Number of regular commands completed in this sampling interval.
     commands: u64,
+    /// Total latency of the regular commands completed in this sampling interval, in microseconds.
     micros: u64,
-    /// Bytes of background work done in this sampling interval. `queued` counts the bytes that were added to
-    /// followers' backlogs.
+    /// Bytes of background work done in this sampling interval.
     spent: u64,
+    /// Bytes added to followers' backlogs of unsent entries in this sampling interval.
     queued: u64,
     /// Whether background work had to wait for the rate limit in this sampling interval.
     short: bool,

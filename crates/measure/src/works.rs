@@ -51,7 +51,8 @@ struct Entry {
 struct All {
     next: u64,
     own: BTreeMap<u64, Entry>,
-    /// Operations in other processes, by the random id that the CLI command chose.
+    /// Operations that CLI commands run in their own processes and report to this store, keyed by a random id
+    /// that each command generates.
     remote: BTreeMap<u64, Entry>,
 }
 

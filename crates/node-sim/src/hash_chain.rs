@@ -23,7 +23,8 @@ pub struct HashChain;
 #[derive(Debug, Default)]
 pub struct Chain {
     hash: u64,
-    /// The last bytes of the applied commands.
+    /// The last `TAIL_BYTES_MAX` bytes of all applied commands, concatenated. They pad the state, so that a
+    /// snapshot has several chunks.
     tail: Vec<u8>,
 }
 

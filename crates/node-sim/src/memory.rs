@@ -12,7 +12,8 @@ use pontoon_node::{
 
 /// The file with the latest durable state: the applied index, then the output of `MemoryState::snapshot`.
 const CURRENT: &str = "current";
-/// The file with the last snapshot received from a leader: its applied index, then the serialized state.
+/// The name of the file that holds a snapshot received from the leader until `activate` installs it. The file
+/// contains the snapshot's applied index, followed by the serialized state.
 const STAGED: &str = "staged";
 /// The size of a snapshot's chunks. It is small, so that faults interrupt transfers.
 const CHUNK_BYTES: usize = 4 << 10;

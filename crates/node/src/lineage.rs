@@ -118,12 +118,13 @@ pub enum LineageError {
 /// again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fenced {
-    /// The store that permanently rejected this one, or `None` if the registry (the cluster's metadata) did.
+    /// The peer store that rejected this store's handshake. `None` if this store instead learned of its
+    /// rejection from the cluster's metadata (the registry).
     pub by: Option<StoreId>,
-    /// The reason why this store was permanently rejected.
+    /// A human-readable explanation of why the cluster permanently rejected this store.
     pub reason: String,
-    /// `true` if the store was rejected because it left the cluster or was removed from it, `false` if
-    /// because its directory has lost data.
+    /// `true` if this store is no longer a cluster member, because it left or was removed. `false` if it was
+    /// rejected because its data directory has lost data.
     pub removed: bool,
 }
 
@@ -132,6 +133,7 @@ pub struct Fenced {
 struct OwnRecord {
     lineage: u64,
     start: u64,
+    /// Whether the other stores have accepted this directory's first start.
     introduced: bool,
     fenced: Option<FenceMark>,
 }
@@ -389,8 +391,8 @@ impl Lineages {
         let _one_at_a_time = self.check_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let known = self.known(from).map_err(|error| retryable(error.to_string()))?;
         if let Some(next) = self.record_result(from, check_claim(known, claim))? {
-            // Persist the record even if only the peer's durable log position has grown: this store may have
-            // restarted and lost the value that it had in memory.
+            // Write the peer's record to disk even if only its reported log position has advanced. Otherwise
+            // that position is only in memory, and a restart of this store would lose it.
             self.remember(from, next)
                 .map_err(|error| retryable(format!("cannot record the peer: {error}")))?;
             self.keep(from, next);
@@ -418,8 +420,8 @@ impl Lineages {
     }
 
     fn unwelcome(&self, mismatch: Mismatch) -> PeerRejected {
-        // Reject the peer permanently only if the other stores have accepted this store's own directory.
-        // Until then, the mismatch may mean that this store was wiped, rather than the peer.
+        // The rejection is permanent only once the other stores have accepted this store's own first start.
+        // Before that, the mismatch may mean that this store was wiped, rather than the peer.
         let final_ = mismatch.is_final() && self.is_introduced();
         PeerRejected { final_, reason: mismatch.to_string() }
     }

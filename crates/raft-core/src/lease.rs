@@ -57,14 +57,17 @@ impl Lease {
 }
 
 impl Raft {
-    /// Enables short leader leases on this replica; see `Group::enable_short_leases`.
+    /// Enables short leader leases, which last half of `VOTE_SUPPRESSION_MS` instead of almost an election
+    /// timeout. If `is_bound` is set, this replica neither votes nor campaigns for `VOTE_SUPPRESSION_MS` from
+    /// now, because a leader's lease may rely on an acknowledgement that it sent before a restart.
     pub(crate) fn enable_short_leases(&mut self, is_bound: bool) {
         self.has_short_leases = true;
         self.bound_since = is_bound.then_some(self.now);
         self.use_short_leases(false);
     }
 
-    /// Sets whether this replica, as leader, serves reads under short leases; see `Group::use_short_leases`.
+    /// Sets whether this replica, as leader, uses its lease to serve reads without a heartbeat round. Has no
+    /// effect unless `enable_short_leases` was called.
     pub(crate) fn use_short_leases(&mut self, relies: bool) {
         if self.has_short_leases {
             self.config.lease_margin_ms = Some(if relies { VOTE_SUPPRESSION_MS / 2 } else { u64::MAX });

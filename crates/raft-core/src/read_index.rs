@@ -19,10 +19,10 @@ use crate::types::{LogIndex, ReplicaId};
 /// requests are dropped, and the followers retry them.
 const REMOTE_READS_MAX: usize = 4096;
 
-/// A leader answers a follower's ReadIndex request without a heartbeat round only while at most this many
-/// bytes are in flight to that follower. The follower also needs the leader's commit index to serve the read.
-/// Above this limit, an append with the commit index would queue behind too much data, so a heartbeat has to
-/// deliver the index.
+/// The maximum bytes in flight to a follower at which the leader still answers its ReadIndex request on the
+/// fast path, without a heartbeat round. To serve the read, the follower must also learn the commit index,
+/// which the fast path sends in an append. Above this limit, that append would queue behind too much data, so
+/// the leader uses a heartbeat round instead.
 const FAST_PATH_INFLIGHT_BYTES_MAX: u64 = 128 << 10;
 
 /// A pending read at the leader.

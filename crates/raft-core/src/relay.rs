@@ -274,8 +274,9 @@ impl Ledger {
         }
         if number > self.last {
             if self.gaps.len() as u64 + (number - self.last) > GAPS_MAX || self.void.len() >= REJECTIONS_MAX {
-                // Only a faulty peer has this many missing or rejected forwarding attempts. Ignore it, to
-                // bound the ledger's memory.
+                // Too many of the peer's forwarded commands are missing or were rejected, which happens only
+                // if the peer is faulty. Drop the message, so that the sets that track them (`gaps` and
+                // `void`) stay bounded.
                 return Verdict::Silent;
             }
             self.gaps.extend(self.last + 1..=number);

@@ -433,8 +433,8 @@ impl<C: Connector> Driver<C> {
             match inner.machine.run(now) {
                 None => {
                     let deadline = inner.machine.next_deadline(now);
-                    // Publish the connection state to its subscribers even without an action, because `run`
-                    // may have advanced the state machine's clock.
+                    // No action is due. Before waiting for the deadline, notify subscribers if the connection
+                    // state differs from the one last published.
                     shared.publish(&inner);
                     return deadline;
                 }

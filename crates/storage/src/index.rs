@@ -9,8 +9,8 @@ use pontoon_raft_core::types::{GroupId, HardState, LogIndex, ReplicaId, Snapshot
 use crate::batch::GroupState;
 use crate::codec::{self, Change, Decoder, LenAndKind};
 
-/// Value of a `dirty` field that means "not dirty": checkpoints have copied all changes of the group,
-/// tombstone or note from the journal to sled.
+/// Value of a `dirty` field when a checkpoint has copied all of the item's changes from the journal to sled.
+/// The item is a group, a deleted group's tombstone, or a small metadata value stored by `put_note`.
 pub(crate) const CLEAN: u64 = u64::MAX;
 
 /// The location of an entry, in 12 bytes. It is relative to the entry's write batch, so it is known before

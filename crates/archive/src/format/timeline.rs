@@ -1,7 +1,7 @@
 //! The commit times of changes. Raft entries carry no time, so the leader samples each changed group on every tick.
 //!
-//! Samples are buffered during an outage and uploaded with the next piece. A restore to a time inside the outage uses them to
-//! find its revision.
+//! While the bucket is unreachable, samples are buffered and then uploaded with the group's next backup. A
+//! restore to a time during that outage uses them to find its revision.
 
 use prost::Message;
 
@@ -17,9 +17,10 @@ pub(crate) struct Sample {
     /// changes. It is 0 if unknown, because this store did not lead the group then.
     #[prost(uint64, tag = "1")]
     pub(crate) from_ms: u64,
+    /// The upper bound of the commit time: the time at which the sample was taken.
     #[prost(uint64, tag = "2")]
     pub(crate) at_ms: u64,
-    /// The keyspace's revision, or the index of the log's last entry.
+    /// If the group is a keyspace, its MVCC revision. If the group is a log, the index of its last entry.
     #[prost(int64, tag = "3")]
     pub(crate) revision: i64,
     /// The applied index. Unlike the revision, it also advances when leases or users change.

@@ -237,14 +237,16 @@ async fn ask_each<'a>(
     .await
 }
 
-/// The result of a call to one endpoint, unless it failed permanently.
+/// The outcome of a call to one endpoint: success, or a retryable failure. A permanent failure is returned as
+/// an `Err` instead.
 pub(crate) enum Attempt<T> {
     Done(T),
     /// The call failed for this reason, and may be retried at the next endpoint.
     TryNext(String),
 }
 
-/// Connects to each endpoint in order and runs `attempt` on the connection, until an attempt is done.
+/// Connects to each endpoint in order and calls `attempt` with the connection. Returns the value of the first
+/// `Attempt::Done`. A failed connection or `Attempt::TryNext` moves on to the next endpoint.
 ///
 /// # Errors
 /// The first error of `attempt`, or [`Unanswered`] after the last endpoint.
@@ -273,7 +275,7 @@ pub(crate) enum StreamEnd {
     Disconnected(Status),
 }
 
-/// Runs `stream` until it is done, reconnecting after transient failures.
+/// Runs `stream` until it returns `StreamEnd::Done`, reconnecting after transient failures.
 ///
 /// `stream` sets its `&mut bool` argument once a store has accepted the call. From then on it is retried
 /// through elections, restarts and network faults. Before that, one failed pass over the endpoints is an

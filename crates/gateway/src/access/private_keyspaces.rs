@@ -109,8 +109,9 @@ fn dials_store<B>(request: &Request<B>, registry: &Registry) -> bool {
         && registry.stores.values().any(|store| is_dialled(&store.client_address))
 }
 
-/// Selects a keyspace by the client certificate, if the request does not name one. That is the oldest
-/// keyspace that accepts the certificate, or the only private keyspace in its subject alternative names.
+/// Routes a request that names no keyspace by its client certificate. If any keyspaces are configured to
+/// accept the certificate, selects the oldest of them. Otherwise, if the certificate's subject alternative
+/// names contain exactly one keyspace and it is private, selects that keyspace.
 pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, signer: &IdentitySigner) {
     let credential = request.extensions().get::<ConnectionInfo>().and_then(ConnectionInfo::bound_credential);
     if let Some(oldest) = credential.and_then(|it| it.accepted_by.as_ref()?.keyspaces.first()).cloned() {

@@ -10,8 +10,9 @@ pub(crate) enum MinRole {
     Viewer,
     /// The operator role: the call changes something, or reads the contents of a log.
     Operator,
-    /// The operator role, for a call that changes the registry. Such a call cannot succeed without a quorum,
-    /// so it may also wait for an up-to-date registry and for its audit record to be stored.
+    /// The operator role, for a call that changes the cluster's metadata (the registry). Unlike `Operator`
+    /// calls, it waits for an up-to-date registry and for its audit record to be stored. Both waits need a
+    /// quorum, but so does the change itself, so they do not reduce the call's availability.
     OperatorWithQuorum,
     /// The admin role: the call manages operators.
     Admin,

@@ -1,11 +1,14 @@
-//! A resource that connections and tenants share by dynamic thresholds.
+//! Admission control for a limited resource, such as memory, that client connections and tenants share.
 //!
-//! A holder's limit is a multiple of what is still free, so a lone tenant gets most of the pool and the next one always finds some:
+//! Limits depend on how much of the pool is free. A lone tenant can use most of it, but some always remains
+//! for the next tenant:
 //!
-//! - A tenant takes at most 7/8 of what the other tenants leave.
-//! - A connection takes at most half of what its tenant could still take without it.
-//! - A *light* connection, one that holds little, may raise its tenant to 31/32. So a few greedy connections cannot lock out
-//!   another client of the same tenant.
+//! - A tenant may hold at most 7/8 of the capacity that other tenants are not using.
+//! - A connection may hold at most half of what remains of its tenant's limit after the tenant's other
+//!   connections.
+//! - A *light* connection, one that holds little, may take more until its tenant holds 31/32 of the capacity
+//!   that other tenants are not using. So a few greedy connections cannot lock out another client of the same
+//!   tenant.
 //!
 //! A connection has a separate share for each tenant, because a store forwards the calls of all tenants on the same connections.
 
@@ -17,10 +20,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::metrics::PoolStats;
 use super::{Account, Tenant};
 
-/// A tenant may hold at most this many times the pool's remaining free capacity.
+/// The maximum ratio of a tenant's usage to the pool's free capacity. 7:1 limits a tenant to 7/8 of the
+/// capacity that other tenants are not using.
 const TENANT_FACTOR: usize = 7;
-/// A tenant may hold this many times the pool's remaining free capacity, instead of `TENANT_FACTOR` times, if
-/// the connection that asks for more is light (holds at most `Pool::light`).
+/// Replaces `TENANT_FACTOR` for a connection that holds at most `Pool::light`. A 31:1 ratio of usage to free
+/// capacity lets its tenant hold 31/32 of the capacity that other tenants are not using.
 const LIGHT_TENANT_FACTOR: usize = 31;
 
 #[derive(Debug)]

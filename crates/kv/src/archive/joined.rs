@@ -91,8 +91,9 @@ impl<W: Write> Joined<W> {
         };
     }
 
-    /// Declares that the restore point is before the end of the last backup file, even if that file has no
-    /// key versions after the target revision.
+    /// Records that the point in time to restore is earlier than the end of the last backup file, so the file
+    /// may have lease and user changes from after that point. `feed` detects this by itself only if the file
+    /// also has key versions newer than the target revision.
     pub fn set_mid_piece(&mut self) {
         self.is_mid_piece = true;
     }

@@ -139,10 +139,11 @@ pub(super) fn encode_reply(result: &Result<Appended, AppendRefused>) -> Bytes {
 #[error("the log's reply cannot be decoded: {0}")]
 pub struct BadLogReply(#[from] prost::DecodeError);
 
-/// Decodes the result of an [`Append`].
+/// Decodes the log state machine's reply to an [`Append`] command. The inner `Result` says whether the entry
+/// was appended or rejected.
 ///
 /// # Errors
-/// The bytes are not a reply of a log.
+/// `reply` is not a validly encoded reply.
 pub fn decode_reply(reply: &Bytes) -> Result<Result<Appended, AppendRefused>, BadLogReply> {
     let reply = Reply::decode(reply.clone())?;
     let index = LogIndex(reply.index);

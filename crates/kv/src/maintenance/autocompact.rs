@@ -23,13 +23,12 @@ const SAMPLES: u32 = 10;
 pub enum Retention {
     /// Retains this many revisions before the current one.
     Revisions(i64),
-    /// Retains the changes made within this period before now. The period is at least one second.
+    /// Retains history for this long, and compacts older revisions. The duration is at least one second.
     Period(Duration),
 }
 
 impl Retention {
-    /// The time after a keyspace's last write by which automatic compaction with this retention has nothing
-    /// left to compact.
+    /// How long after a keyspace's last write automatic compaction may still have work to do.
     pub(crate) fn settles_after(self) -> Duration {
         match self {
             Self::Revisions(_) => 2 * REVISION_INTERVAL,

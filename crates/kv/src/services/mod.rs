@@ -257,8 +257,8 @@ impl<C: Consensus> EtcdServices<C> {
         })
     }
 
-    /// Fills in the fields of a response header other than the revision, which the state machine does not
-    /// know.
+    /// Adds the cluster id, member id and Raft term to a response header. The state machine does not know
+    /// them, and sets only the revision.
     fn complete(&self, keyspace: &Keyspace, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |h| h.revision);
         *header = self.header(keyspace, revision);

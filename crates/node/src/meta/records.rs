@@ -76,7 +76,8 @@ impl StoreRecord {
         StoreId(self.store)
     }
 
-    /// Returns whether the store is a full member. Replicas are placed on such stores, unless they are learners.
+    /// Returns whether the store is in the `Member` state: it has finished joining and is not being removed.
+    /// Such a store can be assigned new replicas, unless its `learner` flag is set.
     #[must_use]
     pub fn stays(&self) -> bool {
         self.state() == StoreState::Member

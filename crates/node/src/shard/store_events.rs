@@ -48,7 +48,8 @@ impl Shard {
         }
     }
 
-    /// Marks the next batch of groups with undelivered store events for processing.
+    /// Schedules the next batch of groups that have a queued event, such as the loss or return of a peer
+    /// store, to be processed by the event loop. Batching avoids waking all groups at once.
     pub(crate) fn wake_some(&mut self, now: u64) {
         for group in self.waking.step(now) {
             match self.groups.get_mut(&group) {

@@ -24,7 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// before.
 pub(crate) const BREAKS: &str = "breaks what is fragile";
 pub(crate) const FRAGILE: &str = "fragile";
-/// The first snapshot transfer that contains this command fails at the command's chunk.
+/// A command that injects a fault: the first snapshot transfer that contains it fails partway, at this
+/// command's chunk. Later transfers succeed.
 pub(crate) const TORN: &str = "torn";
 
 /// The commands that a [`Journal`] has applied, shared with the test.
@@ -36,7 +37,8 @@ struct Journal {
     index: LogIndex,
     /// The commands of a received snapshot that has not been activated yet.
     staged: Arc<Mutex<Option<Vec<Bytes>>>>,
-    /// Whether a snapshot transfer has already failed at [`TORN`].
+    /// Whether the one-time fault has been injected: a snapshot transfer fails when it reaches the [`TORN`]
+    /// command.
     was_torn: Arc<AtomicBool>,
 }
 

@@ -27,13 +27,14 @@ use script::Script;
 /// Selects the server under test, and whether its responses are compared or recorded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// Compare Pontoon's responses with the recorded ones.
+    /// Send the scripts' requests to Pontoon, and compare its responses with those recorded in the scripts.
     Check,
-    /// Record Pontoon's responses to requests marked `differs`.
+    /// Update the expected responses of requests marked `differs`, where Pontoon deliberately deviates from
+    /// etcd.
     Differences,
-    /// Compare a real etcd's responses with the recorded ones.
+    /// Send the scripts' requests to a real etcd server, to verify the responses recorded in the scripts.
     CheckEtcd,
-    /// Record etcd's responses.
+    /// Send the scripts' requests to a real etcd server, and record its responses in the scripts.
     Record,
 }
 

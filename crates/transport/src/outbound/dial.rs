@@ -108,7 +108,8 @@ pub(crate) struct Session {
     pub(crate) features: u64,
     /// The initial flow-control credit that the peer granted, in bytes; `None` if unlimited.
     pub(crate) credit: Option<u64>,
-    /// The state of the peer's data directory, as reported in the handshake.
+    /// What the peer reported in the handshake: the id of its data directory, its start counter and the
+    /// durable position of its log. Used to detect a wiped, outdated or cloned directory.
     pub(crate) claim: Option<Claim>,
     _channel: Channel,
     _kill: KillOnDrop,

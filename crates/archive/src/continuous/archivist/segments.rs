@@ -1,5 +1,5 @@
-//! Names this store's batches (uploaded objects), and tracks which of its segments (runs of consecutive
-//! batches) are complete, so that their index can be written.
+//! Assigns this store's backup uploads to segments. A *batch* is one uploaded object. A *segment* is a
+//! sequence of batches that share one index, which is written after the segment's last upload has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use crate::format::segment::Segment;
 use crate::now_ms;
 
-/// The open segment (a run of batches that share an index), to which this store adds the batches that it
-/// uploads.
+/// The segment that this store's next backup uploads (batches) are added to. A segment is a sequence of
+/// uploads that share one index.
 #[derive(Debug)]
 struct Current {
     segment: Segment,
@@ -19,8 +19,8 @@ struct Current {
 #[derive(Debug)]
 pub(super) struct Segments {
     writer: u64,
-    /// The age at which a segment (a run of uploaded batches) stops taking new batches. Stores decide by a
-    /// segment's creation time whether to read or prune it, so its batches must not be much newer than that.
+    /// How long a segment (a sequence of backup uploads) stays open for new uploads. Readers and the pruner
+    /// estimate the age of its data from the segment's start time, so no upload may be much newer than that.
     age_max: Duration,
     current: Option<Current>,
     last_start_ms: u64,

@@ -77,8 +77,9 @@ impl Tenant {
     }
 }
 
-/// Returns a transaction that raises the keyspace's revision far above `revision`, the source etcd's. It puts
-/// and deletes a marker key, so the keyspace's contents do not change.
+/// Returns a transaction that sets the destination keyspace's revision to `revision` (the source etcd's) plus
+/// `REVISION_MARGIN`, so that clients that switch over never see the revision decrease. It puts and deletes a
+/// marker key, so the keyspace's contents do not change.
 pub(super) fn raise(revision: i64) -> Vec<Change> {
     let revision = revision.saturating_add(REVISION_MARGIN);
     let change =
@@ -86,8 +87,9 @@ pub(super) fn raise(revision: i64) -> Vec<Change> {
     vec![Change { create_revision: revision, version: 1, ..change(0) }, Change { deleted: true, ..change(1) }]
 }
 
-/// If an interrupted `--prefix` import has already raised the keyspace's revision above the source etcd's,
-/// returns the revision that the source had then.
+/// Detects whether an interrupted `--prefix` import has already applied the transaction from `raise`, which
+/// moves the keyspace's revision ahead of the source etcd's. If so, returns the source's revision at that
+/// time.
 pub(super) fn raised_from(found: &LookResponse) -> Option<i64> {
     let restore = found.restore.filter(|_| found.last_change_hash == change_hash(MARKER, b"", true))?;
     Some(restore.revision - REVISION_MARGIN)

@@ -280,11 +280,12 @@ impl Keyspace {
         self.allowance.is_limited.store(limited.is_some(), Ordering::Relaxed);
     }
 
-    /// Sets the keyspace's limits and whether it records authors. Existing usage may stay above a lowered limit.
+    /// Sets the keyspace's limits. `limits.record_authors` also sets whether each write is stored with the
+    /// client's identity and the time. Existing usage may stay above a lowered limit.
     pub fn set_limits(&self, limits: Option<KeyspaceLimits>) {
         let mut limits = limits.unwrap_or_default();
-        // The flag for recording authors is stored apart from the limits, because a keyspace with any limit
-        // cannot use the fast path.
+        // Store `record_authors` separately. Left in `limits`, it would count as a limit, and a keyspace with
+        // any limit cannot use the fast path.
         self.allowance.records_authors.store(limits.record_authors.take() == Some(true), Ordering::Relaxed);
         if self.limited().map(|limited| limited.limits).unwrap_or_default() == limits {
             return;
