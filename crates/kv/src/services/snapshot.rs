@@ -29,7 +29,7 @@ use crate::etcd;
 use crate::limits::shares::Permit;
 
 /// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
-pub(super) const SNAPSHOTS_MAX: usize = 4;
+pub(super) const SNAPSHOTS_MAX: usize = 5;
 
 /// The maximum number of concurrent snapshot streams of one keyspace. It is one below the store's limit, so
 /// that one keyspace cannot block the snapshots of others.

@@ -286,7 +286,7 @@ async fn unread_pages_hold_bounded_memory_on_the_client_and_metrics_listeners() 
 async fn idle_restores_of_one_keyspace_leave_a_snapshot_slot_for_others() {
     let cluster = single_store().await;
     let mut client = RawClient::connect(&cluster.endpoint(0));
-    (0..5).for_each(|_| _ = client.open("/pontoon.v1.Restore/Fill", "default"));
+    (0..6).for_each(|_| _ = client.open("/pontoon.v1.Restore/Fill", "default"));
     await_metric(&cluster, "pontoon_admission_rejected_total{pool=\"snapshots\"}", 2).await;
     let mut maintenance = MaintenanceClient::new(cluster.channel(0).await);
     maintenance.snapshot(addressed(SnapshotRequest {}, "other")).await.expect("another keyspace is served");
