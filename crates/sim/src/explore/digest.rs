@@ -28,7 +28,7 @@ const DEADLINE_FIELDS: [&str; 7] = [
     "deadline",
     "ask_again_at",
     "give_up_at",
-    "look_at",
+    "check_at",
     "unanswered_until",
 ];
 /// The Raft core's fields that are left out of a state's hash, because their absolute value does not affect
