@@ -10,6 +10,8 @@
 //!    weight. A tenant that holds nothing starts one request even if the window is full, so no tenant starves.
 //! 4. A request holds its capacity until it ends, but for at most two intervals of [`INTERVAL_US`]. A stalled request therefore
 //!    cannot pin the window.
+//! 5. While several busy tenants saturate the store, a tenant that is above its weighted share waits even if the window has room
+//!    (`fair/shares.rs`).
 //!
 //! Tenants share window *occupancy*, not a request count. A tenant whose requests are slow gets its weighted share of the window
 //! and no more, and the cost of a request only has to be a rough estimate.
@@ -23,8 +25,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::GroupId;
 
+use shares::{Demand, ShareLimit};
 use window::{Baseline, Window};
 
+mod shares;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -180,12 +184,22 @@ struct Waiting<W> {
 /// weight), then by the age of their first request.
 type Order = (u64, u64, GroupId);
 
+/// Returns the rank of a tenant that holds `held` and wants to start a request of `cost`: its cost in flight per unit of weight.
+/// Adding half of the request's cost rounds each tenant's share to the nearest whole request (the Sainte-Laguë method).
+fn rank(held: u64, cost: u32, weight: u32) -> u64 {
+    match held {
+        0 => 0,
+        held => ((2 * held + u64::from(cost)) << 32) / u64::from(weight),
+    }
+}
+
 #[derive(Debug)]
 struct Tenant<W> {
     weight: u32,
     /// The total cost of the tenant's requests that are queued or in flight, by kind of request.
     outstanding: [u32; KINDS],
     baselines: [Baseline; KINDS],
+    demand: Demand,
     held: Held,
     /// The tenant's queued requests, by ticket number (arrival order).
     queue: BTreeMap<u64, Waiting<W>>,
@@ -200,6 +214,7 @@ impl<W> Default for Tenant<W> {
             weight: 1,
             outstanding: [0; KINDS],
             baselines: [Baseline::default(); KINDS],
+            demand: Demand::default(),
             held: Held::default(),
             queue: BTreeMap::new(),
             queued_bytes: 0,
@@ -217,13 +232,7 @@ impl<W> Tenant<W> {
             backlog.remove(&order);
         }
         if let Some((number, first)) = self.queue.first_key_value() {
-            // The rank is the cost in flight per unit of weight. Adding half of the next request's cost
-            // rounds each tenant's share to the nearest whole request (the Sainte-Laguë method).
-            let rank = match self.held.total() {
-                0 => 0,
-                held => ((2 * held + u64::from(first.cost)) << 32) / u64::from(self.weight),
-            };
-            self.order = Some((rank, *number, id));
+            self.order = Some((rank(self.held.total(), first.cost, self.weight), *number, id));
             backlog.extend(self.order);
         }
     }
@@ -237,6 +246,9 @@ pub struct Scheduler<W> {
     /// The tenants with queued requests.
     backlog: BTreeSet<Order>,
     window: Window,
+    /// The tenants that may be busy in the current interval.
+    busy: Vec<GroupId>,
+    share_limit: Option<ShareLimit>,
     held: Held,
     queued: u64,
     queued_bytes: u64,
@@ -252,6 +264,8 @@ impl<W> Default for Scheduler<W> {
             tenants: GroupMap::default(),
             backlog: BTreeSet::new(),
             window: Window::default(),
+            busy: Vec::new(),
+            share_limit: None,
             held: Held::default(),
             queued: 0,
             queued_bytes: 0,
@@ -273,7 +287,7 @@ impl<W> Scheduler<W> {
         {
             self.contended_until_us = at_us + CONTENDED_US;
         }
-        let has_room = self.backlog.is_empty() && self.has_room();
+        let has_room = self.has_room();
         let is_contended = now_us < self.contended_until_us;
         let tenant = self.tenants.entry(id).or_default();
         tenant.weight = request.weight.max(1);
@@ -284,7 +298,14 @@ impl<W> Scheduler<W> {
         if kind == Kind::Scan && !is_light && is_contended {
             tenant.scan_heavy_until_us = now_us + SCAN_HEAVY_US;
         }
-        if is_light || has_room || (tenant.queue.is_empty() && tenant.held.total() == 0) {
+        if tenant.demand.record(self.held.interval, is_light, tenant.outstanding.iter().sum::<u32>() + cost) {
+            self.busy.push(id);
+        }
+        let rank = rank(tenant.held.total(), cost, tenant.weight);
+        let is_next = has_room
+            && self.backlog.first().is_none_or(|(first, ..)| rank < *first)
+            && self.share_limit.is_none_or(|limit| limit.allows(rank, self.held.total()));
+        if is_light || (tenant.queue.is_empty() && (rank == 0 || is_next)) {
             tenant.outstanding[kind as usize] += cost;
             if !is_light {
                 tenant.held.current += u64::from(cost);
@@ -312,7 +333,8 @@ impl<W> Scheduler<W> {
     pub fn dispatch(&mut self, now_us: u64) -> Option<(W, Permit)> {
         let now_us = self.advance(now_us);
         let &(rank, number, id) = self.backlog.first()?;
-        if rank > 0 && !self.has_room() {
+        let is_within_share = self.share_limit.is_none_or(|limit| limit.allows(rank, self.held.total()));
+        if rank > 0 && !(self.has_room() && is_within_share) {
             return None;
         }
         let Waiting { kind, cost, waiter, .. } = self.dequeue(Ticket { tenant: id, number })?;
@@ -400,8 +422,12 @@ impl<W> Scheduler<W> {
         if interval == self.held.interval {
             return now_us;
         }
+        let follows = interval == self.held.interval + 1;
         self.held.expire(interval);
         self.window.end_interval(self.held.total());
+        let busy = self.busy.drain(..).filter_map(|id| self.tenants.get(&id));
+        self.share_limit = ShareLimit::of(busy.map(|tenant| (tenant.demand, tenant.weight)))
+            .filter(|_| follows && self.window.is_saturated());
         for (_, _, id) in std::mem::take(&mut self.backlog) {
             if let Some(tenant) = self.tenants.get_mut(&id) {
                 tenant.held.expire(interval);

@@ -47,13 +47,23 @@ fn busy(count: usize, weight: u32) -> Clients {
 #[derive(Clone, Copy)]
 struct Store {
     service_us: u64,
+    /// The number of schedulers that admit requests to the bottleneck, like the stores of a cluster. Clients are spread over them.
+    schedulers: usize,
+    /// The periods in which the first scheduler's store sends no responses.
+    stalls_us: &'static [(u64, u64)],
     /// The load-independent delay of a request after the bottleneck, as a function of the simulated time.
     delay_us: fn(u64) -> u64,
     /// The start and the end of the period in which requests are measured. The simulation stops at its end.
     measured_us: (u64, u64),
 }
 
-const CPU_BOUND: Store = Store { service_us: 200, delay_us: |_| MS, measured_us: (SECOND, 5 * SECOND) };
+const CPU_BOUND: Store = Store {
+    service_us: 200,
+    schedulers: 1,
+    stalls_us: &[],
+    delay_us: |_| MS,
+    measured_us: (SECOND, 5 * SECOND),
+};
 
 #[derive(Clone, Default)]
 struct Outcome {
@@ -81,21 +91,24 @@ enum Event {
 
 fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
     let mut rng = Rng(seed);
-    let mut scheduler = Scheduler::<(usize, u64)>::default();
+    let mut schedulers: Vec<_> =
+        (0..store.schedulers).map(|_| Scheduler::<(usize, u64)>::default()).collect();
     let mut outcomes = vec![Outcome::default(); tenants.len()];
     let (mut events, mut serial) = (BTreeMap::new(), 0..);
     let mut key = move |at_us: u64| (at_us, serial.next());
-    events.insert(key(0), Event::Tick);
+    events.extend((0..store.schedulers).map(|at| (key(0), (at, Event::Tick))));
     for (tenant, clients) in tenants.iter().enumerate() {
-        for _ in 0..clients.count {
-            events.insert(key(clients.start_us + rng.below(100 * MS)), Event::Arrive(tenant));
+        for at in (0..store.schedulers).cycle().take(clients.count) {
+            events.insert(key(clients.start_us + rng.below(100 * MS)), (at, Event::Arrive(tenant)));
         }
     }
     let (mut free_at_us, (from_us, until_us)) = (0, store.measured_us);
-    while let Some(((now_us, _), event)) = events.pop_first().filter(|((at_us, _), _)| *at_us < until_us) {
-        let mut started = Vec::new();
+    while let Some(((now_us, _), (at, event))) =
+        events.pop_first().filter(|((at_us, _), _)| *at_us < until_us)
+    {
+        let (scheduler, mut started) = (&mut schedulers[at], Vec::new());
         match event {
-            Event::Tick => drop(events.insert(key(now_us + INTERVAL_US), Event::Tick)),
+            Event::Tick => drop(events.insert(key(now_us + INTERVAL_US), (at, Event::Tick))),
             Event::Arrive(tenant) => {
                 let Clients { weight, cost, .. } = tenants[tenant];
                 let request = Request { weight, cost, ..request(tenant as u64, Kind::Write) };
@@ -110,7 +123,8 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
                 if now_us >= from_us {
                     outcomes[tenant].latencies_us.push(now_us - arrived_us);
                 }
-                events.insert(key(now_us + rng.around(tenants[tenant].think_us)), Event::Arrive(tenant));
+                events
+                    .insert(key(now_us + rng.around(tenants[tenant].think_us)), (at, Event::Arrive(tenant)));
             }
         }
         started.extend(std::iter::from_fn(|| scheduler.dispatch(now_us)));
@@ -120,10 +134,13 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
                 None => {
                     let service_us = store.service_us * u64::from(tenants[tenant].cost);
                     free_at_us = now_us.max(free_at_us) + rng.around(service_us);
-                    free_at_us + rng.around((store.delay_us)(now_us))
+                    let end_us = free_at_us + rng.around((store.delay_us)(now_us));
+                    let stall =
+                        store.stalls_us.iter().find(|(from, until)| (*from..*until).contains(&end_us));
+                    stall.filter(|_| at == 0).map_or(end_us, |(_, until_us)| *until_us)
                 }
             };
-            events.insert(key(end_us), Event::Finish(tenant, arrived_us, permit));
+            events.insert(key(end_us), (at, Event::Finish(tenant, arrived_us, permit)));
         }
     }
     outcomes
@@ -181,7 +198,7 @@ fn a_sustained_overload_does_not_become_the_baseline() {
 fn the_window_opens_where_concurrency_is_free() {
     let delays: [fn(u64) -> u64; 3] = [|_| 10 * MS, |_| 50 * MS, |_| 400 * MS];
     for (seed, delay_us) in SEEDS.zip(delays) {
-        let store = Store { service_us: 10, delay_us, measured_us: (2 * SECOND, 5 * SECOND) };
+        let store = Store { service_us: 10, delay_us, measured_us: (2 * SECOND, 5 * SECOND), ..CPU_BOUND };
         let (kept, _) = kept(seed, store, &[busy(256, 4), QUIET]);
         assert!(kept > 0.95, "seed {seed}: {kept}");
     }
@@ -193,8 +210,9 @@ fn the_window_recovers_after_the_store_becomes_slower() {
     // latency is measured again. After a small rise, the baseline is renewed only at the next periodic reset.
     let much: fn(u64) -> u64 = |now_us| if now_us < SECOND { 2 * MS } else { 50 * MS };
     let slightly: fn(u64) -> u64 = |now_us| if now_us < SECOND { 25 * MS } else { 50 * MS };
-    for (delay_us, from_us) in [(much, 3 * SECOND), (slightly, EPOCH_US + 2 * SECOND)] {
-        let store = Store { service_us: 10, delay_us, measured_us: (from_us, from_us + 2 * SECOND) };
+    for (delay_us, from_us) in [(much, 3500 * MS), (slightly, EPOCH_US + 2 * SECOND)] {
+        let store =
+            Store { service_us: 10, delay_us, measured_us: (from_us, from_us + 2 * SECOND), ..CPU_BOUND };
         let (kept, _) = kept(1, store, &[busy(256, 4), QUIET]);
         assert!(kept > 0.95, "from {from_us}: {kept}");
     }
@@ -232,6 +250,50 @@ fn backlogged_tenants_share_by_weight_whatever_their_client_counts() {
         }
         let capacity = (CPU_BOUND.measured_us.1 - CPU_BOUND.measured_us.0) / CPU_BOUND.service_us;
         assert!(total > 0.95 * capacity as f64, "seed {seed}: {total}");
+    }
+}
+
+/// Three stores in front of one bottleneck, whose window has room for about 100 requests in total.
+const CLUSTER: Store = Store { service_us: 50, schedulers: 3, delay_us: |_| 2 * MS, ..CPU_BOUND };
+
+#[test]
+fn busy_tenants_share_by_weight_although_the_window_has_room_for_all() {
+    for seed in SEEDS {
+        let (kept, outcomes) = kept(seed, Store { service_us: 60, ..CLUSTER }, &[busy(48, 16), busy(48, 4)]);
+        let share = outcomes[1].count() / (outcomes[0].count() + outcomes[1].count());
+        assert!((0.16..=0.24).contains(&share), "seed {seed}: {share}");
+        assert!(kept / (1.0 - share) > 0.95, "seed {seed}: the total fell; {kept}");
+    }
+}
+
+#[test]
+fn weights_limit_nobody_while_the_store_is_not_saturated() {
+    let store =
+        Store { service_us: 10, delay_us: |_| 10 * MS, measured_us: (2 * SECOND, 5 * SECOND), ..CLUSTER };
+    for seed in SEEDS {
+        let (kept, _) = kept(seed, store, &[busy(64, 1), busy(64, 16)]);
+        assert!(kept > 0.95, "seed {seed}: {kept}");
+    }
+}
+
+#[test]
+fn a_stall_does_not_become_the_baseline() {
+    // The first stall hits the measurement at the start of an epoch. The others shrink the store's window to its minimum.
+    const IN_MEASUREMENT: &[(u64, u64)] = &[(EPOCH_US + 205 * MS, EPOCH_US + 290 * MS)];
+    const REPEATED: &[(u64, u64)] = &[
+        (EPOCH_US + 1010 * MS, EPOCH_US + 1090 * MS),
+        (EPOCH_US + 1110 * MS, EPOCH_US + 1190 * MS),
+        (EPOCH_US + 1210 * MS, EPOCH_US + 1290 * MS),
+        (EPOCH_US + 1310 * MS, EPOCH_US + 1390 * MS),
+        (EPOCH_US + 1410 * MS, EPOCH_US + 1490 * MS),
+    ];
+    let late = |clients| Clients { start_us: EPOCH_US - SECOND, ..clients };
+    let tenants = [late(busy(1000, 4)), late(Clients { count: 3, ..QUIET })];
+    let store = Store { measured_us: (EPOCH_US + 3 * SECOND, EPOCH_US + 5 * SECOND), ..CLUSTER };
+    for (seed, stalls_us) in SEEDS.zip([IN_MEASUREMENT, REPEATED].into_iter().cycle()) {
+        let p99_us = |stalls_us| simulate(seed, Store { stalls_us, ..store }, &tenants)[1].p99_us();
+        let (calm_us, after_us) = (p99_us(&[]), p99_us(stalls_us));
+        assert!(after_us < calm_us * 5 / 4, "seed {seed}: {after_us} against {calm_us}");
     }
 }
 
@@ -355,7 +417,8 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
             let held: u64 = permits.iter().filter(holds).map(|permit| u64::from(permit.cost)).sum();
             let load = scheduler.load();
             assert_eq!((load.held, load.queued), (held, tickets.len() as u64), "seed {seed}");
-            assert!(load.queued == 0 || load.held >= load.window, "seed {seed}: idle capacity, {load:?}");
+            let is_limited = load.held >= load.window || scheduler.share_limit.is_some();
+            assert!(load.queued == 0 || is_limited, "seed {seed}: idle capacity, {load:?}");
             assert!(load.window >= WINDOW_MIN && scheduler.queued_bytes <= QUEUED_BYTES_MAX, "seed {seed}");
             ever_queued |= load.queued > 0;
         }

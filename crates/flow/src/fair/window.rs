@@ -7,7 +7,8 @@
 //! it only adds latency.
 //!
 //! A baseline measured under load would let that load persist. So while most requests have no baseline, the window drops to its
-//! minimum and measures them. That takes two or three intervals.
+//! minimum and measures them. That takes two or three intervals. A stall during that time would inflate the baseline, so a lower
+//! latency that is seen later replaces it.
 //!
 //! Requests that bypass the queue (light requests) are not sampled: the latency of a quiet neighbour never
 //! throttles a tenant.
@@ -25,8 +26,12 @@ const HEADROOM: u64 = 4;
 /// The minimum concurrency window, in units of request cost.
 pub(super) const WINDOW_MIN: u64 = 2 * HEADROOM;
 /// With accurate baseline (unloaded) latencies, the concurrency window settles at twice its minimum or more.
-/// If it falls below this size, the baselines are assumed to be stale and are measured again.
+/// If it stays below this size for `STALE_INTERVALS`, the baselines are assumed to be stale and are measured again.
 const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
+/// A short stall must not start a measurement: the other stores keep their load meanwhile, and it would become the baseline.
+const STALE_INTERVALS: u32 = 5;
+/// The store is saturated while requests take at least this percentage of their baseline latency.
+const SATURATED_PERCENT: u128 = 125;
 /// The concurrency window before the first latency sample.
 const WINDOW_INITIAL: u64 = 64;
 /// A baseline latency is valid once it has this many samples. It is a moving average over
@@ -41,6 +46,9 @@ pub(super) struct Window {
     size: u64,
     current: Interval,
     was_loaded: bool,
+    is_saturated: bool,
+    /// The number of consecutive intervals in which the window was full and stayed below `WINDOW_STALE`.
+    stale_intervals: u32,
     /// Incremented to invalidate all baseline latencies: those measured in an earlier generation are stale.
     generation: u64,
 }
@@ -54,9 +62,10 @@ struct Interval {
     /// Whether the requests in flight exceeded the minimum concurrency window, so that their latencies are
     /// not usable as a baseline (unloaded) latency.
     is_loaded: bool,
-    /// The total latency of the requests whose baseline (unloaded) latency is known. The next field is their
-    /// total target latency.
+    /// The total latency of the requests whose baseline (unloaded) latency is known. The next fields are their
+    /// total baseline and target latencies.
     latency_us: u128,
+    baseline_us: u128,
     target_us: u128,
     /// The total latency of the requests whose baseline (unloaded) latency is not known yet.
     unknown_us: u128,
@@ -64,13 +73,25 @@ struct Interval {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { size: WINDOW_INITIAL, current: Interval::default(), was_loaded: false, generation: 0 }
+        Self {
+            size: WINDOW_INITIAL,
+            current: Interval::default(),
+            was_loaded: false,
+            is_saturated: false,
+            stale_intervals: 0,
+            generation: 0,
+        }
     }
 }
 
 impl Window {
     pub(super) fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Returns whether requests slowed each other down in the last interval.
+    pub(super) fn is_saturated(&self) -> bool {
+        self.is_saturated
     }
 
     /// Records the total cost in flight, `held`, after a request has started. A cost above the minimum
@@ -91,13 +112,17 @@ impl Window {
         }
         if !self.was_loaded && !self.current.is_loaded {
             baseline.add(latency_us);
+        } else {
+            baseline.add_loaded(latency_us);
         }
         // Cap the latency at two sampling intervals, the time after which a request stops counting against
         // the concurrency window. One stalled request then cannot outweigh all others.
         let counted_us = u128::from(cost) * u128::from(latency_us.min(2 * INTERVAL_US));
-        match baseline.target_us() {
-            Some(target_us) => {
+        match baseline.mean_us() {
+            Some(mean_us) => {
+                let target_us = mean_us * TARGET_PERCENT / 100 + TARGET_SLACK_US;
                 self.current.latency_us += counted_us;
+                self.current.baseline_us += counted_us * u128::from(mean_us) / u128::from(latency_us);
                 self.current.target_us += counted_us * u128::from(target_us) / u128::from(latency_us);
             }
             None => self.current.unknown_us += counted_us,
@@ -107,16 +132,19 @@ impl Window {
     /// Resizes the concurrency window at the end of a sampling interval. `held` is the cost of the requests
     /// that are still in flight.
     pub(super) fn end_interval(&mut self, held: u64) {
-        let Interval { peak, is_loaded, latency_us, target_us, unknown_us } =
+        let Interval { peak, is_loaded, latency_us, baseline_us, target_us, unknown_us } =
             std::mem::replace(&mut self.current, Interval { peak: held, ..Interval::default() });
         self.was_loaded = is_loaded;
+        self.is_saturated = latency_us * 100 > baseline_us * SATURATED_PERCENT;
         if unknown_us > latency_us {
             self.size = WINDOW_MIN;
         } else if let Some(scaled) = (u128::from(peak) * target_us).checked_div(latency_us) {
             let scaled = u64::try_from(scaled).unwrap_or(u64::MAX).clamp(peak / 2, peak * 2);
             let next = (HEADROOM + scaled).max(WINDOW_MIN);
-            if peak >= self.size && next < WINDOW_STALE {
-                (self.size, self.generation) = (WINDOW_MIN, self.generation + 1);
+            let is_stale = peak >= self.size && next < WINDOW_STALE;
+            self.stale_intervals = if is_stale { self.stale_intervals + 1 } else { 0 };
+            if self.stale_intervals == STALE_INTERVALS {
+                (self.size, self.generation, self.stale_intervals) = (WINDOW_MIN, self.generation + 1, 0);
             } else if peak >= self.size {
                 self.size = next;
             } else if latency_us > target_us {
@@ -134,6 +162,9 @@ pub(super) struct Baseline {
     generation: u64,
     samples: u64,
     sum_us: u64,
+    /// The number and the sum of the latest samples that were taken under load.
+    loaded_samples: u64,
+    loaded_sum_us: u64,
 }
 
 impl Baseline {
@@ -145,8 +176,20 @@ impl Baseline {
         self.sum_us += latency_us;
     }
 
-    fn target_us(self) -> Option<u64> {
-        (self.samples >= BASELINE_SAMPLES_MIN)
-            .then(|| self.sum_us / self.samples * TARGET_PERCENT / 100 + TARGET_SLACK_US)
+    /// Records a latency under load. Load only adds latency, so a lower mean than the baseline replaces it.
+    fn add_loaded(&mut self, latency_us: u64) {
+        self.loaded_samples += 1;
+        self.loaded_sum_us += latency_us;
+        if self.loaded_samples == BASELINE_SAMPLES_MAX {
+            let (samples, sum_us) = (self.loaded_samples, self.loaded_sum_us);
+            if self.mean_us().is_some_and(|mean_us| sum_us / samples < mean_us) {
+                (self.samples, self.sum_us) = (samples, sum_us);
+            }
+            (self.loaded_samples, self.loaded_sum_us) = (0, 0);
+        }
+    }
+
+    fn mean_us(self) -> Option<u64> {
+        (self.samples >= BASELINE_SAMPLES_MIN).then(|| self.sum_us / self.samples)
     }
 }

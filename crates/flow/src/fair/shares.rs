@@ -1,0 +1,67 @@
+//! Keeps busy tenants at their weighted shares when the window has room for all their requests.
+//!
+//! The queue orders only the requests that wait. Two tenants with 20 requests in flight each fit into a window of 40, so they would
+//! get the same throughput whatever their weights. On a saturated store that is unfair, because each request of one slows the other.
+//!
+//! So each interval finds the busy tenant with the lowest demand for its weight, and in the next one no tenant may hold more for
+//! its weight than that. Two rules keep this work-conserving:
+//!
+//! - The limit applies only while the store is saturated. Otherwise more concurrency for one tenant costs the others nothing.
+//! - It never takes the total in flight below [`FLOOR_PERCENT`] of the largest demand, which that tenant would have in flight alone.
+
+use super::rank;
+
+/// The share of the largest tenant's demand that may always be in flight.
+const FLOOR_PERCENT: u64 = 75;
+/// A tenant is busy in an interval in which at least this many of its requests, and most of them, were not light.
+const BUSY_REQUESTS_MIN: u32 = 16;
+
+/// What one tenant asked for during one interval.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Demand {
+    interval: u64,
+    light: u32,
+    heavy: u32,
+    /// The highest total cost of the tenant's queued and running requests.
+    peak: u32,
+}
+
+impl Demand {
+    /// Records a request, which takes the tenant's total cost to `outstanding`. Returns `true` once an interval, when the tenant has
+    /// sent enough requests that it may be busy.
+    pub(super) fn record(&mut self, interval: u64, is_light: bool, outstanding: u32) -> bool {
+        if self.interval != interval {
+            *self = Self { interval, ..Self::default() };
+        }
+        self.peak = self.peak.max(outstanding);
+        let count = if is_light { &mut self.light } else { &mut self.heavy };
+        *count = count.saturating_add(1);
+        !is_light && self.heavy == BUSY_REQUESTS_MIN
+    }
+}
+
+/// The limit on what a tenant may hold for its weight, during one interval.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ShareLimit {
+    rank_max: u64,
+    floor: u64,
+}
+
+impl ShareLimit {
+    /// Computes the limit from the demands and weights of the last interval. There is none unless several tenants were busy.
+    pub(super) fn of(tenants: impl Iterator<Item = (Demand, u32)>) -> Option<Self> {
+        let (mut limit, mut busy) = (Self { rank_max: u64::MAX, floor: 0 }, 0);
+        for (demand, weight) in tenants.filter(|(demand, _)| demand.heavy > demand.light) {
+            let peak = u64::from(demand.peak);
+            limit.rank_max = limit.rank_max.min(rank(peak, 0, weight));
+            limit.floor = limit.floor.max(peak * FLOOR_PERCENT / 100);
+            busy += 1;
+        }
+        (busy > 1).then_some(limit)
+    }
+
+    /// Returns whether a tenant of this rank may start a request while all tenants together hold `held`.
+    pub(super) fn allows(self, rank: u64, held: u64) -> bool {
+        rank <= self.rank_max || held < self.floor
+    }
+}
