@@ -312,9 +312,15 @@ impl Keyspace {
         result
     }
 
+    /// Like `noted`, and counts the read if it succeeded. An attempt that has to wait for the disk or for memory fails and is
+    /// repeated, and must not count twice.
+    fn counted<T>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
+        self.reads.fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
+        self.noted(result)
+    }
+
     pub(crate) fn read_range(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.noted(self.read_range_from_snapshot(r, meter))
+        self.counted(self.read_range_from_snapshot(r, meter))
     }
 
     fn read_range_from_snapshot(&self, r: &RangeRequest, meter: &mut Meter) -> Result<RangeResponse, Fault> {
@@ -331,13 +337,12 @@ impl Keyspace {
     /// Finds the key versions that a range request returns, without reading their values. The request must be
     /// [eligible](list::is_streamable) for streaming.
     pub(crate) fn find_list(&self, r: &RangeRequest, meter: &mut Meter) -> Result<List, Fault> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
         let mut found = || {
             let read_snapshot = self.read_snapshot()?;
             let past = validate_revision(&read_snapshot.meta, r.revision)?;
             list::find(read_snapshot, past, r, &self.counts, meter)
         };
-        self.noted(found())
+        self.counted(found())
     }
 
     /// Reads the records of a list that `find_list` returned.
@@ -347,8 +352,7 @@ impl Keyspace {
 
     /// Executes a transaction that only reads.
     pub(crate) fn read_only_txn(&self, r: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, Fault> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.noted(
+        self.counted(
             self.read_snapshot()
                 .map_err(Fault::from)
                 .and_then(|read_snapshot| txn::read_only(&read_snapshot, r, meter)),
