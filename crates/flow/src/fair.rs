@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::GroupId;
 
-use shares::{Demand, ShareLimit};
+use shares::Demand;
 use window::{Baseline, Window};
 
 mod shares;
@@ -248,7 +248,8 @@ pub struct Scheduler<W> {
     window: Window,
     /// The tenants that may be busy in the current interval.
     busy: Vec<GroupId>,
-    share_limit: Option<ShareLimit>,
+    /// A tenant above this rank has more than its weighted share of a saturated store, and must wait.
+    rank_max: u64,
     held: Held,
     queued: u64,
     queued_bytes: u64,
@@ -265,7 +266,7 @@ impl<W> Default for Scheduler<W> {
             backlog: BTreeSet::new(),
             window: Window::default(),
             busy: Vec::new(),
-            share_limit: None,
+            rank_max: u64::MAX,
             held: Held::default(),
             queued: 0,
             queued_bytes: 0,
@@ -302,9 +303,8 @@ impl<W> Scheduler<W> {
             self.busy.push(id);
         }
         let rank = rank(tenant.held.total(), cost, tenant.weight);
-        let is_next = has_room
-            && self.backlog.first().is_none_or(|(first, ..)| rank < *first)
-            && self.share_limit.is_none_or(|limit| limit.allows(rank, self.held.total()));
+        let is_next =
+            has_room && self.backlog.first().is_none_or(|(first, ..)| rank < *first) && rank <= self.rank_max;
         if is_light || (tenant.queue.is_empty() && (rank == 0 || is_next)) {
             tenant.outstanding[kind as usize] += cost;
             if !is_light {
@@ -333,8 +333,7 @@ impl<W> Scheduler<W> {
     pub fn dispatch(&mut self, now_us: u64) -> Option<(W, Permit)> {
         let now_us = self.advance(now_us);
         let &(rank, number, id) = self.backlog.first()?;
-        let is_within_share = self.share_limit.is_none_or(|limit| limit.allows(rank, self.held.total()));
-        if rank > 0 && !(self.has_room() && is_within_share) {
+        if rank > 0 && (!self.has_room() || rank > self.rank_max) {
             return None;
         }
         let Waiting { kind, cost, waiter, .. } = self.dequeue(Ticket { tenant: id, number })?;
@@ -426,8 +425,9 @@ impl<W> Scheduler<W> {
         self.held.expire(interval);
         self.window.end_interval(self.held.total());
         let busy = self.busy.drain(..).filter_map(|id| self.tenants.get(&id));
-        self.share_limit = ShareLimit::of(busy.map(|tenant| (tenant.demand, tenant.weight)))
-            .filter(|_| follows && self.window.is_saturated());
+        self.rank_max = shares::rank_max(busy.map(|tenant| (tenant.demand, tenant.weight)))
+            .filter(|_| follows && self.window.is_saturated())
+            .unwrap_or(u64::MAX);
         for (_, _, id) in std::mem::take(&mut self.backlog) {
             if let Some(tenant) = self.tenants.get_mut(&id) {
                 tenant.held.expire(interval);

@@ -40,28 +40,16 @@ impl Demand {
     }
 }
 
-/// The limit on what a tenant may hold for its weight, during one interval.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ShareLimit {
-    rank_max: u64,
-    floor: u64,
-}
-
-impl ShareLimit {
-    /// Computes the limit from the demands and weights of the last interval. There is none unless several tenants were busy.
-    pub(super) fn of(tenants: impl Iterator<Item = (Demand, u32)>) -> Option<Self> {
-        let (mut limit, mut busy) = (Self { rank_max: u64::MAX, floor: 0 }, 0);
-        for (demand, weight) in tenants.filter(|(demand, _)| demand.heavy > demand.light) {
-            let peak = u64::from(demand.peak);
-            limit.rank_max = limit.rank_max.min(rank(peak, 0, weight));
-            limit.floor = limit.floor.max(peak * FLOOR_PERCENT / 100);
-            busy += 1;
-        }
-        (busy > 1).then_some(limit)
-    }
-
-    /// Returns whether a tenant of this rank may start a request while all tenants together hold `held`.
-    pub(super) fn allows(self, rank: u64, held: u64) -> bool {
-        rank <= self.rank_max || held < self.floor
-    }
+/// Returns the highest rank at which a tenant may start a request, given the demands and weights of the last interval. There is no
+/// limit unless several tenants were busy.
+pub(super) fn rank_max(tenants: impl Iterator<Item = (Demand, u32)>) -> Option<u64> {
+    let busy: Vec<_> = tenants
+        .filter(|(demand, _)| demand.heavy > demand.light)
+        .map(|(demand, weight)| (u64::from(demand.peak), weight))
+        .collect();
+    let lowest = busy.iter().map(|&(peak, weight)| rank(peak, 0, weight)).min()?;
+    let &(largest, weight) = busy.iter().max()?;
+    let others = busy.iter().map(|(peak, _)| peak).sum::<u64>() - largest;
+    let floor = (largest * FLOOR_PERCENT / 100).saturating_sub(others);
+    (busy.len() > 1).then(|| lowest.max(rank(floor, 0, weight)))
 }

@@ -267,6 +267,16 @@ fn busy_tenants_share_by_weight_although_the_window_has_room_for_all() {
 }
 
 #[test]
+fn a_smaller_tenant_of_a_higher_class_does_not_idle_the_store() {
+    for seed in SEEDS {
+        let alone = simulate(seed, CLUSTER, &[busy(64, 1)]);
+        let together = simulate(seed, CLUSTER, &[busy(64, 1), busy(30, 16)]);
+        let kept = (together[0].count() + together[1].count()) / alone[0].count();
+        assert!(kept > 0.85, "seed {seed}: {kept}");
+    }
+}
+
+#[test]
 fn weights_limit_nobody_while_the_store_is_not_saturated() {
     let store =
         Store { service_us: 10, delay_us: |_| 10 * MS, measured_us: (2 * SECOND, 5 * SECOND), ..CLUSTER };
@@ -417,7 +427,7 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
             let held: u64 = permits.iter().filter(holds).map(|permit| u64::from(permit.cost)).sum();
             let load = scheduler.load();
             assert_eq!((load.held, load.queued), (held, tickets.len() as u64), "seed {seed}");
-            let is_limited = load.held >= load.window || scheduler.share_limit.is_some();
+            let is_limited = load.held >= load.window || scheduler.rank_max < u64::MAX;
             assert!(load.queued == 0 || is_limited, "seed {seed}: idle capacity, {load:?}");
             assert!(load.window >= WINDOW_MIN && scheduler.queued_bytes <= QUEUED_BYTES_MAX, "seed {seed}");
             ever_queued |= load.queued > 0;

@@ -31,7 +31,7 @@ const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
 /// A short stall must not start a measurement: the other stores keep their load meanwhile, and it would become the baseline.
 const STALE_INTERVALS: u32 = 5;
 /// The store is saturated while requests take at least this percentage of their baseline latency.
-const SATURATED_PERCENT: u128 = 125;
+const SATURATED_PERCENT: u128 = 115;
 /// The concurrency window before the first latency sample.
 const WINDOW_INITIAL: u64 = 64;
 /// A baseline latency is valid once it has this many samples. It is a moving average over
