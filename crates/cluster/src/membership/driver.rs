@@ -17,7 +17,7 @@ use pontoon_node::meta::{
     GroupRecord, META_GROUP, Observed, Registry, ReplicaRecord, ReplicaState, StoreState, plan_rebuilding,
 };
 use pontoon_node::{ChangeMembersError, DriverStep, LogDigest, Node};
-use pontoon_raft_core::status::Status;
+use pontoon_raft_core::status::{ServerPhase, Status};
 use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId};
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -257,7 +257,7 @@ impl Members {
         // Start no membership change for this replica while it finishes its requests, while a change for it
         // is already in progress, or while the throttle pauses. Repairs skip the throttle.
         let waits = drains
-            || core.server_changes.iter().any(|(changing, _)| *changing == id)
+            || core.server_changes.iter().any(|(changing, phase)| *changing == id && blocks(*phase, replica))
             || !(pace.may_step() || is_repair(group, &observed(&self.node).alive));
         let configuration = &core.configuration;
         let settled = core.configuration_index <= core.commit_index && !configuration.is_joint();
@@ -412,6 +412,13 @@ pub fn observed(node: &Node) -> Observed {
     let mut alive = reached(&node.transport().links());
     alive.insert(node.store().0);
     Observed { alive, now_ms: now_ms() }
+}
+
+/// Returns whether a replica's pending membership change must finish before its next one starts. A removal cancels a pending
+/// addition instead: the replica's store may be gone, and its catch-up would then never end.
+fn blocks(pending: ServerPhase, replica: &ReplicaRecord) -> bool {
+    let is_addition = matches!(pending, ServerPhase::CatchUp { .. } | ServerPhase::CaughtUp);
+    !(is_addition && replica.state() == ReplicaState::Removing)
 }
 
 /// Returns the time since the leader last received a message from a follower, in milliseconds.
