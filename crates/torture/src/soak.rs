@@ -1,7 +1,7 @@
 //! The soak test: the production profile under Kubernetes-like tenants, a seeded operator and seeded faults.
 //!
 //! Tenants, operator, store faults and bucket outages run concurrently and do not coordinate, so any operation can meet any
-//! fault. No check measures speed: each waits for its condition until [`recorder::DEADLINE`].
+//! fault. No check demands a speed: each waits for its condition until [`recorder::DEADLINE`].
 //!
 //! | module | contents |
 //! |---|---|
@@ -12,12 +12,14 @@
 //! | `session` | a client's TLS connection and login |
 //! | `tenant`, `credentials` | a tenant's state; issuing and rotating its credentials |
 //! | `workload`, `watch` | a tenant's clients |
+//! | `busy` | a tenant that overloads the stores |
 //! | `operator`, `restore` | the operator's actions |
 //! | `faults` | fault injection, and the checks of `status` and of progress |
 //! | `history`, `audit`, `resources` | the checks of tenant data, of the audit log and of resource growth |
 //! | `recorder`, `report` | violations and the timeline; the HTML report |
 
 mod audit;
+mod busy;
 mod cli;
 mod context;
 mod credentials;

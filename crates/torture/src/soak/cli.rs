@@ -58,6 +58,8 @@ pub(super) struct Cli {
     pub(super) program: Mutex<PathBuf>,
     /// The binary for `backup` and `restore`. It is always the new one, because an old one cannot read what upgraded stores upload.
     backup_program: PathBuf,
+    /// The binary for `init`, which the oldest releases lack.
+    init_program: PathBuf,
     endpoints: Vec<String>,
     calls: AtomicUsize,
     recorder: Arc<Recorder>,
@@ -68,13 +70,13 @@ pub(super) struct Cli {
 impl Cli {
     pub(super) fn new(
         launcher: Launcher,
-        program: PathBuf,
-        backup_program: PathBuf,
+        [program, backup_program, init_program]: [PathBuf; 3],
         endpoints: Vec<String>,
         recorder: Arc<Recorder>,
     ) -> Self {
         let (calls, changes) = (AtomicUsize::new(0), Mutex::default());
-        Self { launcher, program: Mutex::new(program), backup_program, endpoints, calls, recorder, changes }
+        let program = Mutex::new(program);
+        Self { launcher, program, backup_program, init_program, endpoints, calls, recorder, changes }
     }
 
     /// Runs a command once and returns its JSON output. Each call contacts a different store first.
@@ -95,8 +97,11 @@ impl Cli {
             "{line} --config cluster/admin/pontoon.toml --output json --endpoints {}",
             endpoints.join(",")
         );
-        let reads_backups = line.starts_with("backup ") || line.starts_with("restore ");
-        let program = if reads_backups { self.backup_program.clone() } else { lock(&self.program).clone() };
+        let program = match line.split(' ').next() {
+            Some("backup" | "restore") => self.backup_program.clone(),
+            Some("init") => self.init_program.clone(),
+            _ => lock(&self.program).clone(),
+        };
         let output = self.launcher.output(&program, &full).await.inspect_err(|error| {
             let (command, text) =
                 (line.split(' ').take(2).collect::<Vec<_>>().join(" "), format!("{error:#}"));

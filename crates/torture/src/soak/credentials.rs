@@ -103,7 +103,7 @@ pub(super) async fn create_tenant(
         addresses: context.stores.addresses.clone(),
         recorder: Arc::clone(&context.recorder),
     };
-    let create = format!("keyspace create {name} {}", limits.flags());
+    let create = format!("keyspace create {name} {} {}", context.closed_flag, limits.flags());
     cli.change(("Create", &name), &create, async || cli.exists(&name).await).await?;
     let certificate =
         if login == Login::Token { String::new() } else { format!("--certificate {common_name}") };

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use super::busy;
 use super::cli::items;
 use super::context::{Context, shuffled};
 use super::recorder::{Check, lock, retry};
@@ -41,6 +42,8 @@ pub(super) enum Fault {
     FullDisk,
     /// Watchers at every store stop reading.
     StalledClients,
+    /// One more tenant writes as fast as it can.
+    BusyTenant,
     /// A store loses its disk and is removed, and a new store joins.
     Replace,
     /// The backup's object storage fails. These outages overlap the other faults.
@@ -264,6 +267,13 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
         Fault::StalledClients => {
             let tenant = context.random_tenant(&mut random);
             recorder.span(true, format!("stalled watchers of {}", tenant.name), stall(context, tenant)).await
+        }
+        Fault::BusyTenant => {
+            let work = async {
+                let flood = async { busy::overload(context).await.context(Check::Progress) };
+                tokio::try_join!(flood, expect_progress(context)).map(drop)
+            };
+            recorder.span(true, "busy tenant".to_owned(), work).await
         }
         Fault::Replace => recorder.span(true, format!("replace {victim}"), replace(context, store)).await,
         Fault::BucketOutage => Ok(()),

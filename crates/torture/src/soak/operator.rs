@@ -90,9 +90,11 @@ pub(super) fn random_limits(rate: u32, random: &mut SplitMix64) -> Limits {
 async fn create(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     const NAME: &str = "scratch";
     let cli = &context.cli;
-    cli.change(("Create", NAME), &format!("keyspace create {NAME} --storage 16MiB"), async || {
-        cli.exists(NAME).await
-    })
+    cli.change(
+        ("Create", NAME),
+        &format!("keyspace create {NAME} {} --storage 16MiB", context.closed_flag),
+        async || cli.exists(NAME).await,
+    )
     .await?;
     let mut session = tenant.session_as(&admin(context)?.shared(), NAME);
     let found = retry(async || Ok(session.get(PREFIX).await?)).await?;

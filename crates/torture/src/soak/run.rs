@@ -20,7 +20,7 @@ use super::resources::{LEVEL_OFF_DURATION_MIN, Samples, check_level_off, sample}
 use super::stores::{Binary, STORES, Stores, name};
 use super::tenant::Tenant;
 use super::workload::{Workload, is_pod};
-use super::{audit, credentials, report, restore, watch};
+use super::{audit, busy, credentials, report, restore, watch};
 use crate::power::fuse_unavailable;
 use crate::random::SplitMix64;
 
@@ -94,7 +94,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
     let mut notes = vec![format!(
         "Seed {seed}, {}: {STORES} stores{}, {tenants} tenants with {rate} requests/s each, values of {value_size} bytes.",
         humantime::format_duration(duration),
-        if binary.has_zones { " in three zones" } else { "" }
+        if binary.accepts("--zone") { " in three zones" } else { "" }
     )];
     notes.extend(arguments.from.iter().map(|old| format!("Upgraded from {}.", old.display())));
     notes.extend(real_disks.map(|reason| format!("No power cuts or full disks: {reason}.")));
@@ -116,7 +116,9 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
     if let Err(error) = result.await {
         let check = error.downcast_ref::<Check>().copied().unwrap_or(Check::Operations);
         context.recorder.violate(check, format!("the run was aborted: {error:#}"));
-    } else if is_long {
+    }
+    // A failed final check does not invalidate the samples.
+    if is_long && context.is_over() {
         check_level_off(&lock(&samples), context.end, &mut lock(&context.recorder.outcomes));
     }
     // Wait for the writes that are still in flight after an abort. If they were not recorded, their events
@@ -155,15 +157,25 @@ async fn prepare(
         .context("the backup needs an S3 server: run `pip install nanio`")?;
     let bucket_proxy = bucket.proxy().await;
     let launcher = Launcher { dir: dir.to_owned(), bucket_credentials: bucket.environment() };
-    let path = arguments.pontoon.clone().unwrap_or(std::env::current_exe()?.with_file_name("pontoon"));
+    let built = std::env::current_exe()?.with_file_name("pontoon");
+    let path = arguments.pontoon.clone().unwrap_or_else(|| built.clone());
     let binary = Binary::inspect(&path, &launcher).await?;
     let first = Binary::inspect(arguments.from.as_ref().unwrap_or(&path), &launcher).await?;
     let mut flags = vec![format!("--backup-to={}", bucket_proxy.url(BACKUP_PREFIX))];
-    flags.extend(STORE_FLAGS.map(str::to_owned).into_iter().chain(arguments.store_flag.clone()));
-    let stores = Stores::prepare(launcher.clone(), &first, flags, simulated_disks).await?;
+    flags.extend(STORE_FLAGS.map(str::to_owned));
+    // `init` and `--initial-admin` came in the same release.
+    let init = [&first, &binary].into_iter().find(|binary| binary.accepts("--initial-admin"));
+    let init = init.map_or(built, |binary| binary.path.clone());
+    let flags = (flags, arguments.store_flag.clone());
+    let stores = Stores::prepare(launcher.clone(), &first, &init, flags, simulated_disks).await?;
+    let closed_flag = if first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
     let recorder = Arc::new(Recorder::new());
-    let cli =
-        Cli::new(launcher, first.path, binary.path.clone(), stores.addresses.clone(), Arc::clone(&recorder));
+    let cli = Cli::new(
+        launcher,
+        [first.path, binary.path.clone(), init],
+        stores.addresses.clone(),
+        Arc::clone(&recorder),
+    );
     let (dir, tenants, backup_may_lag) = (dir.to_owned(), Vec::new(), AtomicBool::new(false));
     let context = Context {
         dir,
@@ -174,6 +186,7 @@ async fn prepare(
         bucket,
         bucket_proxy,
         backup_may_lag,
+        closed_flag,
         end: Duration::MAX,
     };
     Ok((context, binary))
@@ -189,7 +202,11 @@ async fn set_up(context: &mut Context, arguments: &SoakArguments, seed: u64) -> 
         exited => Ok(exited),
     });
     started.await?.context(Check::Processes)?;
+    if !context.stores.binary(0).accepts("--initial-admin") {
+        context.cli.run_until_success("operator add admin --role admin --certificate admin").await?;
+    }
     expect_healthy(context).await?;
+    busy::create(context).await?;
     let mut random = SplitMix64::new(seed, 7);
     for index in 0..usize::from(arguments.tenants) {
         let limits = random_limits(arguments.rate, &mut random);

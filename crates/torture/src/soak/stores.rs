@@ -24,16 +24,31 @@ const ZONES: [&str; STORES] = ["zone-a", "zone-b", "zone-c", "zone-a", "zone-b"]
 #[derive(Clone, Debug)]
 pub(super) struct Binary {
     pub(super) path: PathBuf,
-    /// Whether this binary's `pontoon serve` accepts `--zone`.
-    pub(super) has_zones: bool,
+    /// The output of `pontoon serve --help`.
+    serve_help: String,
 }
 
 impl Binary {
     pub(super) async fn inspect(path: &Path, launcher: &Launcher) -> anyhow::Result<Self> {
         let path =
             path.canonicalize().with_context(|| format!("cannot find the binary {}", path.display()))?;
-        let help = launcher.output(&path, "serve --help").await?;
-        Ok(Self { path, has_zones: help.split_whitespace().any(|word| word == "--zone") })
+        let serve_help = launcher.output(&path, "serve --help").await?;
+        Ok(Self { path, serve_help })
+    }
+
+    /// Whether `pontoon serve` accepts a flag, given as `--name` or `--name=value`. An old release lacks some of the profile's.
+    pub(super) fn accepts(&self, flag: &str) -> bool {
+        let name = flag.split_once('=').map_or(flag, |(name, _)| name);
+        self.serve_help.split(|c: char| !c.is_alphanumeric() && c != '-').any(|word| word == name)
+    }
+
+    /// Removes the settings that this binary lacks from a configuration file that `pontoon init` wrote.
+    fn supported_settings(&self, config: &str) -> String {
+        let is_supported = |line: &&str| {
+            line.split_once(" = ")
+                .is_some_and(|(key, _)| self.accepts(&format!("--{}", key.replace('_', "-"))))
+        };
+        config.lines().filter(is_supported).collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -56,7 +71,9 @@ pub(super) struct Stores {
     pub(super) addresses: Vec<String>,
     /// One proxy for each ordered pair of stores: the dialing store, the dialed store, the proxy.
     links: Vec<(usize, usize, Proxy)>,
+    /// The flags of every store. A store gets those that its binary accepts, and all `user_flags`.
     flags: Vec<String>,
+    user_flags: Vec<String>,
 }
 
 pub(super) fn name(store: usize) -> String {
@@ -64,11 +81,12 @@ pub(super) fn name(store: usize) -> String {
 }
 
 impl Stores {
-    /// Writes the cluster's files with `pontoon init`, and mounts the disks. Starts no store.
+    /// Writes the cluster's files with `pontoon init` of `init_program`, and mounts the disks. Starts no store.
     pub(super) async fn prepare(
         launcher: Launcher,
         binary: &Binary,
-        flags: Vec<String>,
+        init_program: &Path,
+        (flags, user_flags): (Vec<String>, Vec<String>),
         simulated_disks: bool,
     ) -> anyhow::Result<Self> {
         // `init` gives each store three consecutive ports: clients, peers and metrics.
@@ -77,8 +95,8 @@ impl Stores {
             free.chunks_exact(3).filter(|c| c[2] == c[0] + 2).map(|c| c[0]).take(STORES).collect();
         ensure!(ports.len() == STORES, "there are too few consecutive free ports on 127.0.0.1");
         let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let mut this = Self { launcher, stores: Vec::new(), addresses, links: Vec::new(), flags };
-        this.launcher.output(&binary.path, &this.init_command()).await.context("pontoon init")?;
+        let mut this = Self { launcher, stores: Vec::new(), addresses, links: Vec::new(), flags, user_flags };
+        this.launcher.output(init_program, &this.init_command()).await.context("pontoon init")?;
         for from in 0..STORES {
             for (to, port) in ports.iter().enumerate().filter(|(to, _)| *to != from) {
                 this.links.push((
@@ -122,12 +140,16 @@ impl Stores {
     pub(super) fn start(&self, index: usize) -> anyhow::Result<()> {
         let mut store = self.store(index);
         let mut command = self.launcher.command(&store.binary.path)?;
-        command.args(["serve", "--config", &format!("cluster/stores/{}/pontoon.toml", name(index))]);
-        command.arg("--data-dir").arg(self.disk_dir(index).join("data")).args(&self.flags);
+        let dir = self.launcher.dir.join("cluster/stores").join(name(index));
+        let settings = store.binary.supported_settings(&std::fs::read_to_string(dir.join("pontoon.toml"))?);
+        std::fs::write(dir.join("supported.toml"), settings)?;
+        command.args(["serve", "--config"]).arg(dir.join("supported.toml"));
+        command.arg("--data-dir").arg(self.disk_dir(index).join("data"));
+        command.args(self.flags.iter().filter(|flag| store.binary.accepts(flag)).chain(&self.user_flags));
         for (_, to, proxy) in self.links.iter().filter(|(from, ..)| *from == index) {
             command.arg(format!("--dial={}={}", name(*to), proxy.address));
         }
-        if store.binary.has_zones {
+        if store.binary.accepts("--zone") {
             command.args(["--zone", ZONES[index]]);
         }
         if store.joins {
