@@ -163,19 +163,15 @@ async fn prepare(
     let first = Binary::inspect(arguments.from.as_ref().unwrap_or(&path), &launcher).await?;
     let mut flags = vec![format!("--backup-to={}", bucket_proxy.url(BACKUP_PREFIX))];
     flags.extend(STORE_FLAGS.map(str::to_owned));
-    // `init` and `--initial-admin` came in the same release.
-    let init = [&first, &binary].into_iter().find(|binary| binary.accepts("--initial-admin"));
-    let init = init.map_or(built, |binary| binary.path.clone());
+    // A release without `--initial-admin` also lacks `init` and `backup list`, so a newer binary runs those commands.
+    let has_tools = |binary: &&Binary| binary.accepts("--initial-admin");
+    let tools = Some(&binary).filter(has_tools).map_or(built, |binary| binary.path.clone());
+    let init = Some(&first).filter(has_tools).map_or(&tools, |binary| &binary.path).clone();
     let flags = (flags, arguments.store_flag.clone());
     let stores = Stores::prepare(launcher.clone(), &first, &init, flags, simulated_disks).await?;
     let closed_flag = if first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
     let recorder = Arc::new(Recorder::new());
-    let cli = Cli::new(
-        launcher,
-        [first.path, binary.path.clone(), init],
-        stores.addresses.clone(),
-        Arc::clone(&recorder),
-    );
+    let cli = Cli::new(launcher, [first.path, tools, init], stores.addresses.clone(), Arc::clone(&recorder));
     let (dir, tenants, backup_may_lag) = (dir.to_owned(), Vec::new(), AtomicBool::new(false));
     let context = Context {
         dir,

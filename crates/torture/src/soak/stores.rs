@@ -165,10 +165,14 @@ impl Stores {
         Ok(kill_process(pid.with_context(|| format!("{} has no process", name(store)))?, signal)?)
     }
 
-    async fn wait(&self, store: usize) -> anyhow::Result<ExitStatus> {
-        let mut process = self.store(store).process.take().context("the store has no process")?;
-        let status = tokio::time::timeout(DEADLINE, process.wait()).await;
-        Ok(status.with_context(|| format!("{} did not exit within {DEADLINE:?}", name(store)))??)
+    /// Waits for a store's process to exit. From this call on, not from the first poll, `check_running` ignores that process.
+    fn wait(&self, store: usize) -> impl Future<Output = anyhow::Result<ExitStatus>> + use<> {
+        let process = self.store(store).process.take();
+        async move {
+            let mut process = process.context("the store has no process")?;
+            let status = tokio::time::timeout(DEADLINE, process.wait()).await;
+            Ok(status.with_context(|| format!("{} did not exit within {DEADLINE:?}", name(store)))??)
+        }
     }
 
     pub(super) async fn kill(&self, store: usize) -> anyhow::Result<()> {
@@ -232,8 +236,9 @@ impl Stores {
             self.signal(store, Signal::KILL)?;
             self.with_disk(store, Mount::fail);
         }
-        for &store in stores {
-            self.wait(store).await?;
+        let exits: Vec<_> = stores.iter().map(|store| self.wait(*store)).collect();
+        for (&store, exit) in stores.iter().zip(exits) {
+            exit.await?;
             self.with_disk(store, |disk| disk.cut(cut, random));
         }
         Ok(())
