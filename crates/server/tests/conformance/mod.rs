@@ -18,7 +18,7 @@ mod script;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 use call::Caller;
 pub(crate) use call::{DynamicCodec, path};
 use etcd::Etcd;
@@ -121,7 +121,8 @@ async fn responses_match_etcd_without_the_fast_path() {
 }
 
 async fn answers_of_store(mode: Mode, flags: &[&str]) {
-    let store = matches!(mode, Mode::Check | Mode::Differences).then(|| Cluster::start(1, flags));
+    let store = matches!(mode, Mode::Check | Mode::Differences)
+        .then(|| Cluster::start_open(Open::LikeEtcd, 1, flags));
     let (mut compared, mut wrong) = (0, Vec::new());
     for path in scripts() {
         let name = path.file_stem().expect("a name").to_string_lossy().replace('_', "-");

@@ -20,7 +20,7 @@ use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, Valu
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::conformance::{DynamicCodec, path};
 
 mod credentials;
@@ -61,7 +61,8 @@ impl World {
         for (flag, file) in [("cert", &peer.chain), ("key", &peer.key), ("ca", &peer_ca)] {
             flags.push(format!("--tls-peer-{flag}={}", file.display()));
         }
-        let cluster = Cluster::start(1, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let cluster =
+            Cluster::start_open(Open::OwnSecurity, 1, &flags.iter().map(String::as_str).collect::<Vec<_>>());
         Self { cluster, directory, authority, ca, peer_ca, peer }
     }
 

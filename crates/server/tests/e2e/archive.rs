@@ -15,7 +15,7 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::Value;
 use tonic::Request;
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Open, PATIENCE};
 
 /// The object storage of a test, and the settings that commands need to reach it.
 pub(crate) struct Stage {
@@ -53,7 +53,7 @@ impl Stage {
 
     /// Prepares a cluster of `stores` stores without starting it.
     pub(crate) fn cluster(&self, stores: usize, flags: &[&str]) -> Cluster {
-        let mut cluster = Cluster::new(stores, flags);
+        let mut cluster = Cluster::new_open(Open::OwnBackup, stores, flags);
         cluster.environment.extend(self.server.environment());
         cluster
     }

@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 fn pontoon(cluster: &Cluster, i: usize, token: &str, args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pontoon"))
@@ -22,7 +22,7 @@ fn shown(output: &Output) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_are_audited_at_every_store_and_in_the_audit_file() {
-    let mut cluster = Cluster::new(3, &[]);
+    let mut cluster = Cluster::new_open(Open::OwnSecurity, 3, &[]);
     let file = cluster.beside("audit.jsonl");
     let path = file.to_str().expect("a printable path").to_owned();
     cluster.extra_mut().extend(["--audit-log".to_owned(), path]);

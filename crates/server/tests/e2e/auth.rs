@@ -9,7 +9,7 @@ use pontoon_proto::etcdserverpb::{
 };
 use tonic::{Code, Request};
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 use crate::etcdctl;
 use crate::keyspaces::{addressed, pontoon, pontoon_at};
 
@@ -44,7 +44,7 @@ async fn users_log_in_at_any_store_but_only_to_their_keyspace() {
     if !etcdctl::available() {
         return;
     }
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "other"]);
     assert_eq!(code, Some(0), "{out}{err}");

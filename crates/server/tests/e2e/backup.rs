@@ -12,7 +12,7 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::Value;
 use tonic::Request;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 use crate::drivers::{Play, points};
 use crate::restore_points::files;
 
@@ -71,7 +71,7 @@ fn revision(cluster: &Cluster, keyspace: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_and_restore_survive_a_crash_at_each_step() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::OwnBackup, 3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     for keyspace in ["tenant", "empty", "zz-guarded"] {
         done(&cluster, &["keyspace", "create", keyspace]);
@@ -124,7 +124,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     }
 
     // A restore detects a corrupt backup before it creates any keyspace or log.
-    let other = Cluster::start(1, &[]);
+    let other = Cluster::start_open(Open::OwnBackup, 1, &[]);
     other.leader(&[0]).await;
     let tenant =
         saved["groups"].as_array().and_then(|groups| groups.iter().find(|group| group["name"] == "tenant"));

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use self::cap::MemoryCap;
 use self::raw::{RawClient, STREAM_WINDOW_BYTES, message};
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::gateway::http::Connection;
 use crate::keyspaces::{addressed, pontoon, pontoon_at};
 use crate::placement::json;
@@ -61,7 +61,7 @@ async fn single_store() -> Cluster {
 }
 
 async fn single_store_with(flags: &[&str]) -> Cluster {
-    let cluster = Cluster::start(1, flags);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, flags);
     cluster.leader(&[0]).await;
     json(&cluster, &["keyspace", "create", "other"]);
     for keyspace in ["default", "other"] {
@@ -230,7 +230,7 @@ async fn unfinished_websocket_messages_hold_bounded_memory() {
 /// Starts four stores and creates keyspaces. Returns the cluster, one store, and the names of two keyspaces
 /// of which that store has no replica, so that it must forward their calls.
 async fn forwarding_store() -> (Cluster, usize, [String; 2]) {
-    let cluster = Cluster::start(4, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 4, &[]);
     cluster.leader(&[0, 1, 2, 3]).await;
     let mut ids = Vec::new();
     for i in 0..4 {

@@ -1,17 +1,38 @@
 //! A cluster of real `pontoon serve` processes on free loopback ports.
+//!
+//! A cluster has the [production profile](profile), and its clients and commands carry the credentials. A test that needs
+//! an open cluster gives its [reason](Open).
+
+mod background;
+mod bucket;
+mod open;
+mod profile;
+mod remote;
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, RangeResponse, StatusRequest};
-use tonic::transport::{Channel, Endpoint};
+use pontoon_proto::metadata::{ENTRY_ID, KEYSPACE, OUTCOME};
+use pontoon_proto::v1::IdentityRequest;
+use pontoon_proto::v1::admin_client::AdminClient;
+use serde_json::Value;
+use tonic::transport::Channel;
+
+pub(crate) use self::background::Task;
+use self::background::block_on;
+pub(crate) use self::open::Open;
+pub(crate) use self::profile::KEEP_HISTORY;
+use self::profile::Profile;
+pub(crate) use self::remote::Remote;
 
 /// The timeout of every wait, generous enough for a loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -34,6 +55,9 @@ pub(crate) struct Cluster {
     extra: Vec<String>,
     /// Environment variables for the stores.
     pub(crate) environment: Vec<(&'static str, &'static str)>,
+    /// The production profile, or the reason why the cluster is open.
+    profile: Result<Profile, Open>,
+    is_provisioned: bool,
     directory: tempfile::TempDir,
 }
 
@@ -111,17 +135,54 @@ fn concurrent_runs_get_different_ports() {
 }
 
 impl Cluster {
-    /// Starts `n` stores and waits until each serves clients.
+    /// Starts `n` stores with the production profile, and waits until each serves clients.
     pub(crate) fn start(n: usize, extra: &[&str]) -> Self {
-        let mut cluster = Self::new(n, extra);
-        cluster.restart_all();
-        cluster
+        Self::new(n, extra).started()
     }
 
-    /// Chooses the ports and directories of `n` stores, without starting them.
+    /// Like [`Self::start`], without the production profile.
+    pub(crate) fn start_open(reason: Open, n: usize, extra: &[&str]) -> Self {
+        Self::new_open(reason, n, extra).started()
+    }
+
+    /// Starts five stores with the production profile. The tenant's keyspace has three replicas, so two stores forward
+    /// its calls.
+    pub(crate) fn start_with_forwarding(extra: &[&str]) -> Self {
+        Self::prepare(5, extra, |directory| Ok(Profile::new(directory, "tenant"))).started()
+    }
+
+    /// Prepares `n` stores with the production profile, without starting them. The tenant's keyspace is `default`.
     pub(crate) fn new(n: usize, extra: &[&str]) -> Self {
+        Self::prepare(n, extra, |directory| Ok(Profile::new(directory, "default")))
+    }
+
+    /// Like [`Self::new`], without the production profile.
+    pub(crate) fn new_open(reason: Open, n: usize, extra: &[&str]) -> Self {
+        Self::prepare(n, extra, |_| Err(reason))
+    }
+
+    /// Gives each store its own zone, so that zones neither limit the voters nor restrict a move.
+    pub(crate) fn in_separate_zones(mut self) -> Self {
+        self.profile.as_mut().expect("the production profile").zones = usize::MAX;
+        self
+    }
+
+    /// Leaves etcd's authentication disabled in the tenant's keyspace.
+    pub(crate) fn without_users(mut self) -> Self {
+        self.profile.as_mut().expect("the production profile").has_users = false;
+        self
+    }
+
+    /// Starts the prepared stores, and waits until each serves clients.
+    pub(crate) fn started(mut self) -> Self {
+        self.restart_all();
+        self
+    }
+
+    fn prepare(n: usize, extra: &[&str], profile: impl FnOnce(&Path) -> Result<Profile, Open>) -> Self {
         let ports = free_ports(2 * n);
         let directory = tempfile::tempdir().expect("a directory");
+        let profile = profile(directory.path());
         let stores: Vec<_> = (0..n)
             .map(|i| Store {
                 name: format!("n{}", i + 1),
@@ -135,7 +196,85 @@ impl Cluster {
         let initial_cluster =
             stores.iter().map(|s| format!("{}=127.0.0.1:{}", s.name, s.peer)).collect::<Vec<_>>().join(",");
         let extra = extra.iter().map(|s| (*s).to_owned()).collect();
-        Self { stores, initial_cluster, extra, environment: Vec::new(), directory }
+        Self {
+            stores,
+            initial_cluster,
+            extra,
+            environment: Vec::new(),
+            profile,
+            is_provisioned: false,
+            directory,
+        }
+    }
+
+    /// Creates the tenant's keyspace if needed, and gives it limits and users. [`Self::restart_all`] does this at the first
+    /// start; a test that starts the stores one by one calls it when all are ready.
+    pub(crate) fn provision(&mut self) {
+        let Ok(profile) = &self.profile else { return };
+        if std::mem::replace(&mut self.is_provisioned, true) {
+            return;
+        }
+        let keyspace = profile.keyspace;
+        if keyspace != "default" {
+            // Wait until all zones are known, so that the replicas need not move later.
+            self.run_until(0, &["store", "list"], |list| {
+                let stores = list.and_then(|list| list["stores"].as_array());
+                stores.is_some_and(|stores| stores.iter().all(|store| store["zone"].is_string()))
+            });
+            let list = self.beside("tenants");
+            std::fs::write(&list, keyspace).expect("writes");
+            // Unlike the creation of a single keyspace, the bulk command can be retried.
+            self.run_until(0, &["keyspace", "create", "--from", list.to_str().expect("UTF-8")], |it| {
+                it.is_some()
+            });
+        }
+        self.run_until(0, &[&["keyspace", "limit", keyspace][..], &profile::LIMITS].concat(), |it| {
+            it.is_some()
+        });
+        block_on(async || {
+            if profile.has_users {
+                profile::add_users(&self.admin(0), keyspace).await;
+            }
+            for i in 0..self.stores.len() {
+                self.range(i, "\0", false).await;
+            }
+        });
+    }
+
+    /// Repeats a command at store `i` until `is_done` accepts its JSON output, which is `None` if the command failed.
+    /// Returns that output.
+    fn run_until(&self, i: usize, args: &[&str], is_done: impl Fn(Option<&Value>) -> bool) -> Value {
+        let start = Instant::now();
+        loop {
+            let mut command = self.command();
+            command.args(args).args(["--output=json", "--timeout=30s", "--endpoints", &self.endpoint(i)]);
+            let output = command.output().expect("the binary runs");
+            let document =
+                serde_json::from_slice::<Value>(&output.stdout).ok().filter(|_| output.status.success());
+            if is_done(document.as_ref()) {
+                return document.unwrap_or_default();
+            }
+            let [out, error] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+            assert!(start.elapsed() < PATIENCE, "{args:?}: {out}{error}");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    /// Waits until the continuous backup has the current revision of each keyspace, as store `i` reports it, and passes
+    /// `pontoon backup verify`.
+    pub(crate) fn verify_backup(&self, i: usize, keyspaces: &[&str]) {
+        let url = self.profile.as_ref().expect("the production profile").bucket.url();
+        for name in keyspaces {
+            let described = self.run_until(i, &["keyspace", "describe", name], |it| it.is_some());
+            let revision = described["revision"].as_i64().expect("a revision");
+            self.run_until(i, &["backup", "list", &url], |list| {
+                let groups = list.and_then(|list| list["groups"].as_array()).into_iter().flatten();
+                let ranges =
+                    groups.filter(|it| it["id"] == described["id"]).filter_map(|it| it["ranges"].as_array());
+                ranges.flatten().any(|range| range["last_revision"].as_i64() >= Some(revision))
+            });
+        }
+        self.run_until(i, &["backup", "verify", &url], |it| it.is_some());
     }
 
     /// Prepares an additional store that will join.
@@ -203,7 +342,18 @@ impl Cluster {
         self.initial_cluster = addresses.collect::<Vec<_>>().join(",");
     }
 
+    /// Returns `pontoon serve` with the profile's settings for store `i`.
+    fn serve(&self, i: usize) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        command.arg("serve");
+        if let Ok(profile) = &self.profile {
+            profile.configure_store(&mut command, i);
+        }
+        command
+    }
+
     fn spawn_with(&mut self, i: usize, how: &[String]) {
+        let mut serve = self.serve(i);
         let store = &mut self.stores[i];
         assert!(store.child.is_none(), "{} runs already", store.name);
         let log = File::options()
@@ -211,8 +361,7 @@ impl Cluster {
             .append(true)
             .open(self.directory.path().join(format!("{}.log", store.name)))
             .expect("a log file");
-        let child = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-            .arg("serve")
+        let child = serve
             .arg("--data-dir")
             .arg(&store.directory)
             .args(["--name", &store.name])
@@ -254,7 +403,8 @@ impl Cluster {
         std::fs::read_to_string(path).unwrap_or_default()
     }
 
-    /// Kills all running stores, and checks their data directories against Raft's safety properties.
+    /// Verifies the continuous backup if the stores still run. Then kills them, and checks their data directories against
+    /// Raft's safety properties.
     pub(crate) fn kill_and_check(self) {
         let all: Vec<_> = (0..self.stores.len()).collect();
         self.kill_and_check_of(&all);
@@ -262,6 +412,11 @@ impl Cluster {
 
     /// Like [`Self::kill_and_check`], but checks only the given stores.
     pub(crate) fn kill_and_check_of(mut self, stores: &[usize]) {
+        if self.profile.is_ok()
+            && let Some(running) = stores.iter().find(|i| self.stores[**i].child.is_some())
+        {
+            self.verify_backup(*running, &[self.keyspace()]);
+        }
         for i in 0..self.stores.len() {
             if self.stores[i].child.is_some() {
                 self.kill(i);
@@ -296,8 +451,8 @@ impl Cluster {
     pub(crate) fn spawn_elsewhere(&self, directory: &Path) -> Elsewhere {
         let ports = free_ports(2);
         let log = directory.with_extension("log");
-        let child = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-            .arg("serve")
+        let child = self
+            .serve(0)
             .arg("--data-dir")
             .arg(directory)
             .args(["--listen-client", &format!("127.0.0.1:{}", ports[0])])
@@ -362,39 +517,79 @@ impl Cluster {
         for i in 0..self.stores.len() {
             self.wait_ready(i);
         }
+        self.provision();
     }
 
     pub(crate) fn endpoint(&self, i: usize) -> String {
         format!("127.0.0.1:{}", self.stores[i].client)
     }
 
+    /// The tenant's keyspace, on which [`Self::put`], [`Self::range`], [`Self::leader`] and the hashes work.
+    fn keyspace(&self) -> &'static str {
+        self.profile.as_ref().map_or("default", |profile| profile.keyspace)
+    }
+
+    /// Store `i` for the admin, who may use the admin API and every keyspace.
+    pub(crate) fn admin(&self, i: usize) -> Remote {
+        Remote {
+            address: self.endpoint(i),
+            credentials: self.profile.as_ref().ok().map(|it| it.admin.clone()),
+        }
+    }
+
+    /// Store `i` for the tenant, who may read and write its own keyspace.
+    pub(crate) fn tenant(&self, i: usize) -> Remote {
+        Remote {
+            address: self.endpoint(i),
+            credentials: self.profile.as_ref().ok().map(|it| it.tenant.clone()),
+        }
+    }
+
+    /// Returns a `pontoon` command with the admin's credentials, and without endpoints.
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        if let Ok(profile) = &self.profile {
+            profile.configure_command(&mut command);
+        }
+        command
+    }
+
+    /// Connects to store `i` as the admin.
     pub(crate) async fn channel(&self, i: usize) -> Channel {
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoint(i))).expect("an address");
-        retry("connect", || async { endpoint.connect().await.map_err(|e| e.to_string()) }).await
+        self.admin(i).channel().await
     }
 
     pub(crate) async fn kv(&self, i: usize) -> KvClient<Channel> {
-        KvClient::new(self.channel(i).await)
+        self.admin(i).kv().await
     }
 
-    /// Puts a key, and retries until the write is acknowledged.
+    /// Puts a key, and retries until the write is acknowledged. Under the production profile the attempts share an
+    /// idempotency key, so that a timeout adds no revision. An open cluster gets none, to keep it on the fast path.
     pub(crate) async fn put(&self, i: usize, key: &str, value: &str) {
-        let kv = self.kv(i).await;
-        retry("put", || {
-            let mut kv = kv.clone();
-            let request = PutRequest {
-                key: key.to_owned().into(),
-                value: value.to_owned().into(),
-                ..PutRequest::default()
-            };
-            async move { kv.put(request).await.map_err(|e| e.to_string()) }
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        let new_id = || NEXT.fetch_add(1, Ordering::Relaxed);
+        let (kv, id) = (self.tenant(i).kv().await, AtomicU64::new(new_id()));
+        retry("put", || async {
+            let (key, value) = (key.to_owned().into(), value.to_owned().into());
+            let mut request = tonic::Request::new(PutRequest { key, value, ..PutRequest::default() });
+            if self.profile.is_ok() {
+                let id = format!("{:032x}", id.load(Ordering::Relaxed));
+                request.metadata_mut().insert(ENTRY_ID, id.parse().expect("ASCII"));
+            }
+            kv.clone().put(request).await.map_err(|status| {
+                // A refusal is final for its idempotency key.
+                if status.metadata().get(OUTCOME).is_some_and(|outcome| outcome == "refused") {
+                    id.store(new_id(), Ordering::Relaxed);
+                }
+                status.to_string()
+            })
         })
         .await;
     }
 
     /// Reads a prefix; linearizable unless `serializable`.
     pub(crate) async fn range(&self, i: usize, prefix: &str, serializable: bool) -> RangeResponse {
-        let kv = self.kv(i).await;
+        let kv = self.tenant(i).kv().await;
         let mut range_end = prefix.as_bytes().to_vec();
         *range_end.last_mut().expect("a prefix") += 1;
         let request = RangeRequest {
@@ -410,14 +605,50 @@ impl Cluster {
         .await
     }
 
-    /// The store that leads the keyspace named `default`.
+    /// Waits until store `i` has applied all acknowledged writes of a keyspace. Hashes, snapshots and watches do not wait
+    /// for that.
+    pub(crate) async fn catch_up(&self, i: usize, keyspace: &str) {
+        let kv = self.kv(i).await;
+        retry("a linearizable read", || async {
+            let range = RangeRequest { key: "\0".into(), ..RangeRequest::default() };
+            kv.clone().range(addressed(range, keyspace)).await.map_err(|status| status.to_string())
+        })
+        .await;
+    }
+
+    async fn store_id(&self, i: usize) -> u64 {
+        retry("identity", || async {
+            let identity = AdminClient::new(self.channel(i).await).identity(IdentityRequest {}).await;
+            identity.map(|identity| identity.into_inner().store).map_err(|status| status.to_string())
+        })
+        .await
+    }
+
+    /// The stores that have a replica of the tenant's keyspace. All stores must be up.
+    pub(crate) async fn replicas(&self) -> Vec<usize> {
+        let described = self.run_until(0, &["keyspace", "describe", self.keyspace()], |it| it.is_some());
+        let ids = described["replicas"].as_array().expect("a list");
+        let mut replicas = Vec::new();
+        for i in 0..self.stores.len() {
+            if ids.contains(&format!("{:016x}", self.store_id(i).await).into()) {
+                replicas.push(i);
+            }
+        }
+        replicas
+    }
+
+    /// The store that leads the tenant's keyspace.
     pub(crate) async fn leader(&self, among: &[usize]) -> usize {
         for _ in 0..600 {
             for &i in among {
-                let mut client = MaintenanceClient::new(self.channel(i).await);
+                let mut client = MaintenanceClient::new(self.tenant(i).channel().await);
                 if let Ok(status) = client.status(StatusRequest::default()).await {
                     let status = status.into_inner();
-                    if status.header.is_some_and(|h| h.member_id == status.leader) {
+                    // A store without a replica returns the status of another store. Only zones and the tenant's own
+                    // keyspace cause that, so an open cluster needs no check.
+                    if status.header.is_some_and(|h| h.member_id == status.leader)
+                        && (self.profile.is_err() || self.store_id(i).await == status.leader)
+                    {
                         return i;
                     }
                 }
@@ -445,7 +676,7 @@ impl Cluster {
             let mut hashes = Vec::new();
             for &i in stores {
                 let mut client = MaintenanceClient::new(self.channel(i).await);
-                let request = HashKvRequest { revision };
+                let request = addressed(HashKvRequest { revision }, self.keyspace());
                 hashes.push(
                     client.hash_kv(request).await.map(|r| r.into_inner().hash).map_err(|e| e.to_string()),
                 );
@@ -470,6 +701,9 @@ impl Drop for Cluster {
             }
         }
         if std::thread::panicking() {
+            if let Err(reason) = &self.profile {
+                eprintln!("--- the cluster is open: {reason:?}");
+            }
             for i in 0..self.stores.len() {
                 let log = self.log(i);
                 let tail: Vec<_> = log.lines().rev().take(30).collect();
@@ -480,6 +714,13 @@ impl Drop for Cluster {
             }
         }
     }
+}
+
+/// A request for the named keyspace.
+pub(crate) fn addressed<T>(message: T, keyspace: &str) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(KEYSPACE, keyspace.parse().expect("ASCII"));
+    request
 }
 
 /// Retries an operation until it succeeds or `PATIENCE` has elapsed.

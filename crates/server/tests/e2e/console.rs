@@ -10,7 +10,7 @@ use pontoon_proto::metadata::KEYSPACE;
 use serde_json::Value;
 use tonic::Request;
 
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Open, free_ports, retry};
 
 /// Enough puts to exceed what a store sends to a client that does not read.
 const PUTS: usize = 40;
@@ -19,7 +19,7 @@ const VALUE_BYTES: usize = 200_000;
 /// Starts a single store with the console, and returns the console's port.
 pub(crate) fn cluster() -> (Cluster, u16) {
     let port = free_ports(1)[0];
-    (Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]), port)
+    (Cluster::start_open(Open::Plaintext, 1, &["--metrics-listen", &format!("127.0.0.1:{port}")]), port)
 }
 
 /// Sends a GET request to the console's API. Returns the status and the body.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::archive::Stage;
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Open, free_ports, retry};
 use crate::console::{addressed, ask, cluster, pontoon, send};
 
 const OWN_PAGE: &str = "x-pontoon-console: 1\r\n";
@@ -292,7 +292,8 @@ fn the_metrics_listener_accepts_no_changes_that_the_admin_listener_would_not() {
 
     let ports = free_ports(2);
     let [metrics, admin] = [ports[0], ports[1]].map(|port| format!("127.0.0.1:{port}"));
-    let _apart = Cluster::start(
+    let _apart = Cluster::start_open(
+        Open::Plaintext,
         1,
         &["--metrics-listen", &metrics, "--listen-admin", &admin, "--cluster-name", "prod-eu"],
     );
@@ -383,8 +384,11 @@ async fn operators_with_client_certificates_keep_their_own_roles_and_lists() {
     let address = format!("127.0.0.1:{}", free_ports(1)[0]);
     let flag = |name: &str, file: &Path| format!("--{name}={}", file.display());
     let tls = [flag("tls-cert", &store.chain), flag("tls-key", &store.key), flag("tls-ca", &ca)];
-    let cluster =
-        Cluster::start(1, &[&tls[0], &tls[1], &tls[2], "--tls-client-auth", "--listen-console", &address]);
+    let cluster = Cluster::start_open(
+        Open::Plaintext,
+        1,
+        &[&tls[0], &tls[1], &tls[2], "--tls-client-auth", "--listen-console", &address],
+    );
     let tls = [flag("cert", &ann.chain), flag("key", &ann.key), flag("cacert", &ca)];
     for args in [
         &["keyspace", "create", "shop"][..],

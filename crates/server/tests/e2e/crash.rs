@@ -26,11 +26,9 @@ impl Load {
         for writer in 0..writers {
             let mut kvs = Vec::new();
             for i in 0..cluster.stores.len() {
-                let address = format!("http://{}", cluster.endpoint(i));
-                let endpoint = tonic::transport::Endpoint::from_shared(address).expect("an address");
-                kvs.push(pontoon_proto::etcdserverpb::kv_client::KvClient::new(
-                    endpoint.timeout(Duration::from_secs(10)).connect_lazy(),
-                ));
+                let channel =
+                    cluster.tenant(i).lazy_channel(|endpoint| endpoint.timeout(Duration::from_secs(10)));
+                kvs.push(pontoon_proto::etcdserverpb::kv_client::KvClient::new(channel));
             }
             let (stop, acknowledged, count) =
                 (Arc::clone(&stop), Arc::clone(&acknowledged), Arc::clone(&count));

@@ -5,7 +5,7 @@ use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 use crate::healing::metric;
 use crate::health::page;
 use crate::keyspaces::{addressed, pontoon_at};
@@ -24,7 +24,7 @@ async fn get(cluster: &Cluster, i: usize, keyspace: &str, serializable: bool) ->
 
 /// Starts a cluster with keyspaces `t0` and up. Each has a key with the keyspace's name as its value, on all stores.
 async fn filled() -> Cluster {
-    let cluster = Cluster::start(3, &["--dormant-above", "5"]);
+    let cluster = Cluster::start_open(Open::Unported, 3, &["--dormant-above", "5"]);
     cluster.leader(&ALL).await;
     for name in (0..KEYSPACES).map(|n| format!("t{n}")) {
         json(&cluster, &["keyspace", "create", &name]);

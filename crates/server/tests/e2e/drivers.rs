@@ -14,7 +14,7 @@ use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::failures::ALLOWED;
 use crate::keyspaces;
 use crate::saved::kill_a_restore;
@@ -104,10 +104,18 @@ struct Stage {
 }
 
 impl Stage {
+    const FLAGS: &[&str] = &["--election-timeout", "500ms", ALLOWED[0]];
+
     fn new(n: usize) -> Self {
-        let mut flags = vec!["--election-timeout", "500ms"];
-        flags.extend(ALLOWED);
-        let cluster = Cluster::start(n, &flags);
+        Self::of(Cluster::new(n, Self::FLAGS).in_separate_zones().started())
+    }
+
+    fn open(n: usize) -> Self {
+        Self::of(Cluster::start_open(Open::Unported, n, Self::FLAGS))
+    }
+
+    fn of(cluster: Cluster) -> Self {
+        let n = cluster.stores.len();
         Self { cluster, point: None, wanted: (0..n).collect(), going: None, deaths: 0 }
     }
 
@@ -179,7 +187,9 @@ impl Stage {
     }
 
     fn try_with(&self, endpoints: &str, args: &[&str]) -> Result<Value, String> {
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let output = self
+            .cluster
+            .command()
             .args(args)
             .args(["--output", "json", "--endpoints", endpoints])
             .output()
@@ -295,7 +305,7 @@ fn nothing_left(dir: &Path, groups: &[u64]) {
 /// Crashes stores during membership changes. Joins and removals alternate, so that each round restores the
 /// cluster's size. The rounds are split into `of` parts, and this call runs part number `share`.
 async fn rounds_of_membership(share: usize, of: usize) {
-    let mut stage = Stage::new(3);
+    let mut stage = Stage::open(3);
     stage.cluster.put(0, "w/first", "1").await;
     let joins = points(Play::Join);
     let goes: Vec<_> = points(Play::Leave).into_iter().chain(points(Play::Kick)).collect();
@@ -385,11 +395,11 @@ async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
         .until("everything is gone", |stage| {
             (0..3).all(|i| {
                 let status = stage.try_at(i, &["status"]).unwrap_or_default();
-                rows(&status, "groups").len() == 2 && status["leftovers"] == 0
+                rows(&status, "groups").len() == 3 && status["leftovers"] == 0
             })
         })
         .await;
-    stage.end(&[0, 1]).await;
+    stage.end(&[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -418,12 +428,12 @@ async fn delete_and_undelete_survive_a_crash_at_each_step() {
         stage.disarm().await;
         stage.until("it is led", |stage| stage.try_any(&["take-leadership", "a"]).is_ok()).await;
     }
-    stage.end(&[0, 1, 2]).await;
+    stage.end(&[0, 1, 2, 3]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_member_calls_survive_a_crash_at_each_step() {
-    let mut stage = Stage::new(3);
+    let mut stage = Stage::open(3);
     for point in points(Play::Reserve) {
         let i = stage.cluster.stores.len();
         stage.cluster.add(i);
@@ -488,9 +498,7 @@ impl Stage {
         loop {
             for i in 0..3 {
                 self.revive();
-                let address = format!("http://{}", self.cluster.endpoint(i));
-                let endpoint = tonic::transport::Endpoint::from_shared(address).expect("an address");
-                let Ok(channel) = endpoint.connect().await else { continue };
+                let Ok(channel) = self.cluster.admin(i).try_channel().await else { continue };
                 let mut client = ClusterClient::new(channel);
                 let request = pontoon_proto::etcdserverpb::MemberListRequest { linearizable: true };
                 let found = client.member_list(request).await;
@@ -528,12 +536,12 @@ async fn an_address_change_survives_a_crash_during_its_announcement() {
         stage.disarm().await;
         stage.deaths = 0;
     }
-    stage.end(&[0, 1]).await;
+    stage.end(&[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
-    let mut cluster = Cluster::start(4, &["--election-timeout", "500ms"]);
+    let mut cluster = Cluster::new(4, &["--election-timeout", "500ms"]).in_separate_zones().started();
     for n in 0..4 {
         let name = format!("k{n}");
         let (code, out, err) =
@@ -615,7 +623,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_dies_at_each_step_is_done_by_the_next_one() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::Unported, 3, &[]);
     let value = "x".repeat(500_000);
     for n in 0..100 {
         cluster.put(n % 3, &format!("k{n}"), &format!("{n} {value}")).await;

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 use crate::gateway::http::Connection;
 use crate::health::page;
 
@@ -38,7 +38,7 @@ fn get(cluster: &Cluster, store: usize, path: &str, token: &str) -> (u16, String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_counts_calls_by_method_and_code_on_every_path() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     cluster.put(0, "k", "v").await;
     let mut kv = cluster.kv(0).await;
     let range = |key: &'static str| RangeRequest { key: key.into(), ..RangeRequest::default() };
@@ -69,7 +69,7 @@ async fn a_store_counts_calls_by_method_and_code_on_every_path() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_its_tenant_reads_the_metrics_of_a_closed_keyspace_through_any_store() {
-    let cluster = Cluster::start(2, &["--keyspace-metrics"]);
+    let cluster = Cluster::start_open(Open::Plaintext, 2, &["--keyspace-metrics"]);
     let run = |token: &str, args: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
         command.args(["--endpoints", &cluster.endpoint(0), "--timeout", "30s"]).args(args.split(' '));
@@ -124,7 +124,7 @@ async fn only_its_tenant_reads_the_metrics_of_a_closed_keyspace_through_any_stor
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_with_users_needs_a_login_and_reports_a_lost_leader() {
-    let mut cluster = Cluster::start(2, &["--keyspace-metrics"]);
+    let mut cluster = Cluster::start_open(Open::Plaintext, 2, &["--keyspace-metrics"]);
     cluster.put(0, "k", "v").await;
     let mut json = Connection::open(cluster.stores[0].client);
     let root = r#"{"name":"root","password":"secret","user":"root","role":"root"}"#;

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Remote, retry};
 
 /// Whether `etcdctl` is installed. Without it these tests print a message and pass, unless the environment requires it, as in
 /// CI.
@@ -26,18 +26,16 @@ pub(crate) fn available() -> bool {
 }
 
 /// Runs etcdctl and returns its standard output; panics with both outputs if it fails.
-fn run(endpoint: &str, args: &[&str], input: Option<&str>) -> String {
-    let (ok, stdout, stderr) = attempt(endpoint, args, input);
-    assert!(ok, "etcdctl {args:?} against {endpoint} failed\n{stdout}\n{stderr}");
+fn run(store: &Remote, args: &[&str], input: Option<&str>) -> String {
+    let (ok, stdout, stderr) = attempt(store, args, input);
+    assert!(ok, "etcdctl {args:?} against {} failed\n{stdout}\n{stderr}", store.address);
     stdout
 }
 
 /// Runs etcdctl, and returns whether it succeeded, its standard output and its standard error.
-pub(crate) fn attempt(endpoint: &str, args: &[&str], input: Option<&str>) -> (bool, String, String) {
-    let mut child = Command::new("etcdctl")
-        .env("ETCDCTL_API", "3")
-        .arg(format!("--endpoints={endpoint}"))
-        .arg("--command-timeout=20s")
+pub(crate) fn attempt(store: &Remote, args: &[&str], input: Option<&str>) -> (bool, String, String) {
+    let mut child = store
+        .etcdctl()
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -55,11 +53,10 @@ async fn common_etcdctl_commands_work_against_each_store() {
     if !available() {
         return;
     }
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
     for i in 0..3 {
-        let at = cluster.endpoint(i);
-        let at = at.as_str();
+        let at = &cluster.admin(i);
         let key = format!("k{i}");
         assert_eq!(run(at, &["put", &key, "b"], None), "OK\n");
         assert_eq!(run(at, &["get", &key], None), format!("{key}\nb\n"));
@@ -132,10 +129,9 @@ async fn common_etcdctl_commands_work_against_each_store() {
 struct Running(Child);
 
 impl Running {
-    fn start(endpoint: &str, args: &[&str]) -> Self {
-        let child = Command::new("etcdctl")
-            .env("ETCDCTL_API", "3")
-            .arg(format!("--endpoints={endpoint}"))
+    fn start(store: &Remote, args: &[&str]) -> Self {
+        let child = store
+            .etcdctl()
             .args(args)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -177,10 +173,11 @@ async fn less_common_etcdctl_commands_work() {
     if !available() {
         return;
     }
-    let cluster = Cluster::start(3, &[]);
+    // `check datascale` reads `/metrics` without a client certificate. The long election timeout keeps its load from causing
+    // an election, which would end the watches and fail its writes.
+    let cluster = Cluster::start_open(Open::Plaintext, 3, &["--election-timeout=5s"]);
     let leader = cluster.leader(&[0, 1, 2]).await;
-    let (at, other) = (cluster.endpoint(leader), cluster.endpoint((leader + 1) % 3));
-    let (at, other) = (at.as_str(), other.as_str());
+    let (at, other) = (&cluster.admin(leader), &cluster.admin((leader + 1) % 3));
     // Wait, with a linearizable read, until the follower knows the leader. As in etcd, a watch that requires
     // a leader ends on a store that does not know one yet.
     cluster.range((leader + 1) % 3, "old/", false).await;
@@ -205,7 +202,7 @@ async fn less_common_etcdctl_commands_work() {
     drop(candidate);
 
     // Mirror the existing keys and later writes into another cluster.
-    let copy = Cluster::start(1, &[]);
+    let copy = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     copy.leader(&[0]).await;
     run(at, &["put", "m/1", "a"], None);
     let mirror = Running::start(at, &["make-mirror", "--prefix=m/", &copy.endpoint(0)]);
@@ -234,11 +231,16 @@ async fn less_common_etcdctl_commands_work() {
 
     let checked = run(at, &["check", "datascale", "--load=s"], None);
     assert!(checked.contains("PASS"), "{checked}");
-    let version = page(at, "/version");
+    let version = page(&at.address, "/version");
     assert!(version.contains("\"etcdserver\":\"3.6.14"), "{version}");
-    assert!(page(at, "/health").contains("\"health\":\"true\""));
-    assert!(page(at, "/metrics").contains("pontoon_"));
-    assert!(run(at, &["endpoint", "hashkv"], None).contains(at));
+    // The health check has a timeout of its own, which a busy store may miss.
+    retry("health", || async {
+        let (_, body) = crate::health::page(&at.address, "/health")?;
+        if body.contains("\"health\":\"true\"") { Ok(()) } else { Err(body) }
+    })
+    .await;
+    assert!(page(&at.address, "/metrics").contains("pontoon_"));
+    assert!(run(at, &["endpoint", "hashkv"], None).contains(&at.address));
     run(at, &["defrag"], None);
     assert_eq!(run(at, &["alarm", "list"], None), "");
     run(at, &["alarm", "disarm"], None);
@@ -248,11 +250,11 @@ async fn less_common_etcdctl_commands_work() {
         let line = members.lines().find(|line| line.contains(address)).expect("listed");
         line.split(',').next().expect("an id").to_owned()
     };
-    // etcdctl queries each endpoint to find the leader.
-    let leader = cluster.endpoint(cluster.leader(&[0, 1, 2]).await);
-    let target = if leader == at { other } else { at };
-    let moved = run(&format!("{at},{other},{leader}"), &["move-leader", &member(target)], None);
-    assert!(moved.contains(&format!("to {}", member(target))), "{moved}");
+    // etcdctl queries each endpoint to find the leader. It needs all of them, because the stores balance their leaderships.
+    let target = member(&cluster.endpoint((cluster.leader(&[0, 1, 2]).await + 1) % 3));
+    let all = at.with_address((0..3).map(|i| cluster.endpoint(i)).collect::<Vec<_>>().join(","));
+    let moved = run(&all, &["move-leader", &target], None);
+    assert!(moved.contains(&format!("to {target}")), "{moved}");
 }
 
 /// Clients of etcd 3.4 and 3.5.0 send a URL endpoint verbatim when they dial it directly: `:authority: http://HOST:PORT`.
@@ -261,13 +263,13 @@ async fn an_endpoint_may_be_a_url() {
     if !available() {
         return;
     }
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     cluster.leader(&[0]).await;
     let at = cluster.endpoint(0);
-    let url = format!("http://{at}");
+    let url = cluster.admin(0).with_address(format!("http://{at}"));
     run(&url, &["put", "k", "v"], None);
     assert!(run(&url, &["endpoint", "status"], None).contains(&at));
-    assert!(run(&at, &["endpoint", "status", "--cluster"], None).contains(&at));
+    assert!(run(&cluster.admin(0), &["endpoint", "status", "--cluster"], None).contains(&at));
     assert!(run(&url, &["endpoint", "hashkv"], None).contains(&at));
     let saved = tempfile::tempdir().expect("a directory");
     let file = saved.path().join("saved").display().to_string();

@@ -1,17 +1,12 @@
 //! The output of `status`, `explain`, `get`, `put` and `del` on real stores: healthy, with a full keyspace, and as stores fail.
 
-use std::process::Command;
-
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 
 /// Runs a command against the first store, which is killed last.
 fn pontoon(cluster: &Cluster, args: &[&str]) -> (i32, String) {
     let endpoint = cluster.endpoint(0);
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(args)
-        .args(["--endpoints", &endpoint])
-        .output()
-        .expect("the binary runs");
+    let output =
+        cluster.command().args(args).args(["--endpoints", &endpoint]).output().expect("the binary runs");
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     (output.status.code().expect("no signal"), text.concat())
 }
@@ -42,11 +37,11 @@ async fn becomes_well(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cause_is_found_whatever_happens() {
-    let mut cluster = Cluster::start(3, &["--quota-backend-bytes", "4MiB"]);
+    let mut cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
     cluster.leader(&[0, 1, 2]).await;
     becomes_well(&cluster).await;
     let (_, page) = pontoon(&cluster, &["status"]);
-    for part in ["n1", "n2", "n3", "up", "1 keyspace"] {
+    for part in ["n1", "n2", "n3", "up", "2 keyspaces"] {
         assert!(page.contains(part), "no {part:?} in\n{page}");
     }
     assert!(page.lines().all(|line| line.chars().count() <= 80), "{page}");

@@ -2,7 +2,6 @@
 //! logs satisfy Raft's safety properties.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use pontoon_proto::etcdserverpb::PutRequest;
@@ -13,8 +12,9 @@ use crate::crash::Load;
 pub(crate) const ALLOWED: &[&str] = &["--enable-failure-injection"];
 
 fn failure_test(cluster: &Cluster, i: usize, test: &str) -> (Option<i32>, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["failure-test", test, "--endpoints", &cluster.endpoint(i)])
+    let output = cluster
+        .command()
+        .args(["failure-test", test, "--timeout=30s", "--endpoints", &cluster.endpoint(i)])
         .output()
         .expect("runs");
     (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
@@ -62,7 +62,7 @@ async fn crash_points(points: &[(&str, bool)]) {
         let victim = if *at_leader { leader } else { (leader + 1) % 3 };
         let mut clients = Vec::new();
         for i in 0..3 {
-            clients.push(cluster.kv(i).await);
+            clients.push(cluster.tenant(i).kv().await);
         }
         arm(&cluster, victim, test);
         // Send a put to every store, because a crash point may trigger only on a command from the victim's own
@@ -115,7 +115,7 @@ async fn a_store_that_dies_before_activating_a_snapshot_activates_it_at_restart(
     let mut cluster = Cluster::start(2, ALLOWED);
     cluster.leader(&[0, 1]).await;
     let value = "x".repeat(200_000);
-    let mut kv = cluster.kv(0).await;
+    let mut kv = cluster.tenant(0).kv().await;
     let mut last = String::new();
     // Write more than the log retains, so that a new replica needs a snapshot.
     for n in 0..200 {
@@ -152,7 +152,7 @@ async fn a_leader_that_stops_its_rpc_is_replaced_and_returns_as_a_follower() {
     assert!(cluster.runs(leader));
     // A store that drops all Raft messages cannot serve requests, because it is neither a leader nor a
     // follower.
-    let mut kv = cluster.kv(leader).await;
+    let mut kv = cluster.tenant(leader).kv().await;
     let mut read = tonic::Request::new(pontoon_proto::etcdserverpb::RangeRequest {
         key: "w/x".into(),
         ..Default::default()
@@ -190,7 +190,7 @@ async fn leaderships_are_handed_over_and_elections_held_back_as_asked() {
         arm(&cluster, *i, "dont-send-vote-request");
     }
     cluster.kill(leader);
-    let mut kv = cluster.kv(others[0]).await;
+    let mut kv = cluster.tenant(others[0]).kv().await;
     let mut put = tonic::Request::new(PutRequest { key: "w/y".into(), ..PutRequest::default() });
     put.set_timeout(Duration::from_secs(4));
     assert!(kv.put(put).await.is_err(), "there is no leader");

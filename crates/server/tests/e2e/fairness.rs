@@ -8,8 +8,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, retry};
-use crate::health::page;
+use crate::cluster::{Cluster, Open, retry};
 use crate::keyspaces::{addressed, pontoon};
 
 fn json(cluster: &Cluster, args: &[&str]) -> Value {
@@ -19,7 +18,7 @@ fn json(cluster: &Cluster, args: &[&str]) -> Value {
 }
 
 fn metric(cluster: &Cluster, name: &str) -> Result<f64, String> {
-    let (_, text) = page(&cluster.endpoint(0), "/metrics")?;
+    let (_, text) = cluster.admin(0).page("/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
     value.ok_or_else(|| format!("no metric {name}"))
 }
@@ -41,8 +40,7 @@ fn writers(channel: &Channel, keyspace: &'static str, count: usize) -> JoinSet<(
 }
 
 /// Overloads the keyspace `busy`, created with `flags`, while `default` has one client.
-async fn a_flood_queues_visibly_and_leaves_nothing_behind(flags: &[&str]) {
-    let cluster = Cluster::start(1, &[]);
+async fn a_flood_queues_visibly_and_leaves_nothing_behind(cluster: Cluster, flags: &[&str]) {
     cluster.leader(&[0]).await;
     json(&cluster, &[&["keyspace", "create", "busy"], flags].concat());
     let channel = cluster.channel(0).await;
@@ -79,14 +77,14 @@ async fn a_flood_queues_visibly_and_leaves_nothing_behind(flags: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overload_on_the_fast_path_queues() {
-    a_flood_queues_visibly_and_leaves_nothing_behind(&[]).await;
+    a_flood_queues_visibly_and_leaves_nothing_behind(Cluster::start_open(Open::FastPath, 1, &[]), &[]).await;
 }
 
 /// A keyspace with a fair-queueing class or a limit does not take the fast path, so this covers the full
 /// layer stack.
 #[tokio::test(flavor = "multi_thread")]
 async fn overload_on_the_layer_stack_queues() {
-    a_flood_queues_visibly_and_leaves_nothing_behind(&["--class", "gold"]).await;
+    a_flood_queues_visibly_and_leaves_nothing_behind(Cluster::start(1, &[]), &["--class", "gold"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pontoon_proto::etcdserverpb::PutRequest;
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 use crate::crash::{Load, all_there};
 
 fn copy(from: &Path, to: &Path) {
@@ -43,7 +43,8 @@ async fn has_more(cluster: &Cluster, i: usize) {
 }
 
 fn status(cluster: &Cluster, asked: usize) -> serde_json::Value {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let output = cluster
+        .command()
         .args(["status", "--output", "json", "--endpoints", &cluster.endpoint(asked)])
         .output()
         .expect("runs");
@@ -223,7 +224,7 @@ async fn an_original_that_wakes_up_behind_its_clone_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_needs_all_stores_once_and_then_a_majority() {
-    let mut cluster = Cluster::new(3, &[]);
+    let mut cluster = Cluster::new_open(Open::NoQuorumAtStart, 3, &[]);
     cluster.spawn(0);
     cluster.spawn(1);
     for i in [0, 1] {

@@ -3,12 +3,11 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::Command;
 
 use pontoon_proto::etcdserverpb::PutRequest;
 use tonic::Code;
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 fn free(path: &Path) -> u64 {
     let stat = rustix::fs::statvfs(path).expect("a file system");
@@ -20,7 +19,7 @@ fn free(path: &Path) -> u64 {
 #[ignore = "needs PONTOON_SMALL_DISK, a small file system, as the directory for temporary files"]
 async fn writes_are_rejected_before_a_real_disk_is_full_and_resume_afterwards() {
     let mounted = std::env::var("PONTOON_SMALL_DISK").expect("PONTOON_SMALL_DISK is not set");
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::Unported, 3, &[]);
     assert!(cluster.data_dir(0).starts_with(&mounted), "temporary files do not go to {mounted}");
     cluster.put(0, "before", "value").await;
 
@@ -51,7 +50,8 @@ async fn writes_are_rejected_before_a_real_disk_is_full_and_resume_afterwards() 
         assert_eq!(outcome, Some("not-executed"));
         assert_eq!(cluster.range(i, "before", false).await.count, 1, "reads go on");
     }
-    let status = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let status = cluster
+        .command()
         .args(["status", "--group", "default", "--output", "json", "--endpoints", &cluster.endpoint(0)])
         .output()
         .expect("the binary runs");

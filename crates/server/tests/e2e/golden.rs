@@ -10,7 +10,7 @@ use std::process::Command;
 use pontoon_node::meta::{Registry, RegistryMachine};
 use serde_json::Value;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
@@ -41,7 +41,7 @@ fn complete(golden: &Path, data: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registry_of_version_2_opens_with_all_its_data() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-2");
-    let mut cluster = Cluster::new(1, &[]);
+    let mut cluster = Cluster::new_open(Open::Golden, 1, &[]);
     let data = cluster.data_dir(0).to_owned();
     copy(&golden.join("data"), &data);
     complete(&golden, &data);

@@ -16,7 +16,7 @@ use pontoon_proto::etcdserverpb::{
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::gateway::http::Connection;
 use crate::keyspaces::addressed;
 use crate::placement::{json, put};
@@ -65,7 +65,7 @@ async fn call(
     headers: &[(&'static str, &str)],
     body: Vec<u8>,
 ) -> Reply {
-    let socket = tokio::net::TcpStream::connect(cluster.endpoint(store)).await.expect("connects");
+    let socket = cluster.admin(store).dial().await.expect("connects");
     let (client, connection) = h2::client::handshake(socket).await.expect("speaks HTTP/2");
     tokio::spawn(connection);
     let request =
@@ -135,7 +135,7 @@ async fn gzip_and_stream_deadlines_work_directly_and_forwarded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_calls_are_refused_without_effect_or_error_log() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     cluster.put(0, "other", "v").await;
     let good = || plain(&put_of(1));
     let cases: [(_, &[_], _, _, _); 15] = [
@@ -176,7 +176,7 @@ async fn malformed_calls_are_refused_without_effect_or_error_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unparsable_authority_means_the_default_keyspace() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     cluster.put(0, "other", "v").await;
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
@@ -219,7 +219,7 @@ fn chain(count: usize) -> TxnRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_nest_as_deeply_as_their_operations_allow_on_all_replicas() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 3, &[]);
     cluster.put(0, "other", "v").await;
     let reply = call(&cluster, 0, TXN, &[], plain(&chain(128))).await;
     assert_eq!((reply.status.code(), reply.messages), (Code::Ok, 1), "{reply:?}");

@@ -2,20 +2,19 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use pontoon_kv::{Command as KvCommand, Engine, EngineOptions};
 use pontoon_node::state_machine::{Committed, StateMachine as _};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_raft_core::types::{EntryId, GroupId};
 
-use crate::cluster::{Cluster, retry};
-use crate::health::page;
+use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 
 const DEFAULT: GroupId = GroupId(1);
 
 fn troubles(cluster: &Cluster, store: usize) -> String {
-    let status = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let status = cluster
+        .command()
         .args(["status", "--output", "json", "--endpoints", &cluster.endpoint(store)])
         .output()
         .expect("the binary runs");
@@ -24,7 +23,7 @@ fn troubles(cluster: &Cluster, store: usize) -> String {
 }
 
 pub(crate) fn metric(cluster: &Cluster, store: usize, name: &str) -> Option<f64> {
-    let (_, metrics) = page(&cluster.endpoint(store), "/metrics").ok()?;
+    let (_, metrics) = cluster.admin(store).page("/metrics").ok()?;
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 
@@ -69,6 +68,11 @@ async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
     assert_eq!(cluster.pid(failing), process);
     let troubles = troubles(&cluster, failing);
     assert!(troubles.contains("restarted itself") && troubles.contains("engine has failed"), "{troubles}");
+}
+
+/// Starts a cluster in which a forged put leaves a lasting difference: it needs no user, and no compaction removes it.
+fn start_for_forgery(stores: usize) -> Cluster {
+    Cluster::new(stores, &[KEEP_HISTORY]).without_users().started()
 }
 
 /// Applies a forged put to the state machine in the directory `kv`, in place of the Raft log's next entry.
@@ -119,7 +123,7 @@ async fn come_back_wrong(cluster: &mut Cluster, store: usize) {
 /// A diverged replica must not keep serving its wrong state.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_differs_from_the_others_is_found_and_gets_their_state() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_for_forgery(3);
     cluster.put(0, "a", "first").await;
     for store in [2, 0] {
         come_back_wrong(&mut cluster, store).await;
@@ -140,12 +144,12 @@ async fn a_replica_that_differs_from_the_others_is_found_and_gets_their_state() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_nothing_is_replaced_and_the_alarm_is_raised() {
-    let mut cluster = Cluster::start(2, &[]);
+    let mut cluster = start_for_forgery(2);
     cluster.put(0, "a", "first").await;
     come_back_wrong(&mut cluster, 1).await;
     for store in 0..2 {
         retry("the alarm", || async {
-            let found = page(&cluster.endpoint(store), "/health")?;
+            let found = cluster.admin(store).page("/health")?;
             if found.1.contains("ALARM CORRUPT") { Ok(()) } else { Err(format!("{found:?}")) }
         })
         .await;

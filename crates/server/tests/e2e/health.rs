@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use pontoon_proto::etcdserverpb::PutRequest;
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, retry};
 use crate::gateway::http::Connection;
 
 /// Fetches a path over plain HTTP, and returns the status and the body.
@@ -24,7 +24,7 @@ pub(crate) fn page(endpoint: &str, path: &str) -> Result<(u16, String), String> 
 }
 
 fn health(cluster: &Cluster, store: usize, query: &str) -> (u16, serde_json::Value) {
-    let (status, body) = page(&cluster.endpoint(store), &format!("/health{query}")).expect("answers");
+    let (status, body) = cluster.admin(store).page(&format!("/health{query}")).expect("answers");
     (status, serde_json::from_str(&body).expect("a document"))
 }
 
@@ -36,7 +36,7 @@ fn told(healthy: bool, reason: &str) -> (u16, serde_json::Value) {
 /// `/health` must not report true while puts are rejected for lack of space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_without_space_is_not_healthy_unless_that_alarm_is_excluded() {
-    let cluster = Cluster::start(3, &["--quota-backend-bytes", "4MiB"]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
     cluster.leader(&[0, 1, 2]).await;
     assert_eq!(health(&cluster, 1, ""), told(true, ""));
     let mut kv = cluster.kv(0).await;
@@ -57,7 +57,7 @@ async fn a_keyspace_without_space_is_not_healthy_unless_that_alarm_is_excluded()
 async fn a_store_without_a_quorum_passes_the_serializable_health_check() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(2, "a", "b").await;
-    let probe = |path: &str| page(&format!("127.0.0.1:{}", cluster.stores[2].client), path).expect("answers");
+    let probe = |path: &str| cluster.admin(2).page(path).expect("answers");
     let all = "[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
     assert_eq!(probe("/readyz?verbose"), (200, all.to_owned()));
     assert_eq!(
@@ -80,9 +80,9 @@ async fn a_store_without_a_quorum_passes_the_serializable_health_check() {
         "/readyz/serializable_read",
         "/readyz?exclude=other&exclude=linearizable_read",
     ] {
-        assert_eq!(page(&cluster.endpoint(2), path), Ok((200, "ok\n".to_owned())), "{path}");
+        assert_eq!(cluster.admin(2).page(path), Ok((200, "ok\n".to_owned())), "{path}");
     }
-    let (status, report) = page(&cluster.endpoint(2), "/readyz").expect("answers");
+    let (status, report) = cluster.admin(2).page("/readyz").expect("answers");
     assert!(
         status == 503 && report.starts_with("[+]serializable_read ok\n[-]linearizable_read failed: "),
         "{report}"
@@ -91,7 +91,7 @@ async fn a_store_without_a_quorum_passes_the_serializable_health_check() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corruption_alarm_fails_its_own_check_and_leaves_the_store_ready() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     cluster.put(0, "a", "b").await;
     let raise = r#"{"action":"ACTIVATE","memberID":1,"alarm":"CORRUPT"}"#;
     assert_eq!(Connection::open(cluster.stores[0].client).post("/v3/maintenance/alarm", raise).status, 200);

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 use crate::keyspaces::pontoon;
 
 /// Runs `pontoon keyspace ARGS -o json`. Returns the exit code and the document.
@@ -63,7 +63,7 @@ fn deleting_from_a_list_never_hits_a_newer_keyspace_of_the_same_name() {
 
 #[test]
 fn flags_fill_in_a_list_and_json_output_can_be_fed_back() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let list = file(&cluster, "tenants.csv", "Name;Watches;Closed\r\na;10;FALSE\r\n");
     assert_eq!(
         counts(&cluster, &["create", "--from", &list, "--storage", "1.5Gi", "--closed"]),
@@ -88,7 +88,7 @@ async fn etcdctl_spellings_and_password_files_work() {
     use pontoon_proto::etcdserverpb::auth_client::AuthClient;
     use pontoon_proto::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     cluster.put(0, "old", "1").await;
     cluster.put(0, "other", "2").await;
     let out = |args: &[&str]| {

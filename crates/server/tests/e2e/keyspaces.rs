@@ -1,6 +1,5 @@
 //! Many keyspaces on three stores, selected in each way that clients can use.
 
-use std::process::Command;
 use std::time::Duration;
 
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -8,9 +7,9 @@ use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
 use pontoon_proto::v1::CreateKeyspaceRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
-use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, retry};
+pub(crate) use crate::cluster::addressed;
+use crate::cluster::{Cluster, Open, retry};
 
 pub(crate) fn pontoon(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
     pontoon_at(cluster, 0, args)
@@ -18,7 +17,8 @@ pub(crate) fn pontoon(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String,
 
 /// Runs a command against one store, and returns its exit code, standard output and standard error.
 pub(crate) fn pontoon_at(cluster: &Cluster, i: usize, args: &[&str]) -> (Option<i32>, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let output = cluster
+        .command()
         .args(args)
         .args(["--endpoints", &cluster.endpoint(i), "--timeout", "30s"])
         .output()
@@ -43,11 +43,7 @@ async fn keyspaces_are_named_by_host_by_metadata_and_kept_apart() {
     assert!(code != Some(0) && err.lines().count() == 1, "{err}");
 
     for n in 0..KEYSPACES {
-        let address = format!("http://{}", cluster.endpoint(n % 3));
-        let endpoint = Endpoint::from_shared(address)
-            .expect("an address")
-            .origin(format!("http://t{n}.db.example:2379").parse().expect("an origin"));
-        let kv = KvClient::new(endpoint.connect().await.expect("connects"));
+        let kv = KvClient::new(cluster.admin(n % 3).channel_as(&format!("t{n}.db.example")));
         let put = PutRequest { key: "k".into(), value: format!("v{n}").into(), ..PutRequest::default() };
         let answer = retry("put", || {
             let (mut kv, put) = (kv.clone(), put.clone());
@@ -68,14 +64,11 @@ async fn keyspaces_are_named_by_host_by_metadata_and_kept_apart() {
             ("t0.db.example", "t0.db.example"),
             ("localhost", "127.0.0.1"),
         ] {
-            let address = format!("http://{}", cluster.endpoint(i));
-            let origin = format!("http://{host}:2379").parse().expect("an origin");
-            let endpoint = Endpoint::from_shared(address).expect("an address").origin(origin);
-            let mut members = ClusterClient::new(endpoint.connect().await.expect("connects"));
+            let mut members = ClusterClient::new(cluster.admin(i).channel_as(host));
             let list = members.member_list(MemberListRequest { linearizable: true }).await.expect("lists");
             let urls: Vec<_> = list.into_inner().members.into_iter().flat_map(|m| m.client_ur_ls).collect();
             assert_eq!(urls.len(), if host.starts_with("far") { 1 } else { 3 }, "{urls:?}");
-            let ports = cluster.stores.iter().map(|store| format!("http://{expected}:{}", store.client));
+            let ports = cluster.stores.iter().map(|store| format!("https://{expected}:{}", store.client));
             let expected: Vec<_> = ports.collect();
             assert!(urls.iter().all(|url| expected.contains(url)), "{urls:?}, not {expected:?}");
         }
@@ -111,7 +104,8 @@ async fn keyspaces_are_named_by_host_by_metadata_and_kept_apart() {
 /// once more, but the call is not forwarded a third time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_is_forwarded_at_most_twice() {
-    let cluster = Cluster::start(3, &[]);
+    // The test poses as a forwarding store, which a private keyspace would not believe.
+    let cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     let (code, out, err) =
         pontoon(&cluster, &["keyspace", "create", "far", "--replicas", "1", "--output", "json"]);
     assert_eq!(code, Some(0), "{err}");
@@ -166,8 +160,8 @@ async fn a_keyspace_on_one_store_is_served_by_all_and_can_be_deleted() {
 
     let (code, out, err) = pontoon(&cluster, &["keyspace", "list", "--output", "json"]);
     assert_eq!(code, Some(0), "{err}");
-    let id = format!("{:016x}", 2);
-    assert!(out.contains(&id), "the first keyspace that was created: {out}");
+    let id = format!("{:016x}", 3);
+    assert!(out.contains(&id), "the first keyspace after `default` and the audit log: {out}");
     let (code, _, err) = pontoon(&cluster, &["keyspace", "delete", "solo", "--id", "00000000000000ff"]);
     assert_eq!(code, Some(1), "{err}");
     let (code, _, err) = pontoon(&cluster, &["keyspace", "delete", "solo", "--id", &id, "--grace", "0"]);
@@ -190,12 +184,6 @@ async fn a_keyspace_on_one_store_is_served_by_all_and_can_be_deleted() {
     for i in 0..3 {
         assert!(!cluster.log(i).contains(" ERROR "), "{}", cluster.log(i));
     }
-}
-
-pub(crate) fn addressed<T>(message: T, keyspace: &str) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
-    request
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -355,5 +343,5 @@ async fn bulk_commands_create_describe_and_delete_keyspaces_idempotently() {
     }
     let (_, left, _) = run(&["keyspace", "list"]);
     let names: Vec<_> = left["keyspaces"].as_array().expect("a list").iter().map(|k| &k["name"]).collect();
-    assert_eq!(names, ["default", "new"]);
+    assert_eq!(names, ["default", "new", "pontoon-audit"]);
 }

@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE};
 use crate::keyspaces::pontoon;
 
 const PREFIX: &str = "/registry/pods/";
@@ -343,7 +343,7 @@ async fn play(mut server: ApiServer, seed: u64) -> ApiServer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_api_servers_share_a_cluster_and_see_nothing_of_each_other() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
     for name in ["k8s-a", "k8s-b", "k8s-c", "k8s-quiet"] {
         let (code, out, err) = pontoon(&cluster, &["keyspace", "create", name]);

@@ -10,7 +10,7 @@ use pontoon_proto::etcdserverpb::{
 use crate::cluster::{Cluster, PATIENCE, retry};
 
 async fn grant(cluster: &Cluster, i: usize, id: i64, ttl: i64) {
-    let client = LeaseClient::new(cluster.channel(i).await);
+    let client = LeaseClient::new(cluster.tenant(i).channel().await);
     retry("grant", || {
         let mut client = client.clone();
         async move {
@@ -21,7 +21,7 @@ async fn grant(cluster: &Cluster, i: usize, id: i64, ttl: i64) {
         }
     })
     .await;
-    let kv = cluster.kv(i).await;
+    let kv = cluster.tenant(i).kv().await;
     retry("put", || {
         let mut kv = kv.clone();
         let put = PutRequest { key: format!("lease/{id:02}").into(), lease: id, ..PutRequest::default() };
@@ -35,7 +35,7 @@ async fn keep_alive(cluster: &Cluster, among: &[usize], id: i64) -> i64 {
     let start = Instant::now();
     loop {
         for &i in among {
-            let mut client = LeaseClient::new(cluster.channel(i).await);
+            let mut client = LeaseClient::new(cluster.tenant(i).channel().await);
             let once = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
             if let Ok(answers) = client.lease_keep_alive(once).await
                 && let Ok(Some(answer)) = answers.into_inner().message().await
@@ -64,7 +64,7 @@ async fn leases_outlive_their_leader_and_end_in_time() {
         grant(&cluster, i, id, 600).await;
         for asked in 0..3 {
             assert_eq!(keep_alive(&cluster, &[asked], id).await, 600);
-            let client = LeaseClient::new(cluster.channel(asked).await);
+            let client = LeaseClient::new(cluster.tenant(asked).channel().await);
             let left = retry("time to live", || {
                 let mut client = client.clone();
                 let request = LeaseTimeToLiveRequest { id, keys: true };

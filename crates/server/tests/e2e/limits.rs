@@ -16,8 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, retry};
-use crate::health::page;
+use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 use crate::keyspaces::{addressed, pontoon};
 
 fn done(cluster: &Cluster, args: &[&str]) -> Value {
@@ -37,7 +36,7 @@ fn range(limit: i64) -> RangeRequest {
 /// Waits until store `i` has applied a change of limits.
 async fn heard(cluster: &Cluster, i: usize, what: &str) {
     retry("the store hears of the limits", || async {
-        let (_, text) = page(&cluster.endpoint(i), "/metrics")?;
+        let (_, text) = cluster.admin(i).page("/metrics")?;
         if text.contains(what) { Ok(()) } else { Err("not yet".to_owned()) }
     })
     .await;
@@ -60,7 +59,7 @@ async fn watch(channel: Channel, keyspace: &str) -> (Open, WatchResponse) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
     done(&cluster, &["keyspace", "create", "a", "--list", "64KiB", "--watches", "1", "--leases", "1"]);
     let described = done(&cluster, &["keyspace", "describe", "a"]);

@@ -2,7 +2,7 @@
 //!
 //! All clients run in this process, so they share one clock. The guarantees are:
 //! - A lease lives for at least its TTL after the last acknowledged keep-alive was *sent*.
-//! - It expires within its TTL plus two election timeouts after the last response. The end of a fault restarts that period.
+//! - It expires within its TTL plus two election timeouts after the last response. A fault or a new leader restarts that period.
 //! - A client that was granted a lock is its only holder until it releases the lock, or until its lease may have expired.
 //! - In the history, that client headed the wait queue at some revision up to the one in the response. Its writes that are
 //!   guarded by its lock key commit only while it heads the queue.
@@ -26,9 +26,9 @@ use pontoon_proto::mvccpb::event::EventType;
 use pontoon_proto::v3lockpb::lock_client::LockClient;
 use pontoon_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, Remote};
 use crate::failures::{ALLOWED, arm};
 
 const TTL: Duration = Duration::from_secs(3);
@@ -69,8 +69,9 @@ struct Abandoned {
     sent: Instant,
     /// The time of the response to the last acknowledged renewal.
     answered: Instant,
-    /// The time when the lease's key was first seen to be deleted.
-    gone: Option<Instant>,
+    /// The time just before the last read that still found the lease's key.
+    alive: Instant,
+    is_gone: bool,
 }
 
 #[derive(Default)]
@@ -79,21 +80,21 @@ struct Seen {
     held: Vec<Held>,
     abandoned: Vec<Abandoned>,
     renewals: usize,
-    /// The start and end of each fault.
+    /// The start and end of each fault, and of each change of the leader.
     faults: Vec<(Instant, Instant)>,
 }
 
 struct World {
-    endpoints: Vec<String>,
+    stores: Vec<Remote>,
     over: AtomicBool,
     seen: Mutex<Seen>,
 }
 
 impl World {
     fn channel(&self, store: usize) -> Channel {
-        let address = format!("http://{}", self.endpoints[store % self.endpoints.len()]);
-        let endpoint = Endpoint::from_shared(address).expect("an address");
-        endpoint.connect_timeout(Duration::from_secs(1)).timeout(Duration::from_secs(2)).connect_lazy()
+        self.stores[store % self.stores.len()].lazy_channel(|endpoint| {
+            endpoint.connect_timeout(Duration::from_secs(1)).timeout(Duration::from_secs(2))
+        })
     }
 
     fn seen(&self) -> std::sync::MutexGuard<'_, Seen> {
@@ -180,7 +181,7 @@ async fn abandon(world: Arc<World>) {
         let made: Result<Instant, Status> = made.await;
         if let Ok(sent) = made {
             let answered = Instant::now();
-            world.seen().abandoned.push(Abandoned { key, sent, answered, gone: None });
+            world.seen().abandoned.push(Abandoned { key, sent, answered, alive: answered, is_gone: false });
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -188,27 +189,36 @@ async fn abandon(world: Arc<World>) {
 
 /// Polls the keys of the abandoned leases until all are deleted and no more are added.
 async fn look(world: Arc<World>) {
-    let start = Instant::now();
+    let mut last_running = Instant::now();
+    // The highest term so far, and a time before any later term was reported.
+    let (mut term, mut term_seen) = (0, Instant::now());
     for store in 0.. {
-        let waiting = world.seen().abandoned.iter().filter(|a| a.gone.is_none()).count();
-        if waiting == 0 && !world.goes_on() {
+        let waiting = world.seen().abandoned.iter().filter(|a| !a.is_gone).count();
+        if world.goes_on() {
+            last_running = Instant::now();
+        } else if waiting == 0 {
             return;
         }
-        assert!(start.elapsed() < 2 * PATIENCE, "{waiting} leases never end");
+        assert!(last_running.elapsed() < PATIENCE, "{waiting} leases never end");
         // Count the abandoned leases before the read, so that each one counted existed when the read began.
-        let listed = world.seen().abandoned.len();
+        let (listed, sent) = (world.seen().abandoned.len(), Instant::now());
         let all = RangeRequest { key: "left/".into(), range_end: "left0".into(), ..RangeRequest::default() };
         if let Ok(found) = KvClient::new(world.channel(store)).range(all).await {
-            let now = Instant::now();
-            let there: Vec<_> = found.into_inner().kvs.into_iter().map(|kv| kv.key).collect();
+            let (found, now) = (found.into_inner(), Instant::now());
             let mut seen = world.seen();
+            // A loaded machine causes elections of its own, and each new leader restarts all leases.
+            let reported = found.header.expect("a header").raft_term;
+            if reported > term {
+                seen.faults.push((term_seen, now));
+            }
+            (term, term_seen) = (term.max(reported), sent);
             let mut early = Vec::new();
-            for lease in seen.abandoned[..listed].iter_mut().filter(|lease| lease.gone.is_none()) {
-                if !there.iter().any(|key| *key == lease.key.as_bytes()) {
-                    lease.gone = Some(now);
-                    if now < lease.sent + TTL {
-                        early.push(format!("{} was gone {:?} after a renewal", lease.key, now - lease.sent));
-                    }
+            for lease in seen.abandoned[..listed].iter_mut().filter(|lease| !lease.is_gone) {
+                lease.is_gone = !found.kvs.iter().any(|kv| kv.key == lease.key.as_bytes());
+                if !lease.is_gone {
+                    lease.alive = sent;
+                } else if now < lease.sent + TTL {
+                    early.push(format!("{} was gone {:?} after a renewal", lease.key, now - lease.sent));
                 }
             }
             seen.violations.extend(early);
@@ -301,13 +311,14 @@ async fn write_under(channel: &Channel, lock: &str, key: &str) -> Result<bool, S
 }
 
 /// Injects faults one at a time, each on one store.
-async fn torment(cluster: &mut Cluster, world: &World) {
+async fn torment(cluster: &mut Cluster, world: &World, replicas: &[usize]) {
     for n in 0..FAULTS {
         tokio::time::sleep(Duration::from_millis(1200)).await;
         // Every second fault targets the leader, where it has the most effect.
-        let up = [0, 1, 2];
-        let leader = cluster.leader(&up).await;
-        let store = if n % 2 == 0 { leader } else { (leader + 1 + n / 2 % 2) % 3 };
+        let leader = cluster.leader(replicas).await;
+        let follower =
+            replicas.iter().copied().filter(|i| *i != leader).nth(n / 2 % 2).expect("three replicas");
+        let store = if n % 2 == 0 { leader } else { follower };
         let began = Instant::now();
         match n % 3 {
             0 => {
@@ -342,7 +353,7 @@ async fn history(cluster: &Cluster) -> Vec<Event> {
         ..WatchCreateRequest::default()
     };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut client = WatchClient::new(cluster.channel(0).await);
+    let mut client = WatchClient::new(cluster.tenant(0).channel().await);
     let requests = tokio_stream::StreamExt::chain(tokio_stream::iter([create]), tokio_stream::pending());
     let mut answers = client.watch(requests).await.expect("a watch").into_inner();
     let mut events = Vec::new();
@@ -428,20 +439,24 @@ fn due(answered: Instant, faults: &[(Instant, Instant)]) -> Instant {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_and_lock_guarantees_hold_under_kills_stops_and_partitions() {
-    let mut cluster = Cluster::start(3, ALLOWED);
-    cluster.leader(&[0, 1, 2]).await;
-    let endpoints = (0..3).map(|i| cluster.endpoint(i)).collect();
-    let world = Arc::new(World { endpoints, over: AtomicBool::new(false), seen: Mutex::default() });
+    let mut cluster = Cluster::start_with_forwarding(&[ALLOWED, &[KEEP_HISTORY]].concat());
+    let replicas = cluster.replicas().await;
+    let stores = (0..cluster.stores.len()).map(|i| cluster.tenant(i)).collect();
+    let world = Arc::new(World { stores, over: AtomicBool::new(false), seen: Mutex::default() });
     let mut clients: Vec<_> = (0..4).map(|n| tokio::spawn(keep_alive(Arc::clone(&world), n))).collect();
     clients.extend((0..6).map(|n| tokio::spawn(compete(Arc::clone(&world), n))));
     clients.push(tokio::spawn(abandon(Arc::clone(&world))));
     clients.push(tokio::spawn(look(Arc::clone(&world))));
 
-    torment(&mut cluster, &world).await;
-    // With all stores up again, clients acquire locks again.
+    torment(&mut cluster, &world, &replicas).await;
+    // With all stores up again, clients acquire locks again. On a slow machine, continue until the run has done enough work
+    // to be meaningful.
     let before = world.seen().held.len();
+    let is_enough = |seen: &Seen| {
+        seen.held.len() > (before + 5).max(20) && seen.abandoned.len() > 5 && seen.renewals > 50
+    };
     let start = Instant::now();
-    while world.seen().held.len() < before + 6 {
+    while !is_enough(&world.seen()) {
         assert!(start.elapsed() < PATIENCE, "nobody gets a lock any more");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -451,18 +466,18 @@ async fn lease_and_lock_guarantees_hold_under_kills_stops_and_partitions() {
     }
 
     let history = history(&cluster).await;
-    let seen = std::mem::take(&mut *world.seen());
+    let mut seen = std::mem::take(&mut *world.seen());
+    seen.faults.sort();
     let mut violations = seen.violations;
     violations.extend(held_twice(&history, &seen.held));
     for lease in &seen.abandoned {
-        let (gone, due) = (lease.gone.expect("looked for"), due(lease.answered, &seen.faults));
-        if gone > due {
-            violations.push(format!("{} ended {:?} too late", lease.key, gone - due));
+        let due = due(lease.answered, &seen.faults);
+        if lease.alive > due {
+            violations.push(format!("{} still existed {:?} after it was due", lease.key, lease.alive - due));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
-    // Check that the run did enough work to be meaningful.
-    assert!(seen.held.len() > 20 && seen.abandoned.len() > 5 && seen.renewals > 50, "{}", seen.held.len());
+
     cluster.equal_hashes().await;
 }
 

@@ -1,7 +1,7 @@
 //! Plain replicated logs on three real stores: idempotent appends, and appends that name their predecessor,
 //! across leader crashes.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use pontoon_proto::v1::{AppendLogRequest, ReadLogRequest};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 use crate::keyspaces::pontoon;
 
 /// Runs a command and returns its JSON output.
@@ -38,7 +38,8 @@ async fn the_commands_append_with_prerequisites_read_tail_and_delete() {
     assert!(code == Some(1) && err.contains("exists already"), "{err}");
 
     let endpoints = format!("{},{}", cluster.endpoint(1), cluster.endpoint(2));
-    let mut tail = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let mut tail = cluster
+        .command()
         .args(["log", "tail", "events", "--from", "1", "--endpoints", &endpoints])
         .stdout(Stdio::piped())
         .spawn()
@@ -103,9 +104,8 @@ impl Writer {
     async fn new(cluster: &Cluster, name: &str) -> Self {
         let mut client = Vec::new();
         for i in 0..cluster.stores.len() {
-            let address = format!("http://{}", cluster.endpoint(i));
-            let endpoint = tonic::transport::Endpoint::from_shared(address).expect("an address");
-            client.push(AdminClient::new(endpoint.timeout(Duration::from_secs(3)).connect_lazy()));
+            let channel = cluster.admin(i).lazy_channel(|endpoint| endpoint.timeout(Duration::from_secs(3)));
+            client.push(AdminClient::new(channel));
         }
         Self { client, name: name.to_owned(), last: vec![0; 16], acknowledged: Vec::new() }
     }
@@ -201,26 +201,20 @@ async fn a_chain_of_appends_survives_the_leader_killed_and_has_each_entry_once()
 /// Runs a command against any store that responds.
 fn pontoon_on(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
     let endpoints: Vec<_> = (0..cluster.stores.len()).map(|i| cluster.endpoint(i)).collect();
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(args)
-        .args(["--endpoints", &endpoints.join(",")])
-        .output()
-        .expect("runs");
+    let output =
+        cluster.command().args(args).args(["--endpoints", &endpoints.join(",")]).output().expect("runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
 fn sid(cluster: &Cluster, i: usize) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["sid", "--endpoints", &cluster.endpoint(i)])
-        .output()
-        .expect("runs");
+    let output = cluster.command().args(["sid", "--endpoints", &cluster.endpoint(i)]).output().expect("runs");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_on_one_store_is_served_by_all_and_comes_to_a_store_that_joins_by_snapshot() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = Cluster::start_open(Open::Unported, 1, &[]);
     cluster.leader(&[0]).await;
     json(&cluster, &["log", "create", "small"]);
     let big = "x".repeat(100_000);

@@ -17,23 +17,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, Remote, retry};
 use crate::keyspaces::pontoon;
 use crate::members::{in_touch, until};
 
-/// The status line of a page over plain HTTP.
-async fn page(address: &str, path: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page).await?;
-    Ok(page.lines().next().unwrap_or_default().to_owned())
-}
-
-async fn ready(address: &str) {
+async fn ready(store: &Remote) {
     let start = Instant::now();
-    while !page(address, "/readyz").await.is_ok_and(|line| line.contains(" 200 ")) {
-        assert!(start.elapsed() < PATIENCE, "{address} is never ready");
+    while !matches!(store.page("/readyz"), Ok((200, _))) {
+        assert!(start.elapsed() < PATIENCE, "{} is never ready", store.address);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -44,7 +35,7 @@ async fn watch(cluster: &Cluster, i: usize, key: &str) -> Result<Streaming<Watch
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut request = Request::new(tokio_stream::iter([create]).chain(tokio_stream::pending()));
     request.metadata_mut().insert("hasleader", "true".parse().expect("a value"));
-    let mut answers = WatchClient::new(cluster.channel(i).await).watch(request).await?.into_inner();
+    let mut answers = WatchClient::new(cluster.tenant(i).channel().await).watch(request).await?.into_inner();
     assert!(answers.message().await?.is_some_and(|answer| answer.created));
     Ok(answers)
 }
@@ -63,10 +54,10 @@ async fn a_ready_store_serves_and_earlier_clients_wait() {
         cluster.spawn(i);
         // The client port opens long before the store takes part in its groups, so this client connects
         // early.
-        let mut early = cluster.kv(i).await;
+        let mut early = cluster.tenant(i).kv().await;
         let early = tokio::spawn(async move { early.put(put("early")).await });
-        ready(&cluster.endpoint(i)).await;
-        let mut kv = cluster.kv(i).await;
+        ready(&cluster.admin(i)).await;
+        let mut kv = cluster.tenant(i).kv().await;
         kv.put(put("late")).await.expect("it said that it is ready");
         let range = RangeRequest { key: "late".into(), ..RangeRequest::default() };
         assert_eq!(kv.range(range).await.expect("it said that it is ready").into_inner().count, 1);
@@ -79,7 +70,7 @@ async fn a_ready_store_serves_and_earlier_clients_wait() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_that_is_asked_for_is_opened_before_others() {
     const KEYSPACES: usize = 12_000;
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::LazyOpening, 3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let lines: String = (0..KEYSPACES).map(|n| format!("t{n}\n")).collect();
     let file = tempfile::NamedTempFile::new().expect("a file");
@@ -132,7 +123,7 @@ async fn lease_calls_to_a_lost_leader_go_to_the_next_one() {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let follower = (leader + 1) % 3;
-    let mut client = LeaseClient::new(cluster.channel(follower).await);
+    let mut client = LeaseClient::new(cluster.tenant(follower).channel().await);
     client.lease_grant(LeaseGrantRequest { ttl: TTL, id: 7 }).await.expect("granted");
     let (requests, stream) = tokio::sync::mpsc::channel(1);
     let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
@@ -244,6 +235,7 @@ async fn asymmetric_partition(towards_follower: bool) {
     for i in 0..3 {
         cluster.wait_ready(i);
     }
+    cluster.provision();
     // Drops all data from `from` to `to`, regardless of which store opened the connection.
     let lose = |from: usize, to: usize, lost: bool| {
         links[from][to].cut[0].store(lost, Ordering::Relaxed);
@@ -251,7 +243,7 @@ async fn asymmetric_partition(towards_follower: bool) {
     };
     let leader = cluster.leader(&[0, 1, 2]).await;
     let follower = (leader + 1) % 3;
-    let mut kv = cluster.kv(follower).await;
+    let mut kv = cluster.tenant(follower).kv().await;
     let mut watched = watch(&cluster, follower, "k").await.expect("a watch");
     kv.put(put("before")).await.expect("all is well");
     let (from, to) = if towards_follower { (leader, follower) } else { (follower, leader) };

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::crash::{Load, all_there};
 use crate::keyspaces::addressed;
 
@@ -18,10 +18,14 @@ fn pontoon(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().expect("runs")
 }
 
+fn run_at(cluster: &Cluster, asked: usize, args: &[&str]) -> Output {
+    let endpoint = cluster.endpoint(asked);
+    cluster.command().args(args).args(["--timeout=30s", "--endpoints", &endpoint]).output().expect("runs")
+}
+
 /// Runs a command that must succeed, against one store, and returns its JSON document.
 fn json(cluster: &Cluster, asked: usize, args: &[&str]) -> Value {
-    let endpoint = cluster.endpoint(asked);
-    let output = pontoon(&[args, &["--output", "json", "--endpoints", &endpoint]].concat());
+    let output = run_at(cluster, asked, &[args, &["--output", "json"]].concat());
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {error}\n{}", cluster.log(asked));
     serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{args:?}: {e}"))
@@ -29,8 +33,7 @@ fn json(cluster: &Cluster, asked: usize, args: &[&str]) -> Value {
 
 /// The error line of a command that must fail.
 fn refused(cluster: &Cluster, asked: usize, args: &[&str]) -> String {
-    let endpoint = cluster.endpoint(asked);
-    let output = pontoon(&[args, &["--endpoints", &endpoint]].concat());
+    let output = run_at(cluster, asked, args);
     assert!(!output.status.success(), "{args:?} works");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -82,7 +85,7 @@ fn is_empty(dir: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_grows_from_one_to_five_while_it_is_written_to() {
-    let mut cluster = Cluster::start(1, &["--election-timeout", "500ms"]);
+    let mut cluster = Cluster::new(1, &["--election-timeout", "500ms"]).in_separate_zones().started();
     json(&cluster, 0, &["keyspace", "create", "three"]);
     let load = Load::start(&cluster, 2).await;
     load.progress(50).await;
@@ -150,7 +153,7 @@ async fn write_through(
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_do_not_fail_while_replicas_move() {
     const KEYSPACES: usize = 12;
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::Unported, 3, &[]);
     for n in 0..KEYSPACES {
         json(&cluster, 0, &["keyspace", "create", &format!("k{n}")]);
     }
@@ -284,7 +287,7 @@ async fn a_store_that_runs_is_kicked_by_its_address_and_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joiner_that_is_killed_again_and_again_joins() {
-    let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
+    let mut cluster = Cluster::new(3, &["--election-timeout", "500ms"]).in_separate_zones().started();
     let load = Load::start(&cluster, 2).await;
     load.progress(50).await;
     cluster.add(3);
@@ -309,7 +312,7 @@ async fn a_joiner_that_is_killed_again_and_again_joins() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
-    let mut cluster = Cluster::start(4, &["--election-timeout", "500ms"]);
+    let mut cluster = Cluster::new(4, &["--election-timeout", "500ms"]).in_separate_zones().started();
     for i in 0..12 {
         json(&cluster, 0, &["keyspace", "create", &format!("k{i}"), "--replicas", "3"]);
     }
@@ -350,7 +353,7 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
 /// A port of ovsdb's test "leaving the cluster with some servers down".
 #[tokio::test(flavor = "multi_thread")]
 async fn leaving_the_cluster_with_some_servers_down() {
-    let mut cluster = Cluster::start(5, &["--election-timeout", "500ms"]);
+    let mut cluster = Cluster::new(5, &["--election-timeout", "500ms"]).in_separate_zones().started();
     cluster.put(0, "w/before", "1").await;
     cluster.kill(3);
     cluster.kill(4);
@@ -492,7 +495,7 @@ async fn a_store_that_comes_back_at_another_address_is_found() {
 
 /// Runs an etcdctl command that must succeed.
 fn etcdctl(cluster: &Cluster, asked: usize, args: &[&str]) -> String {
-    let (ok, stdout, stderr) = crate::etcdctl::attempt(&cluster.endpoint(asked), args, None);
+    let (ok, stdout, stderr) = crate::etcdctl::attempt(&cluster.admin(asked), args, None);
     assert!(ok, "etcdctl {args:?} failed\n{stdout}\n{stderr}");
     stdout
 }
@@ -502,19 +505,19 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     if !crate::etcdctl::available() {
         return;
     }
-    let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
+    let mut cluster = Cluster::new(3, &["--election-timeout", "500ms"]).in_separate_zones().started();
     cluster.put(0, "w/a", "1").await;
     cluster.add(3);
-    let url = format!("http://127.0.0.1:{}", cluster.stores[3].peer);
+    let url = format!("https://127.0.0.1:{}", cluster.stores[3].peer);
     let added = etcdctl(&cluster, 1, &["member", "add", "n4", &format!("--peer-urls={url}"), "--learner"]);
     let id = added.split_whitespace().nth(1).expect("an id").to_owned();
     let list = etcdctl(&cluster, 2, &["member", "list"]);
     let row = list.lines().find(|l| l.contains(&url)).expect("the place is kept").to_owned();
     assert!(row.contains(&id) && row.contains("unstarted") && row.ends_with("true"), "{list}");
-    let (ok, _, error) = crate::etcdctl::attempt(&cluster.endpoint(0), &["member", "promote", &id], None);
+    let (ok, _, error) = crate::etcdctl::attempt(&cluster.admin(0), &["member", "promote", &id], None);
     assert!(!ok && error.contains("in sync with leader"), "{error}");
     // Change the address of a member that has not started yet, and change it back.
-    etcdctl(&cluster, 0, &["member", "update", &id, "--peer-urls=http://127.0.0.1:1"]);
+    etcdctl(&cluster, 0, &["member", "update", &id, "--peer-urls=https://127.0.0.1:1"]);
     etcdctl(&cluster, 0, &["member", "update", &id, &format!("--peer-urls={url}")]);
     cluster.spawn_existing(3);
     cluster.wait_ready(3);
@@ -528,6 +531,6 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     etcdctl(&cluster, 0, &["member", "remove", &id]);
     assert_eq!(cluster.wait_exit(3), Some(2), "{}", cluster.log(3));
     assert_eq!(etcdctl(&cluster, 1, &["member", "list"]).lines().count(), 3);
-    let (ok, _, error) = crate::etcdctl::attempt(&cluster.endpoint(0), &["member", "remove", &id], None);
+    let (ok, _, error) = crate::etcdctl::attempt(&cluster.admin(0), &["member", "remove", &id], None);
     assert!(!ok && error.to_lowercase().contains("not found"), "{error}");
 }

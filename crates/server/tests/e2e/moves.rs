@@ -2,7 +2,7 @@
 //! because it serves the same API.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use pontoon_etcd_file::EtcdFile;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -16,7 +16,7 @@ use pontoon_tls::testing::Authority;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, retry};
 use crate::etcdctl;
 use crate::keyspaces::pontoon;
 use crate::saved::hash;
@@ -29,7 +29,7 @@ fn done(cluster: &Cluster, args: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     cluster.leader(&[0]).await;
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../etcd-file/tests/files");
     // The hashes are those that `etcdctl endpoint hashkv` reported on the source.
@@ -60,11 +60,11 @@ async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
     let file = cluster.beside("by-client");
     let file = file.to_str().expect("a printable path");
     let etcdctl = |args: &[&str]| {
-        let output = Command::new("etcdctl").env("ETCDCTL_API", "3").args(args).output().expect("runs");
+        let output = cluster.admin(0).etcdctl().args(args).output().expect("runs");
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    etcdctl(&["--endpoints", &cluster.endpoint(0), "snapshot", "save", file]);
+    etcdctl(&["snapshot", "save", file]);
     let status = etcdctl(&["snapshot", "status", file, "-w", "json"]);
     assert!(status.contains("\"revision\":2"), "{status}");
     let data = cluster.beside("data");
@@ -76,7 +76,7 @@ async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
 
 /// Starts an import that never cuts over, because its prompt for the cut-over is never answered.
 fn begin_import(to: &Cluster, from: &str) -> Child {
-    Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    to.command()
         .args(["keyspace", "import", "copy", "--from", from, "--endpoints", &to.endpoint(0)])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -87,7 +87,7 @@ fn begin_import(to: &Cluster, from: &str) -> Child {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_etcd_is_followed_until_the_cut_over() {
-    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(3, &[]));
+    let (etcd, cluster) = (Cluster::start_open(Open::LikeEtcd, 1, &[]), Cluster::start(3, &[KEEP_HISTORY]));
     etcd.leader(&[0]).await;
     cluster.leader(&[0, 1, 2]).await;
     let mut leases = LeaseClient::new(etcd.channel(0).await);
@@ -178,7 +178,7 @@ async fn an_import_keeps_lease_ttls_and_authenticates_to_etcd() {
     let shown = |path: &Path| path.to_str().expect("a printable path").to_owned();
     let files = [&own.chain, &own.key, &ca].map(|path| shown(path));
     let flags = ["--tls-cert", &files[0], "--tls-key", &files[1], "--tls-ca", &files[2]];
-    let (etcd, cluster) = (Cluster::start(1, &flags), Cluster::start(1, &[]));
+    let (etcd, cluster) = (Cluster::start_open(Open::LikeEtcd, 1, &flags), Cluster::start(1, &[]));
     cluster.leader(&[0]).await;
     let channel = encrypted(&etcd, &ca).await;
     let leases = LeaseClient::new(channel.clone());
@@ -240,7 +240,8 @@ async fn an_import_keeps_lease_ttls_and_authenticates_to_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_etcd_is_kept_up_to_date() {
-    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let etcd = Cluster::start_open(Open::LikeEtcd, 1, &[]);
+    let cluster = Cluster::new(1, &[KEEP_HISTORY]).without_users().started();
     etcd.leader(&[0]).await;
     cluster.leader(&[0]).await;
     let mut leases = LeaseClient::new(cluster.channel(0).await);

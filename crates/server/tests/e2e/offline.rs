@@ -78,7 +78,7 @@ async fn a_stopped_cluster_is_inspected_and_checked() {
     let all: Vec<_> = ["check-cluster"].into_iter().chain(dirs.iter().map(|dir| text(dir))).collect();
     let checked = pontoon(&all);
     assert_eq!(checked.status.code(), Some(0), "{}", String::from_utf8_lossy(&checked.stdout));
-    assert!(String::from_utf8_lossy(&checked.stdout).starts_with("no violation in 3 stores, 2 groups"));
+    assert!(String::from_utf8_lossy(&checked.stdout).starts_with("no violation in 3 stores, 3 groups"));
     // Each leader has recorded its term, so the check knows the leader of every term.
     let mut led = 0;
     for dir in &dirs {

@@ -9,7 +9,7 @@ use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{ListStoresRequest, StatusRequest};
 use tonic::Code;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -51,7 +51,7 @@ fn file(cluster: &Cluster, name: &str, content: &str, mode: u32) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_caller_must_log_in_once_an_admin_exists() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     let at: Vec<_> = (0..3).map(|i| cluster.endpoint(i)).collect();
     let run = |i: usize, token: &str, args: &[&str]| pontoon(&at[i], &[("PONTOON_TOKEN", token)], args);
 
@@ -135,7 +135,7 @@ async fn every_caller_must_log_in_once_an_admin_exists() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_admin_api_can_have_an_address_of_its_own() {
-    let mut cluster = Cluster::new(2, &[]);
+    let mut cluster = Cluster::new_open(Open::OwnSecurity, 2, &[]);
     let ports = crate::cluster::free_ports(2);
     for (i, port) in ports.iter().enumerate() {
         let flags = cluster.extra_mut();

@@ -1,7 +1,5 @@
 //! Runs the commands of the troubleshooting pages as written, against running or stopped stores.
 
-use std::process::Command;
-
 use crate::cluster::Cluster;
 
 /// The commands of a page: indented lines that begin with `pontoon`, without what follows a `#`.
@@ -27,20 +25,20 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-fn run(args: &[String]) -> (Option<i32>, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().expect("runs");
+fn run(cluster: &Cluster, args: &[String]) -> (Option<i32>, String, String) {
+    let output = cluster.command().args(args).output().expect("runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
 /// Runs a command of a page, after substituting the test's paths and addresses.
-fn done(args: &[String], places: &[(&str, &str)]) -> String {
+fn done(cluster: &Cluster, args: &[String], places: &[(&str, &str)]) -> String {
     let place = |word: &String| {
         let found = places.iter().find(|(page, _)| page == word);
         found.map_or_else(|| word.clone(), |(_, here)| (*here).to_owned())
     };
     let args: Vec<_> = args.iter().map(place).collect();
-    let (code, out, err) = run(&args);
+    let (code, out, err) = run(cluster, &args);
     assert_eq!(code, Some(0), "{args:?}: {out}{err}");
     out
 }
@@ -89,11 +87,11 @@ async fn the_page_on_disasters_recovers_a_cluster() {
                     .iter()
                     .map(|w| if w == "/var/lib/pontoon" { dir.clone() } else { w.clone() })
                     .collect();
-                let (code, _, err) = run(&args);
+                let (code, _, err) = run(&cluster, &args);
                 assert!(code == Some(2) && err.contains("there is no such store"), "{err}");
             }
             _ => {
-                let out = done(&command, &places);
+                let out = done(&cluster, &command, &places);
                 if let Some(found) = out.split_whitespace().find(|w| w.starts_with("give-up-")) {
                     found.clone_into(&mut words);
                 }
@@ -122,7 +120,7 @@ async fn the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work() 
             continue;
         }
         let online = [command, vec!["--endpoints".to_owned(), endpoint.clone()]].concat();
-        let out = done(&online, &[("HEX", &log_id)]);
+        let out = done(&cluster, &online, &[("HEX", &log_id)]);
         if let Some(id) = out.lines().find_map(|line| line.strip_prefix("id ")) {
             id.trim().clone_into(&mut log_id);
         }
@@ -136,7 +134,7 @@ async fn the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work() 
         // A leadership transfer needs both the current leader and the target to be up to date.
         cluster.leader(&[0, 1, 2]).await;
         let online = [command, vec!["--endpoints".to_owned(), endpoint.clone()]].concat();
-        let out = done(&online, &[]);
+        let out = done(&cluster, &online, &[]);
         assert!(!out.is_empty(), "{online:?}");
     }
     for i in 0..3 {
@@ -144,7 +142,7 @@ async fn the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work() 
     }
     let dir = cluster.data_dir(0).display().to_string();
     for command in offline {
-        done(&command, &[("/var/lib/pontoon", &dir)]);
+        done(&cluster, &command, &[("/var/lib/pontoon", &dir)]);
     }
 }
 
@@ -154,14 +152,14 @@ async fn the_commands_of_the_page_on_backups_work() {
     cluster.put(0, "w/x", "1").await;
     let (dir, endpoint) = (cluster.beside("backup").display().to_string(), cluster.endpoint(0));
     for setup in ["keyspace create tenant-a", "put k v --keyspace tenant-a"] {
-        done(&words(&format!("{setup} --endpoints {endpoint}")), &[]);
+        done(&cluster, &words(&format!("{setup} --endpoints {endpoint}")), &[]);
     }
     let mut seen = Vec::new();
     // Skip the commands that need object storage; `archive.rs` runs those.
     let needs_none = |command: &Vec<String>| !command.iter().any(|word| word.starts_with("s3://"));
     for command in commands("backup.md").into_iter().filter(needs_none) {
         let online = [command.clone(), vec!["--endpoints".to_owned(), endpoint.clone()]].concat();
-        done(&online, &[("/var/backups/pontoon", &dir)]);
+        done(&cluster, &online, &[("/var/backups/pontoon", &dir)]);
         seen.push(command[0].clone());
     }
     assert_eq!(seen, ["backup", "restore", "keyspace"], "the page's commands");
@@ -172,13 +170,13 @@ fn top_in_a_pipe_is_one_page_with_stores_links_and_groups() {
     let cluster = Cluster::start(3, &[]);
     let args =
         ["top", "--interval", "300ms", "--rows", "1", "--endpoints", &cluster.endpoint(1)].map(str::to_owned);
-    let out = done(&args, &[]);
-    for part in ["seen from n2", "STORE", "LINK TO", "up/up", "GROUP", "... and 1 more"] {
+    let out = done(&cluster, &args, &[]);
+    for part in ["seen from n2", "STORE", "LINK TO", "up/up", "GROUP", "... and 2 more"] {
         assert!(out.contains(part), "no {part:?} in\n{out}");
     }
     assert!(!out.contains('\x1b'), "no control sequences in a pipe");
     let json = [&args[..], &["--output".to_owned(), "json".to_owned()]].concat();
-    let page: serde_json::Value = serde_json::from_str(&done(&json, &[])).expect("JSON");
+    let page: serde_json::Value = serde_json::from_str(&done(&cluster, &json, &[])).expect("JSON");
     assert_eq!(page["stores"].as_array().map(Vec::len), Some(3));
-    assert_eq!(page["groups_total"], 2);
+    assert_eq!(page["groups_total"], 3);
 }

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Open, PATIENCE};
 
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 const PING: [u8; 17] = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
@@ -32,7 +32,7 @@ fn heard(cluster: &Cluster, pings: usize) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_pings_too_often_is_disconnected() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     let says_why = |heard: &[u8]| heard.windows(14).any(|w| w == b"too_many_pings");
     assert!(!says_why(&heard(&cluster, 3)), "three are borne");
     let heard = heard(&cluster, 50);

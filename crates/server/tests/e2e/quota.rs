@@ -12,7 +12,7 @@ use pontoon_proto::etcdserverpb::{
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 use crate::keyspaces::pontoon;
 
 fn to_tenant<T>(message: T) -> Request<T> {
@@ -57,7 +57,7 @@ async fn alarms(cluster: &Cluster, store: usize, tenant: bool) -> Vec<i32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
-    let cluster = Cluster::start(3, &["--quota-backend-bytes", "4MiB"]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "tenant"]);
     assert_eq!(code, Some(0), "{out}{err}");

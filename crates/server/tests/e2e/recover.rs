@@ -1,21 +1,19 @@
 //! Two of three stores are permanently lost. The third is recovered, the old stores stay excluded, and the cluster grows again.
 
-use std::process::Command;
-
 use serde_json::Value;
 
 use crate::cluster::{Cluster, retry};
 use crate::crash::{Load, all_there};
 
 /// Runs the binary, and returns its exit code, standard output and standard error.
-fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().expect("runs");
+fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
+    let output = cluster.command().args(args).output().expect("runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
-fn json(args: &[&str]) -> Value {
-    let (code, out, err) = run(&[args, &["--output", "json"]].concat());
+fn json(cluster: &Cluster, args: &[&str]) -> Value {
+    let (code, out, err) = run(cluster, &[args, &["--output", "json"]].concat());
     assert_eq!(code, Some(0), "{args:?}: {out}{err}");
     serde_json::from_str(&out).unwrap_or_else(|e| panic!("{args:?}: {e}: {out}"))
 }
@@ -30,7 +28,7 @@ async fn voters(cluster: &Cluster, asked: usize, name: &str, wanted: usize) {
     retry("voters", || async {
         let endpoint = cluster.endpoint(asked);
         let (code, out, err) =
-            run(&["status", "--group", name, "--output", "json", "--endpoints", &endpoint]);
+            run(cluster, &["status", "--group", name, "--output", "json", "--endpoints", &endpoint]);
         if code != Some(0) {
             return Err(err);
         }
@@ -47,14 +45,14 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let endpoint = cluster.endpoint(2);
-    json(&["log", "create", "events", "--endpoints", &endpoint]);
+    json(&cluster, &["log", "create", "events", "--endpoints", &endpoint]);
     let load = Load::start(&cluster, 4).await;
     load.progress(200).await;
     let acknowledged = load.end().await;
-    json(&["log", "append", "events", "before", "--endpoints", &endpoint]);
+    json(&cluster, &["log", "append", "events", "before", "--endpoints", &endpoint]);
     // A linearizable read ensures that the third store has all writes.
     all_there(&cluster, &[2], &acknowledged).await;
-    let read = json(&["log", "read", "events", "--endpoints", &endpoint]);
+    let read = json(&cluster, &["log", "read", "events", "--endpoints", &endpoint]);
     assert_eq!(read["entries"].as_array().map(Vec::len), Some(1));
     for i in 0..3 {
         cluster.kill(i);
@@ -66,7 +64,7 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     let dir = cluster.data_dir(2).display().to_string();
 
     // `recover plan` changes nothing, and `recover apply` follows the plan.
-    let plan = json(&["recover", "plan", &dir]);
+    let plan = json(&cluster, &["recover", "plan", &dir]);
     assert_eq!(plan["lost"], serde_json::json!(["n1", "n2"]));
     for name in ["meta", "default", "events"] {
         let group = group(&plan, name);
@@ -74,26 +72,27 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
         assert_eq!(group["voters"].as_array().map(Vec::len), Some(1));
     }
     let words = plan["confirm"].as_str().expect("words").to_owned();
-    assert_eq!(json(&["recover", "plan", &dir])["confirm"], words.as_str());
-    let (code, _, err) = run(&["recover", "apply", &dir, "--confirm", "give-up-2-00000000"]);
+    assert_eq!(json(&cluster, &["recover", "plan", &dir])["confirm"], words.as_str());
+    let (code, _, err) = run(&cluster, &["recover", "apply", &dir, "--confirm", "give-up-2-00000000"]);
     assert!(code == Some(2) && err.contains("does not match this plan"), "{err}");
-    let (code, out, err) = run(&["recover", "plan", &dir]);
+    let (code, out, err) = run(&cluster, &["recover", "plan", &dir]);
     assert_eq!(code, Some(0), "{err}");
     assert!(out.contains("acknowledged writes after the last entry") && out.contains(&words), "{out}");
-    let (code, out, err) = run(&["recover", "apply", &dir, "--confirm", &words, "--note", "the rack burnt"]);
+    let (code, out, err) =
+        run(&cluster, &["recover", "apply", &dir, "--confirm", &words, "--note", "the rack burnt"]);
     assert_eq!(code, Some(0), "{out}{err}");
-    let again = json(&["recover", "plan", &dir]);
+    let again = json(&cluster, &["recover", "plan", &dir]);
     assert!(again["confirm"].is_null() && group(&again, "default")["fate"] == "intact", "{again}");
 
     cluster.spawn(2);
     cluster.wait_ready(2);
     all_there(&cluster, &[2], &acknowledged).await;
     cluster.put(2, "after", "1").await;
-    json(&["log", "append", "events", "after", "--endpoints", &endpoint]);
-    let history = json(&["recover", "history", "--endpoints", &endpoint]);
+    json(&cluster, &["log", "append", "events", "after", "--endpoints", &endpoint]);
+    let history = json(&cluster, &["recover", "history", "--endpoints", &endpoint]);
     let record = &history["recoveries"][0];
     assert_eq!((&record["note"], &record["lost"]), (&"the rack burnt".into(), &plan["lost"]));
-    assert_eq!(record["groups"].as_array().map(Vec::len), Some(3));
+    assert_eq!(record["groups"].as_array().map(Vec::len), Some(4));
 
     // The two lost stores return. Their old configuration would let them elect a leader, but the recovered
     // store rejects them before that.
@@ -122,7 +121,7 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     for name in ["default", "events", "meta"] {
         voters(&cluster, cluster.leader(&[2, 3, 4]).await, name, 3).await;
     }
-    let list = json(&["store", "list", "--endpoints", &endpoint]);
+    let list = json(&cluster, &["store", "list", "--endpoints", &endpoint]);
     let names: Vec<_> = list["stores"].as_array().expect("a list").iter().map(|s| &s["name"]).collect();
     assert_eq!(names, ["n3", "n4", "n5"], "the old ones have their tombstones");
     cluster.kill(2);
@@ -132,14 +131,16 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
         cluster.kill(i);
     }
     let dirs: Vec<_> = [2, 3, 4].map(|i| cluster.data_dir(i).display().to_string()).into();
-    let (code, out, err) =
-        run(&[&["check-cluster"][..], &dirs.iter().map(String::as_str).collect::<Vec<_>>()].concat());
+    let (code, out, err) = run(
+        &cluster,
+        &[&["check-cluster"][..], &dirs.iter().map(String::as_str).collect::<Vec<_>>()].concat(),
+    );
     assert_eq!(code, Some(0), "{out}{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quorum_that_survives_needs_nothing_and_two_of_four_lose_nothing() {
-    let mut cluster = Cluster::start(4, &[]);
+    let mut cluster = Cluster::new(4, &[]).in_separate_zones().started();
     let load = Load::start(&cluster, 4).await;
     load.progress(200).await;
     for i in 0..4 {
@@ -147,20 +148,20 @@ async fn a_quorum_that_survives_needs_nothing_and_two_of_four_lose_nothing() {
     }
     let acknowledged = load.end().await;
     let dirs: Vec<_> = (0..4).map(|i| cluster.data_dir(i).display().to_string()).collect();
-    let three = json(&["recover", "plan", &dirs[0], &dirs[1], &dirs[2]]);
+    let three = json(&cluster, &["recover", "plan", &dirs[0], &dirs[1], &dirs[2]]);
     assert!(three["confirm"].is_null() && group(&three, "default")["fate"] == "intact", "{three}");
-    let blind = json(&["recover", "plan", &dirs[0], "--lost", "n3", "--lost", "n4"]);
+    let blind = json(&cluster, &["recover", "plan", &dirs[0], "--lost", "n3", "--lost", "n4"]);
     assert!(blind["confirm"].is_null(), "{blind}");
     assert_eq!(group(&blind, "default")["missing"], serde_json::json!(["n2"]));
-    let (code, _, err) = run(&["recover", "plan", &dirs[0], "--lost", "n1"]);
+    let (code, _, err) = run(&cluster, &["recover", "plan", &dirs[0], "--lost", "n1"]);
     assert!(code == Some(2) && err.contains("given as one that survives"), "{err}");
 
     // The plan chooses the more up-to-date log, regardless of the order of the directories.
-    let two = json(&["recover", "plan", &dirs[1], &dirs[0]]);
+    let two = json(&cluster, &["recover", "plan", &dirs[1], &dirs[0]]);
     let default = group(&two, "default");
     assert_eq!((&default["fate"], &default["may_lose"]), (&"forced".into(), &false.into()), "{two}");
     let words = two["confirm"].as_str().expect("words");
-    let (code, out, err) = run(&["recover", "apply", &dirs[1], &dirs[0], "--confirm", words]);
+    let (code, out, err) = run(&cluster, &["recover", "apply", &dirs[1], &dirs[0], "--confirm", words]);
     assert_eq!(code, Some(0), "{out}{err}");
     for i in 0..2 {
         cluster.spawn(i);
@@ -174,7 +175,7 @@ async fn a_quorum_that_survives_needs_nothing_and_two_of_four_lose_nothing() {
     for i in 0..2 {
         cluster.kill(i);
     }
-    let (code, out, err) = run(&["check-cluster", &dirs[0], &dirs[1]]);
+    let (code, out, err) = run(&cluster, &["check-cluster", &dirs[0], &dirs[1]]);
     assert_eq!(code, Some(0), "{out}{err}");
 }
 
@@ -183,8 +184,9 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     let mut cluster = Cluster::start(5, &[]);
     cluster.leader(&[0, 1, 2, 3, 4]).await;
     let at = |cluster: &Cluster, i: usize| cluster.endpoint(i);
-    let made = json(&["log", "create", "orders", "--replicas", "3", "--endpoints", &at(&cluster, 0)]);
-    let listed = json(&["store", "list", "--endpoints", &at(&cluster, 0)]);
+    let made =
+        json(&cluster, &["log", "create", "orders", "--replicas", "3", "--endpoints", &at(&cluster, 0)]);
+    let listed = json(&cluster, &["store", "list", "--endpoints", &at(&cluster, 0)]);
     let names: Vec<_> = made["replicas"]
         .as_array()
         .expect("a list")
@@ -200,8 +202,8 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     let [survivor, dead @ ..] = &hosts[..] else { panic!("{names:?}") };
     let (survivor, dead) = (*survivor, [dead[0], dead[1]]);
     let witness = (0..5).find(|i| !hosts.contains(i)).expect("two others");
-    json(&["log", "append", "orders", "first", "--endpoints", &at(&cluster, survivor)]);
-    let read = json(&["log", "read", "orders", "--endpoints", &at(&cluster, survivor)]);
+    json(&cluster, &["log", "append", "orders", "first", "--endpoints", &at(&cluster, survivor)]);
+    let read = json(&cluster, &["log", "read", "orders", "--endpoints", &at(&cluster, survivor)]);
     assert_eq!(read["entries"].as_array().map(Vec::len), Some(1));
     for i in dead {
         cluster.kill(i);
@@ -209,7 +211,7 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     for i in dead {
         let (name, asked) = (cluster.stores[i].name.clone(), at(&cluster, witness));
         retry("kick", || async {
-            match run(&["kick", &name, "--detach", "--endpoints", &asked]) {
+            match run(&cluster, &["kick", &name, "--detach", "--endpoints", &asked]) {
                 (Some(0), ..) => Ok(()),
                 (_, out, err) => Err(format!("{out}{err}")),
             }
@@ -221,23 +223,23 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     let dir = cluster.data_dir(survivor).display().to_string();
     let gone = dead.map(|i| cluster.stores[i].name.clone());
     let args = [dir.as_str(), "--lost", &gone[0], "--lost", &gone[1], "--group", "orders"];
-    let plan = json(&[&["recover", "plan"][..], &args].concat());
+    let plan = json(&cluster, &[&["recover", "plan"][..], &args].concat());
     assert_eq!(plan["groups"].as_array().map(Vec::len), Some(1));
     assert_eq!(group(&plan, "orders")["fate"], "forced", "{plan}");
     let words = plan["confirm"].as_str().expect("words");
-    let (code, out, err) = run(&[&["recover", "apply"][..], &args, &["--confirm", words]].concat());
+    let (code, out, err) = run(&cluster, &[&["recover", "apply"][..], &args, &["--confirm", words]].concat());
     assert_eq!(code, Some(0), "{out}{err}");
     cluster.restart(survivor);
 
     voters(&cluster, survivor, "orders", 3).await;
-    json(&["log", "append", "orders", "second", "--endpoints", &at(&cluster, witness)]);
+    json(&cluster, &["log", "append", "orders", "second", "--endpoints", &at(&cluster, witness)]);
     retry("the dead are gone", || async {
-        let listed = json(&["store", "list", "--endpoints", &at(&cluster, witness)]);
+        let listed = json(&cluster, &["store", "list", "--endpoints", &at(&cluster, witness)]);
         let names: Vec<_> = listed["stores"].as_array().expect("a list").iter().map(|s| &s["name"]).collect();
         if names.len() == 3 { Ok(()) } else { Err(listed.to_string()) }
     })
     .await;
-    let read = json(&["log", "read", "orders", "--endpoints", &at(&cluster, witness)]);
+    let read = json(&cluster, &["log", "read", "orders", "--endpoints", &at(&cluster, witness)]);
     assert_eq!(read["entries"].as_array().map(Vec::len), Some(2));
     let mut dirs = Vec::new();
     for i in (0..5).filter(|i| !dead.contains(i)) {
@@ -245,6 +247,6 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
         dirs.push(cluster.data_dir(i).display().to_string());
     }
     let dirs: Vec<_> = dirs.iter().map(String::as_str).collect();
-    let (code, out, err) = run(&[&["check-cluster"][..], &dirs].concat());
+    let (code, out, err) = run(&cluster, &[&["check-cluster"][..], &dirs].concat());
     assert_eq!(code, Some(0), "{out}{err}");
 }

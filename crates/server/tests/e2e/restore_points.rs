@@ -1,5 +1,6 @@
 //! Backups under faults, what a restore preserves, and migrations that lose nothing.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,16 +25,16 @@ mod tenant;
 struct Cli {
     endpoint: String,
     token: String,
-    environment: Vec<(&'static str, &'static str)>,
+    /// The variables with the admin's credentials and those of the bucket.
+    environment: Vec<(OsString, OsString)>,
 }
 
 impl Cli {
     fn at(cluster: &Cluster, store: usize) -> Self {
-        Self {
-            endpoint: cluster.endpoint(store),
-            token: String::new(),
-            environment: cluster.environment.clone(),
-        }
+        let mut command = cluster.command();
+        command.envs(cluster.environment.iter().copied());
+        let environment = command.get_envs().filter_map(|(name, value)| Some((name.into(), value?.into())));
+        Self { endpoint: cluster.endpoint(store), token: String::new(), environment: environment.collect() }
     }
 
     fn with_token(self, token: &str) -> Self {
@@ -50,7 +51,7 @@ impl Cli {
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
         command.args(args).args(["--output", "json", "--timeout", "30s", "--endpoints", &self.endpoint]);
-        command.env("PONTOON_TOKEN", &self.token).envs(self.environment.iter().copied());
+        command.env("PONTOON_TOKEN", &self.token).envs(self.environment.iter().cloned());
         command
     }
 

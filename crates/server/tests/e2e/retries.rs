@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pontoon_client::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_client::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
-use pontoon_client::{Client, Config, Keyspace};
+use pontoon_client::{Client, Keyspace};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -125,10 +125,9 @@ async fn a_write_whose_response_is_lost_is_executed_once() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "warm", "up").await;
     let proxy = Proxy::start(cluster.endpoint(0)).await;
+    let tenant = cluster.tenant(0);
     let client = |remotes: &[String]| {
-        let mut config = Config::new(remotes.iter().cloned());
-        config.shuffle = false;
-        config.call_timeout = crate::cluster::PATIENCE;
+        let mut config = tenant.client_config(remotes);
         // Cap the reconnect back-off, which grows with short-lived connections and is not under test.
         config.backoff_max = Duration::from_secs(1);
         Client::new(config).expect("a client").default_keyspace()

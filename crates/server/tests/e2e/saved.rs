@@ -1,6 +1,6 @@
 //! Saves a keyspace to a file, and restores a new keyspace from it.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -9,15 +9,19 @@ use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
     HashKvRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use tokio::io::{AsyncReadExt as _, copy};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::Request;
 
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, Task, retry};
 use crate::etcdctl;
 use crate::keyspaces::pontoon;
 
-/// Hash and revision of a keyspace on a store.
+/// Hash and revision of a keyspace on a store, with all acknowledged writes.
 pub(crate) async fn hash(cluster: &Cluster, store: usize, keyspace: &str) -> (u32, i64) {
+    cluster.catch_up(store, keyspace).await;
     let channel = cluster.channel(store).await;
     retry("a hash", || {
         let mut client = MaintenanceClient::new(channel.clone());
@@ -32,6 +36,7 @@ pub(crate) async fn hash(cluster: &Cluster, store: usize, keyspace: &str) -> (u3
 }
 
 async fn at_revision(cluster: &Cluster, keyspace: &str, revision: i64) -> Vec<(String, i64)> {
+    cluster.catch_up(2, keyspace).await;
     let range = RangeRequest { key: "k".into(), range_end: "l".into(), revision, ..RangeRequest::default() };
     let mut request = Request::new(range);
     request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
@@ -41,20 +46,20 @@ async fn at_revision(cluster: &Cluster, keyspace: &str, revision: i64) -> Vec<(S
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
     for n in 0..60 {
         cluster.put(n % 3, &format!("k{}", n % 7), &format!("{n} {}", "x".repeat(n * 500))).await;
     }
     let file = cluster.beside("saved");
     let file = file.to_str().expect("a printable path");
+    // As in etcd, a snapshot has only what its store has applied.
+    for i in 0..2 {
+        cluster.catch_up(i, "default").await;
+    }
     let by_client = etcdctl::available();
     if by_client {
-        let saved = Command::new("etcdctl")
-            .env("ETCDCTL_API", "3")
-            .args(["--endpoints", &cluster.endpoint(1), "snapshot", "save", file])
-            .output()
-            .expect("runs");
+        let saved = cluster.admin(1).etcdctl().args(["snapshot", "save", file]).output().expect("runs");
         assert!(saved.status.success(), "{}", String::from_utf8_lossy(&saved.stderr));
     } else {
         let (code, out, err) = pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
@@ -119,15 +124,39 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     assert_eq!(hash(&cluster, 0, "copy").await, saved);
 }
 
-/// Starts a restore, and kills it once the output of `describe` satisfies `enough`. Returns that output.
+/// Starts a proxy that passes only the first `bytes` that a client sends on a connection, and then stalls. Returns its address.
+fn stalling_proxy(to: String, bytes: u64) -> (String, Task) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    listener.set_nonblocking(true).expect("a socket");
+    let address = listener.local_addr().expect("bound").to_string();
+    let proxy = Task::spawn(async move {
+        let (listener, mut connections) =
+            (TcpListener::from_std(listener).expect("a socket"), JoinSet::new());
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut store = TcpStream::connect(&to).await.expect("connects");
+            connections.spawn(async move {
+                let ((requests, mut client), (mut responses, mut store)) = (client.split(), store.split());
+                let mut requests = requests.take(bytes);
+                let _ = tokio::join!(copy(&mut requests, &mut store), copy(&mut responses, &mut client));
+            });
+        }
+    });
+    (address, proxy)
+}
+
+/// Starts a restore that stalls after a quarter of the file, and kills it once the output of `describe` satisfies `enough`.
+/// Returns that output.
 pub(crate) fn kill_a_restore(
     cluster: &Cluster,
     name: &str,
     file: &str,
     enough: impl Fn(&str) -> bool,
 ) -> String {
-    let mut restoring = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["keyspace", "restore", name, "--from", file, "--endpoints", &cluster.endpoint(0)])
+    let (address, proxy) =
+        stalling_proxy(cluster.endpoint(0), std::fs::metadata(file).expect("a file").len() / 4);
+    let mut restoring = cluster
+        .command()
+        .args(["keyspace", "restore", name, "--from", file, "--timeout=10m", "--endpoints", &address])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -139,22 +168,23 @@ pub(crate) fn kill_a_restore(
         if code == Some(0) && enough(&out) {
             restoring.kill().expect("kills");
             restoring.wait().expect("ends");
+            drop(proxy);
             // Requests that were in flight at the kill may still arrive.
             std::thread::sleep(Duration::from_millis(500));
             return pontoon(cluster, &["keyspace", "describe", name]).1;
         }
         assert!(start.elapsed() < PATIENCE, "{out}");
         if let Some(status) = restoring.try_wait().expect("waits") {
-            panic!("it was over ({status}) before it was seen; the file is too small:\n{out}");
+            panic!("the restore ended with {status} before it was seen:\n{out}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_was_killed_is_run_again() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
-    // Use large values, so that the restore takes long enough for the test to observe it in progress.
+    // Use large values, so that the restore has many chunks.
     let value = "x".repeat(500_000);
     for n in 0..100 {
         cluster.put(n % 3, &format!("k{n}"), &format!("{n} {value}")).await;
@@ -190,8 +220,18 @@ async fn a_restore_that_was_killed_is_run_again() {
     assert_eq!(hash(&cluster, 1, "empty").await, saved);
 
     // A second restore does not disturb one that is still making progress.
-    let mut first = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["keyspace", "restore", "both", "--from", file, "--endpoints", &cluster.endpoint(0)])
+    let mut first = cluster
+        .command()
+        .args([
+            "keyspace",
+            "restore",
+            "both",
+            "--from",
+            file,
+            "--timeout=60s",
+            "--endpoints",
+            &cluster.endpoint(0),
+        ])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
@@ -210,6 +250,7 @@ async fn a_restore_that_was_killed_is_run_again() {
 
 /// Returns the next response of a watch that resumes after `revision`.
 async fn next_of_a_watch(cluster: &Cluster, keyspace: &str, revision: i64) -> WatchResponse {
+    cluster.catch_up(1, keyspace).await;
     let create = WatchCreateRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -231,7 +272,7 @@ async fn next_of_a_watch(cluster: &Cluster, keyspace: &str, revision: i64) -> Wa
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_ahead_of_a_restored_copy_gets_a_compaction_error() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
     cluster.put(0, "k", "saved").await;
     let file = cluster.beside("saved");

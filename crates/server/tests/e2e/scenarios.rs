@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use pontoon_client::{Client, Config};
+use pontoon_client::Client;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, retry};
 use crate::crash::{Load, all_there};
 use crate::failures::{ALLOWED, arm, died};
 use crate::keyspaces::pontoon_at;
@@ -48,7 +48,7 @@ const fn scenario(
 }
 
 async fn play(scenarios: &[Scenario]) {
-    let mut cluster = Cluster::start(3, ALLOWED);
+    let mut cluster = Cluster::start_open(Open::CrashPoint, 3, ALLOWED);
     cluster.put(0, "warm", "up").await;
     for Scenario { title, through, victim, point, late } in scenarios {
         let leader = cluster.leader(&[0, 1, 2]).await;
@@ -64,9 +64,7 @@ async fn play(scenarios: &[Scenario]) {
         let first = place(*through);
         let mut remotes = vec![cluster.endpoint(first)];
         remotes.extend((0..3).filter(|i| *i != first).map(|i| cluster.endpoint(i)));
-        let mut config = Config::new(remotes);
-        config.shuffle = false;
-        config.call_timeout = PATIENCE;
+        let mut config = cluster.tenant(first).client_config(&remotes);
         config.backoff_max = Duration::from_secs(1);
         let keyspace = Client::new(config).expect("a client").default_keyspace();
         keyspace.put("first", "of these").await.expect("a session with the store that is meant");
@@ -298,7 +296,7 @@ async fn disruptive_server_that_slept() {
 /// campaign again.
 #[tokio::test(flavor = "multi_thread")]
 async fn take_leadership_succeeds_under_write_load() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::Unported, 3, &[]);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..8 {
         let mut kv = KvClient::new(cluster.channel(writer % 3).await);
@@ -367,7 +365,7 @@ async fn disruptive_server_with_the_old_term_and_outdated_log() {
 /// Leaders keep transferring leadership while stores join, so most joins start under one leader and finish under another.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_change_before_replication_while_joining() {
-    let mut cluster = Cluster::start(1, ALLOWED);
+    let mut cluster = Cluster::start_open(Open::Unported, 1, ALLOWED);
     cluster.put(0, "w/x", "1").await;
     for i in 1..5 {
         let term = |cluster: &Cluster| statuses(cluster, &[0])[0]["term"].as_u64().expect("a number");
@@ -396,10 +394,12 @@ async fn leadership_change_before_replication_while_joining() {
     cluster.kill_and_check();
 }
 
+const TORTURE_FLAGS: &[&str] = &["--election-timeout", "500ms"];
+
 /// ovsdb's 3- and 5-server torture test: kills and restarts the leader and followers, then removes the same
 /// stores and adds them again.
-async fn torture(n: usize) {
-    let mut cluster = Cluster::start(n, &["--election-timeout", "500ms"]);
+async fn torture(mut cluster: Cluster) {
+    let n = cluster.stores.len();
     let mut there: Vec<_> = (0..n).collect();
     let load = Load::start(&cluster, 10).await;
     load.progress(50).await;
@@ -443,17 +443,17 @@ async fn torture(n: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_server_torture_test() {
-    torture(3).await;
+    torture(Cluster::start_open(Open::Unported, 3, TORTURE_FLAGS)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_server_torture_test() {
-    torture(5).await;
+    torture(Cluster::start_open(Open::Unported, 5, TORTURE_FLAGS)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_change_after_replication_while_joining() {
-    let mut cluster = Cluster::start(1, ALLOWED);
+    let mut cluster = Cluster::start_open(Open::Unported, 1, ALLOWED);
     cluster.put(0, "w/x", "1").await;
     for i in 1..5 {
         for member in 0..i {
@@ -545,7 +545,7 @@ async fn leader_disconnect_from_cluster_check_flapping() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn install_snapshot_rpc() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::Unported, 3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let follower = (leader + 1) % 3;
     let value = "x".repeat(500_000);

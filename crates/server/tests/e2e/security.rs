@@ -9,7 +9,7 @@ use serde_json::Value;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 mod audit_log;
 mod certificates;
@@ -148,7 +148,7 @@ impl Ca {
 
 /// Starts one store with mutual TLS on both sides.
 fn start_with_tls(clients: &Ca, peers: &Ca) -> Cluster {
-    let mut cluster = Cluster::new(1, &["--tls-client-auth"]);
+    let mut cluster = Cluster::new_open(Open::OwnSecurity, 1, &["--tls-client-auth"]);
     cluster.extra_mut().extend(clients.flags("tls").into_iter().chain(peers.flags("tls-peer")));
     cluster.restart_all();
     cluster

@@ -14,13 +14,12 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::blocking::cap::MemoryCap;
 use crate::blocking::raw::{RawClient, message};
-use crate::cluster::{Cluster, PATIENCE, free_ports, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, free_ports, retry};
 use crate::health::page;
 use crate::keyspaces::addressed;
 use crate::placement::{json, put};
 
-async fn with_other_keyspace(flags: &[&str]) -> Cluster {
-    let cluster = Cluster::start(1, flags);
+async fn with_other_keyspace(cluster: Cluster) -> Cluster {
     cluster.leader(&[0]).await;
     json(&cluster, &["keyspace", "create", "other"]);
     put(&cluster, 0, "other", "ready").await;
@@ -52,7 +51,7 @@ async fn watchers(cluster: &Cluster, keyspace: &str, wanted: usize) -> (usize, i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_leaves_watchers_for_others() {
-    let cluster = with_other_keyspace(&[]).await;
+    let cluster = with_other_keyspace(Cluster::start(1, &[])).await;
     // The store may grow by 192 MiB. The keys of as many watchers as one connection may create take 109 MiB.
     let cap = MemoryCap::new(&cluster, 0, 192);
     let (created, _held) = watchers(&cluster, "default", usize::MAX).await;
@@ -65,7 +64,8 @@ async fn a_connection_leaves_watchers_for_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_large_responses_leave_memory_for_other_connections_and_keyspaces() {
-    let cluster = with_other_keyspace(&["--answers-bytes-max", "8MiB"]).await;
+    let cluster =
+        with_other_keyspace(Cluster::start_open(Open::Plaintext, 1, &["--answers-bytes-max", "8MiB"])).await;
     let get = || RangeRequest { key: "large".into(), ..RangeRequest::default() };
     for keyspace in ["default", "other"] {
         let put = PutRequest { key: "large".into(), value: vec![7; 1 << 20].into(), ..PutRequest::default() };

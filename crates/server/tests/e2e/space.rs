@@ -10,7 +10,7 @@ use pontoon_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRa
 use serde_json::Value;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, retry};
 use crate::healing::metric;
 use crate::keyspaces::pontoon;
 
@@ -89,14 +89,14 @@ async fn drain(cluster: &Cluster, store: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overwrites_under_automatic_compaction_do_not_grow_the_directory() {
-    let cluster = Cluster::start(1, &["--auto-compaction-retention", "1s"]);
+    let cluster = Cluster::start_open(Open::Unported, 1, &["--auto-compaction-retention", "1s"]);
     fill(&cluster, &["default"], 10, 300).await;
     until_below(&cluster, 0, 40 * MIB).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sizes_match_the_files_and_deleted_data_leaves_the_disk() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     run(&cluster, &["keyspace", "create", "other"]);
     // Interleave the writes, so that the keyspaces share every segment file.
     fill(&cluster, &["default", "other"], 20, 40).await;
@@ -176,7 +176,7 @@ async fn until_rejected(cluster: &Cluster) {
 /// must detect the shortage itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
-    let mut cluster = Cluster::new(3, &["--memory-budget", "16MiB"]);
+    let mut cluster = Cluster::new(3, &[KEEP_HISTORY, "--memory-budget", "16MiB"]);
     cluster.restart_all();
     let mut disks = Vec::new();
     for store in 0..3 {
@@ -206,11 +206,7 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
         until_below(&cluster, store, 44_000_000).await;
     }
 
-    // Once an admin exists, deleting a keyspace needs an audit record, which must be writable on a full disk.
-    let token = cluster.beside("token");
-    let login = ["--token-file", token.to_str().expect("UTF-8")];
-    run(&cluster, &["operator", "add", "ann", "--role", "admin", "--save-token", login[1]]);
-    run(&cluster, &[&["keyspace", "create", "audited"], &login[..]].concat());
+    // Deleting a keyspace needs an audit record, which must be writable on a full disk.
     retry("the ballast", || async {
         disks
             .iter()
@@ -224,7 +220,7 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     disks.iter().for_each(|disk| disk.fill(16 * MIB));
     until_rejected(&cluster).await;
     disks.iter().for_each(|disk| disk.fill(0));
-    run(&cluster, &[&["keyspace", "delete", "other", "--grace", "0", "--yes"], &login[..]].concat());
+    run(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
     for (store, disk) in disks.iter().enumerate() {
         until_below(&cluster, store, MIB).await;
         fs::remove_file(disk.0.join("filler")).expect("removed");

@@ -14,7 +14,7 @@ use pontoon_proto::etcdserverpb::{
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::etcdctl;
 use crate::gateway::http::Connection;
 
@@ -80,7 +80,7 @@ fn told(status: &Status, name: &str) -> (Code, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_keyspace_serves_only_its_own_tenant() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
     let run = |args: &[&str]| pontoon(&cluster, &admin, args);
     // Each keyspace has one replica, so two of the three stores forward its requests.
@@ -180,7 +180,7 @@ async fn a_closed_keyspace_serves_only_its_own_tenant() {
 /// On every store, a watch ends when its client loses access.
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_when_their_client_loses_access() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     let admin = pontoon(&cluster, "", &["operator", "add", "ann", "--role=admin"]);
     let run = |args: &[&str]| pontoon(&cluster, &admin, args);
     run(&["keyspace", "create", "--closed", "--replicas=1", "tenant-a"]);
@@ -211,7 +211,7 @@ async fn streams_end_when_their_client_loses_access() {
 /// rejects unauthorized clients as soon as it is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_was_down_rejects_unauthorized_clients() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::OwnSecurity, 3, &[]);
     pontoon(&cluster, "", &["keyspace", "create", "tenant-a"]);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     let kv = cluster.kv(2).await;

@@ -10,7 +10,7 @@ async fn timer(cluster: &Cluster, i: usize) -> u64 {
     let endpoint = cluster.endpoint(i);
     let answer = retry("status", || async {
         let args = ["status", "--group", "default", "--output", "json", "--endpoints", &endpoint];
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output();
+        let output = cluster.command().args(args).output();
         let output = output.map_err(|e| e.to_string())?;
         serde_json::from_slice::<Value>(&output.stdout).map_err(|e| e.to_string())
     })

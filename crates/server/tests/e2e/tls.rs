@@ -15,7 +15,7 @@ use pontoon_tls::{Certificate, ClientTls};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::drivers::{Play, points};
 use crate::etcdctl;
 
@@ -49,7 +49,8 @@ impl Files {
 
     fn start(&self) -> Cluster {
         let flags = self.flags();
-        let mut cluster = Cluster::new(3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut cluster =
+            Cluster::new_open(Open::OwnSecurity, 3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
         cluster.restart_all();
         cluster
     }
@@ -325,7 +326,8 @@ async fn the_forwarding_secret_is_created_despite_crashes() {
     let (root, alice, nobody) = (of("root"), of("alice"), of("mallory"));
     for point in points(Play::Found) {
         let flags = files.flags();
-        let mut cluster = Cluster::new(3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut cluster =
+            Cluster::new_open(Open::OwnSecurity, 3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
         cluster.extra_mut().push("--enable-failure-injection".to_owned());
         let unarmed = cluster.extra_mut().clone();
         cluster.extra_mut().extend(["--failure-test".to_owned(), point.to_string()]);

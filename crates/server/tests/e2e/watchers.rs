@@ -10,10 +10,9 @@ use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, PATIENCE};
-use crate::crash::Load;
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Remote};
+use crate::crash::{Load, all_there};
 use crate::failures::{ALLOWED, arm};
 
 /// An event that a watcher received. Watchers start at the first revision.
@@ -31,22 +30,22 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn start(endpoint: &str, stop: &Arc<AtomicBool>) -> Self {
+    fn start(store: Remote, stop: &Arc<AtomicBool>) -> Self {
         let (last, streams) = (Arc::new(AtomicI64::new(0)), Arc::new(AtomicU64::new(0)));
-        let endpoint = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address");
-        let task = watch(endpoint, Arc::clone(stop), Arc::clone(&last), Arc::clone(&streams));
+        let task = watch(store, Arc::clone(stop), Arc::clone(&last), Arc::clone(&streams));
         Self { seen: tokio::spawn(task), last, streams }
     }
 }
 
 async fn watch(
-    endpoint: Endpoint,
+    store: Remote,
     stop: Arc<AtomicBool>,
     last: Arc<AtomicI64>,
     streams: Arc<AtomicU64>,
 ) -> Vec<Seen> {
     let mut seen = Vec::new();
-    let mut client = WatchClient::new(endpoint.connect_lazy()).max_decoding_message_size(usize::MAX);
+    let mut client =
+        WatchClient::new(store.lazy_channel(|endpoint| endpoint)).max_decoding_message_size(usize::MAX);
     while !stop.load(Ordering::Relaxed) {
         let (requests, sent) = mpsc::channel(1);
         let create = WatchCreateRequest {
@@ -82,24 +81,27 @@ async fn watch(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watcher_sees_every_revision_once_while_stores_die_and_stop() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_with_forwarding(&[KEEP_HISTORY]);
+    let replicas = cluster.replicas().await;
+    assert_eq!(replicas.len(), 3, "two stores forward");
     let stop = Arc::new(AtomicBool::new(false));
-    let watchers: Vec<_> = (0..6).map(|n| Watcher::start(&cluster.endpoint(n % 3), &stop)).collect();
+    let watchers: Vec<_> = (0..6).map(|n| Watcher::start(cluster.tenant(n % 5), &stop)).collect();
     let load = Load::start(&cluster, 6).await;
     load.progress(200).await;
     for round in 0..3 {
-        let leader = cluster.leader(&[0, 1, 2]).await;
-        let victim = if round == 1 { (leader + 1) % 3 } else { leader };
+        let leader = cluster.leader(&replicas).await;
+        let others = |store: usize| replicas.iter().copied().filter(move |i| *i != store);
+        let victim = if round == 1 { others(leader).next().expect("a follower") } else { leader };
         cluster.kill(victim);
         load.progress(200).await;
         cluster.restart(victim);
-        let stopped = (victim + 1) % 3;
+        let stopped = others(victim).nth(round % 2).expect("three replicas");
         cluster.signal(stopped, "STOP");
         load.progress(200).await;
         cluster.signal(stopped, "CONT");
         load.progress(200).await;
     }
-    drop(load.end().await);
+    all_there(&cluster, &[0, 1, 2, 3, 4], &load.end().await).await;
     let broken = saw_everything(&cluster, watchers, &stop).await;
     assert!(broken >= 3, "three stores were killed, and only {broken} streams broke");
     cluster.kill_and_check();
@@ -135,9 +137,9 @@ async fn saw_everything(cluster: &Cluster, watchers: Vec<Watcher>, stop: &Atomic
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watcher_sees_every_revision_once_while_stores_are_cut_off_and_get_snapshots() {
-    let cluster = Cluster::start(3, ALLOWED);
+    let cluster = Cluster::start_open(Open::Unported, 3, &[ALLOWED, &[KEEP_HISTORY]].concat());
     let stop = Arc::new(AtomicBool::new(false));
-    let watchers: Vec<_> = (0..6).map(|n| Watcher::start(&cluster.endpoint(n % 3), &stop)).collect();
+    let watchers: Vec<_> = (0..6).map(|n| Watcher::start(cluster.tenant(n % 3), &stop)).collect();
     let load = Load::start(&cluster, 6).await;
     load.progress(200).await;
     let large = "x".repeat(500_000);

@@ -8,10 +8,9 @@ use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{MemberListRequest, RangeRequest};
 use serde_json::{Value, json as object};
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, free_ports, retry};
-use crate::health::page;
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, free_ports, retry};
 use crate::keyspaces::{pontoon, pontoon_at};
 use crate::placement::{json, put};
 
@@ -24,6 +23,7 @@ fn in_zones(zones: &str, flags: &[&str]) -> Cluster {
         cluster.extra_mut().pop();
     }
     (0..zones.len()).for_each(|i| cluster.wait_ready(i));
+    cluster.provision();
     cluster
 }
 
@@ -46,7 +46,8 @@ fn of_store(stores: &Value, id: &Value, field: &str) -> String {
 }
 
 fn tenants(list: &Value) -> impl Iterator<Item = &Value> {
-    items(&list["keyspaces"]).filter(|keyspace| keyspace["name"] != "default")
+    items(&list["keyspaces"])
+        .filter(|keyspace| keyspace["name"] != "default" && keyspace["name"] != "pontoon-audit")
 }
 
 fn create(cluster: &Cluster, count: usize) -> Vec<String> {
@@ -183,8 +184,7 @@ async fn four_stores_in_three_zones_outlive_the_zone_that_has_two() {
     let (_, out, _) = pontoon_at(&cluster, 2, &["status", "--problems"]);
     assert!(out.contains("store-down") && !out.contains("no quorum: 2 of 4"), "{out}");
     retry("readiness", || async {
-        page(&cluster.endpoint(2), "/readyz")
-            .and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
+        cluster.admin(2).page("/readyz").and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
     })
     .await;
 }
@@ -207,7 +207,7 @@ async fn a_keyspace_created_while_one_of_three_stores_is_down_gets_its_third_rep
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_audit_log_wants_as_many_replicas_as_there_are_stores() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let (_, out, _) = pontoon(&cluster, &["operator", "add", "ann", "--role=admin"]);
     let token = out.lines().last().expect("a token");
     let found = retry("the audit log", || async {
@@ -245,7 +245,7 @@ async fn a_founder_with_an_empty_volume_replaces_itself_and_a_missing_store_is_u
         items(&all["stores"]).count() == 3
             && new["store"] != before
             && new["state"] == "member"
-            && new["replicas"] == 2
+            && new["replicas"] == 3
     })
     .await;
     until("health", &cluster, &["status", "--problems"], |verdict| verdict["healthy"] == true).await;
@@ -253,14 +253,14 @@ async fn a_founder_with_an_empty_volume_replaces_itself_and_a_missing_store_is_u
 
     json(&cluster, &["kick", "n3", "--yes"]);
     let (code, out, _) = pontoon(&cluster, &["status", "--check"]);
-    assert!(code != Some(0) && out.starts_with("1 keyspace is under-replicated: default"), "{out}");
+    assert!(code != Some(0) && out.starts_with("2 keyspaces are under-replicated: default"), "{out}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_of_an_earlier_release_cannot_join_once_zones_are_in_use() {
     use pontoon_proto::peer::v1::membership_client::MembershipClient;
     use pontoon_proto::peer::v1::{JoinOutcome, JoinRequest};
-    let cluster = in_zones("a", &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 1, &["--zone=a"]);
     until("the zone", &cluster, &["store", "list"], |all| all["stores"][0]["zone"] == "a").await;
     let peer = format!("http://127.0.0.1:{}", cluster.stores[0].peer);
     let address = format!("127.0.0.1:{}", free_ports(1)[0]);
@@ -278,26 +278,20 @@ async fn a_store_of_an_earlier_release_cannot_join_once_zones_are_in_use() {
     assert!(reply.outcome() == JoinOutcome::Refused && reply.reason.contains("later release"), "{reply:?}");
 }
 
-async fn dial(cluster: &Cluster, host: &str) -> Channel {
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(0))).expect("an address");
-    endpoint
-        .origin(format!("http://{host}:2379").parse().expect("an origin"))
-        .connect()
-        .await
-        .expect("connects")
+fn dial(cluster: &Cluster, host: &str) -> Channel {
+    cluster.admin(0).channel_as(host)
 }
 
 /// Reads the key `k` at the first store, under another host name.
 async fn read_at(cluster: &Cluster, host: &str) -> Result<String, Code> {
     let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-    let found =
-        KvClient::new(dial(cluster, host).await).range(range).await.map_err(|status| status.code())?;
+    let found = KvClient::new(dial(cluster, host)).range(range).await.map_err(|status| status.code())?;
     Ok(String::from_utf8_lossy(&found.into_inner().kvs[0].value).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn aliases_and_retention_belong_to_a_keyspace_and_survive_a_backup() {
-    let cluster = Cluster::start(1, &["--advertise-client", "pontoon-0.pontoon-peers:2379"]);
+    let cluster = Cluster::start(1, &[KEEP_HISTORY, "--advertise-client", "pontoon-0.pontoon-peers:2379"]);
     create(&cluster, 2);
     for name in ["default", "t0", "t1", "t0", "t1"] {
         put(&cluster, 0, name, name).await;
@@ -331,7 +325,7 @@ async fn aliases_and_retention_belong_to_a_keyspace_and_survive_a_backup() {
     let backup = cluster.beside("backup");
     let backup = backup.to_str().expect("UTF-8");
     json(&cluster, &["backup", backup]);
-    let other = Cluster::start(1, &[]);
+    let other = Cluster::new(1, &[]).without_users().started();
     json(&other, &["restore", backup]);
     assert_eq!(read_at(&other, "db.example").await.as_deref(), Ok("default"));
     assert_eq!(read_at(&other, "etcd.a.svc").await.as_deref(), Ok("t0"));
@@ -340,7 +334,7 @@ async fn aliases_and_retention_belong_to_a_keyspace_and_survive_a_backup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alias_never_leads_a_client_to_another_tenant() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::FastPath, 1, &[]);
     for name in create(&cluster, 2) {
         put(&cluster, 0, &name, &name).await;
     }
@@ -349,7 +343,7 @@ async fn an_alias_never_leads_a_client_to_another_tenant() {
     assert!(code == Some(1) && err.contains("has the alias shop.db.example"), "{err}");
 
     // Use one connection throughout, because the fast path caches the keyspace that its headers select.
-    let kv = KvClient::new(dial(&cluster, "shop.db.example").await);
+    let kv = KvClient::new(dial(&cluster, "shop.db.example"));
     let read = async || {
         let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
         kv.clone().range(range).await.map(|found| found.into_inner().kvs[0].value.clone())
@@ -377,6 +371,7 @@ async fn member_lists_name_the_keyspace_at_each_store() {
         cluster.spawn(i);
     }
     (0..3).for_each(|i| cluster.wait_ready(i));
+    cluster.provision();
     create(&cluster, 1);
     let urls = async |channel: Channel| {
         let list = ClusterClient::new(channel).member_list(MemberListRequest::default()).await;
@@ -384,12 +379,11 @@ async fn member_lists_name_the_keyspace_at_each_store() {
         Ok::<BTreeSet<_>, String>(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
     };
     let by_name =
-        cluster.stores.iter().map(|store| format!("http://t0.{}.db.example:{}", store.name, store.client));
-    assert_eq!(urls(dial(&cluster, "t0.n1.db.example").await).await, Ok(by_name.collect()));
+        cluster.stores.iter().map(|store| format!("https://t0.{}.db.example:{}", store.name, store.client));
+    assert_eq!(urls(dial(&cluster, "t0.n1.db.example")).await, Ok(by_name.collect()));
 
-    let by_listener: BTreeSet<_> = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
-    let bound =
-        Endpoint::from_shared(format!("http://127.0.0.1:{}", ports[0])).expect("an address").connect_lazy();
+    let by_listener: BTreeSet<_> = ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
+    let bound = cluster.admin(0).with_address(format!("127.0.0.1:{}", ports[0])).channel().await;
     retry("each store's bound listener", || async {
         let found = urls(bound.clone()).await?;
         if found == by_listener { Ok(()) } else { Err(format!("{found:?}")) }

@@ -14,7 +14,7 @@ mod websocket;
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 use crate::conformance::etcd::Etcd;
 use http::Connection;
 use serde_json::Value;
@@ -41,7 +41,7 @@ async fn answers_are_those_of_etcd() {
     let (etcd, store) = if records {
         (Some(Etcd::start().await), None)
     } else {
-        let store = Cluster::start(1, &[]);
+        let store = Cluster::start_open(Open::Plaintext, 1, &[]);
         store.leader(&[0]).await;
         (None, Some(store))
     };
@@ -87,7 +87,7 @@ async fn answers_are_those_of_etcd() {
 }
 
 fn store() -> Cluster {
-    Cluster::start(1, &[])
+    Cluster::start_open(Open::Plaintext, 1, &[])
 }
 
 const PUT: &str = r#"{"key":"Zm9v","value":"YmFy"}"#;
@@ -202,7 +202,8 @@ fn pontoon(store: &Cluster, args: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_named_as_over_grpc() {
     let bound = crate::cluster::free_ports(1)[0];
-    let store = Cluster::start(1, &["--listen-client", &format!("127.0.0.1:{bound}=tenant")]);
+    let store =
+        Cluster::start_open(Open::Plaintext, 1, &["--listen-client", &format!("127.0.0.1:{bound}=tenant")]);
     store.leader(&[0]).await;
     pontoon(&store, &["keyspace", "create", "tenant"]);
     let port = store.stores[0].client;
@@ -225,7 +226,7 @@ async fn a_keyspace_is_named_as_over_grpc() {
 /// Without a quorum a store still serves some requests, so that clients can find a working server.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_without_a_quorum_reports_that_and_serves_local_requests() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start_open(Open::Plaintext, 3, &[]);
     cluster.put(0, "foo", "bar").await;
     cluster.range(0, "foo", false).await;
     cluster.kill(1);

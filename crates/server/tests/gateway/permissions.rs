@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::http::Connection;
 use super::log_in;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Who {
@@ -126,7 +126,7 @@ fn ask_for_users(port: u16, more: &[(&str, &str)]) {
 async fn each_call_needs_the_permission_that_etcd_requires() {
     let listed: BTreeSet<_> = CALLS.iter().map(|(path, ..)| (*path).to_owned()).collect();
     assert_eq!(listed, paths(), "each path has its line");
-    let store = Cluster::start(1, &[]);
+    let store = Cluster::start_open(Open::Plaintext, 1, &[]);
     store.leader(&[0]).await;
     let port = store.stores[0].client;
     ask_for_users(port, &[]);
@@ -173,7 +173,7 @@ async fn each_call_needs_the_permission_that_etcd_requires() {
 /// rights.
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_permissions_apply_on_every_store() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_open(Open::Plaintext, 3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let port = cluster.stores[0].client;
     let own = [("lease/grant", r#"{"TTL":600,"ID":6}"#), ("kv/put", r#"{"key":"ci9h","lease":6}"#)];

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use serde_json::Value;
 
 use super::http::Connection;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 
 fn send(connection: &mut Connection, kind: u8, text: &str) {
     let mask = [1, 2, 3, 4];
@@ -40,7 +40,7 @@ fn result(connection: &mut Connection) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_over_websocket_takes_further_requests() {
-    let store = Cluster::start(1, &[]);
+    let store = Cluster::start_open(Open::Plaintext, 1, &[]);
     store.leader(&[0]).await;
     let port = store.stores[0].client;
     let mut socket = Connection::open(port);

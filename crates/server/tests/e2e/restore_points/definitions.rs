@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::{Cli, text};
 use crate::backup::guard;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 
 async fn put(cluster: &Cluster, cli: &Cli, keyspace: &str, value: &str) {
     let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };
@@ -28,7 +28,7 @@ async fn get(cluster: &Cluster, cli: &Cli, keyspace: &str) -> Result<usize, Code
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
-    let cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 2, &[]);
     let admin = Cli::at(&cluster, 0).add_operator(&cluster, "ann", &["--role=admin"]);
     admin.done(&["keyspace", "create", "closed", "--closed", "--replicas=2", "--watches=77", "--class=gold"]);
     // Give each keyspace one replica, so that the store that the backup command contacts lacks at least one
@@ -50,7 +50,7 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     let listed = admin.done(&["backup", "list", text(&dir)]);
     assert!(listed["groups"][0]["name"] == "closed" && listed["groups"][0]["closed"] == true, "{listed}");
 
-    let other = Cluster::start(1, &[]);
+    let other = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let stranger = Cli::at(&other, 0);
     stranger.refused(&["restore", text(&dir)], "give the token");
     stranger.refused(&["restore", text(&dir), "--without-operators"], "closed was closed");
@@ -88,7 +88,7 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_admin_reads_past_a_tenants_login() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let nobody = Cli::at(&cluster, 0);
     nobody.done(&["keyspace", "create", "tenant"]);
     guard(&cluster, "tenant").await;

@@ -10,10 +10,10 @@ use pontoon_proto::etcdserverpb::RangeRequest;
 
 use super::{Cli, files, text};
 use crate::archive::Stage;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 
 async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_limits: bool) {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = Cluster::start_open(Open::Golden, 1, &[]);
     cluster.environment.extend(environment);
     let cli = Cli::at(&cluster, 0);
     cli.done(&["backup", "verify", from]);

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Cli, text};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, KEEP_HISTORY, Open};
 use crate::saved::hash;
 
 pub(super) const AT_ONCE: [&str; 3] = ["--cut-over", "--quiet-for=0s", "--watch-for=0s"];
@@ -53,8 +53,13 @@ impl Drop for Import {
     }
 }
 
+/// Starts a stand-in for an etcd with the key `k`, and a cluster to import it into.
 async fn pair() -> (Cluster, Cluster, Cli) {
-    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    pair_with(Cluster::start(1, &[KEEP_HISTORY])).await
+}
+
+async fn pair_with(cluster: Cluster) -> (Cluster, Cluster, Cli) {
+    let etcd = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     etcd.put(0, "k", "first").await;
     let cli = Cli::at(&cluster, 0);
     (etcd, cluster, cli)
@@ -101,7 +106,7 @@ async fn an_import_does_not_continue_from_another_etcd() {
     let (mut etcd, cluster, cli) = pair().await;
     Import::start(&cli, "copy", &etcd.endpoint(0), &[]).until_it_says("follows from");
     // A cluster with different store names has a different cluster id.
-    let other = Cluster::start(2, &[]);
+    let other = Cluster::start_open(Open::LikeEtcd, 2, &[]);
     other.put(0, "k", "first").await;
     let import =
         |from: &str, why| cli.refused(&["keyspace", "import", "copy", "--cut-over", "--from", from], why);
@@ -142,7 +147,7 @@ async fn an_import_survives_a_hung_member_and_a_compaction_during_the_copy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_that_starts_over_keeps_the_access_rules_and_the_owners() {
-    let (etcd, cluster, cli) = pair().await;
+    let (etcd, cluster, cli) = pair_with(Cluster::start_open(Open::OwnSecurity, 1, &[])).await;
     let cli = cli.add_operator(&cluster, "ann", &["--role=admin"]);
     Import::start(&cli, "copy", &etcd.endpoint(0), &["--closed"]).until_it_says("follows from");
     let owner = cli.add_operator(&cluster, "tess", &["--role=owner", "--owns=copy"]);
@@ -159,9 +164,9 @@ async fn an_import_that_starts_over_keeps_the_access_rules_and_the_owners() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_is_closed_from_the_start_and_an_export_does_not_drop_users_silently() {
-    let (etcd, cluster, cli) = pair().await;
+    let (etcd, cluster, cli) = pair_with(Cluster::start_open(Open::OwnSecurity, 1, &[])).await;
     crate::backup::guard(&cluster, "default").await;
-    let empty = Cluster::start(1, &[]);
+    let empty = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     let export =
         ["keyspace", "export", "default", "--once", "--user=root:secret", "--to", &empty.endpoint(0)];
     cli.refused(&export, "lacks the keyspace's users root");
@@ -175,7 +180,7 @@ async fn an_import_is_closed_from_the_start_and_an_export_does_not_drop_users_si
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_that_is_enabled_after_the_snapshot_protects_the_keyspace() {
-    let (etcd, cluster, cli) = pair().await;
+    let (etcd, cluster, cli) = pair_with(Cluster::start_open(Open::OwnSecurity, 1, &[])).await;
     Import::start(&cli, "copy", &etcd.endpoint(0), &[]).until_it_says("follows from");
     crate::backup::guard(&etcd, "default").await;
     let import = ["keyspace", "import", "copy", "--etcd-user=root:secret", "--from", &etcd.endpoint(0)];
@@ -209,7 +214,8 @@ async fn slowed(to: String, delay: Duration) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_renews_a_lease_while_it_catches_up() {
-    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let etcd = Cluster::start_open(Open::LikeEtcd, 1, &[]);
+    let cluster = Cluster::new(1, &[KEEP_HISTORY]).without_users().started();
     let mut leases = LeaseClient::new(cluster.channel(0).await);
     leases.lease_grant(LeaseGrantRequest { id: 7, ttl: 4 }).await.expect("a lease");
     let renewing = tokio::spawn(async move {

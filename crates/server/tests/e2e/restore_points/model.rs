@@ -18,7 +18,7 @@ use tonic::Status;
 use super::migration::{AT_ONCE, Import};
 use super::{Cli, now};
 use crate::archive::Stage;
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 const NAMES: [&str; 2] = ["a", "b"];
 const ROUNDS: usize = 10;
@@ -185,7 +185,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     let owned = NAMES[random.below(NAMES.len())];
     let owner = cli.add_operator(&cluster, "tess", &["--role=owner", "--owns", owned]);
     cli.done(&["log", "create", "orders"]);
-    let (mut doomed, etcd) = (Model::default(), Cluster::start(1, &[]));
+    let (mut doomed, etcd) = (Model::default(), Cluster::start_open(Open::LikeEtcd, 1, &[]));
     cli.done(&["keyspace", "create", "doomed"]);
     while doomed.keys.is_empty() {
         step(&cluster, &cli, "doomed", &mut doomed, &mut random).await;

@@ -9,7 +9,7 @@ use pontoon_proto::etcdserverpb::{
 };
 
 use super::{Cli, files, now, text};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, KEEP_HISTORY, Open};
 
 async fn value(cluster: &Cluster, cli: &Cli, keyspace: &str) -> String {
     let range = cli.request(keyspace, RangeRequest { key: "k".into(), ..RangeRequest::default() });
@@ -19,7 +19,7 @@ async fn value(cluster: &Cluster, cli: &Cli, keyspace: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_reads_a_one_off_backup() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnBackup, 1, &[]);
     let cli = Cli::at(&cluster, 0);
     for value in ["v1", "v2"] {
         cluster.put(0, "k", value).await;
@@ -89,7 +89,7 @@ async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn author_records_give_the_revision_of_a_time() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     let cli = Cli::at(&cluster, 0);
     let pause = || tokio::time::sleep(std::time::Duration::from_millis(3));
     cli.done(&["keyspace", "create", "shop", "--record-authors"]);
@@ -114,7 +114,8 @@ async fn author_records_give_the_revision_of_a_time() {
 /// The admin of a cluster from `pontoon init` has a certificate and no token, so a restore must not require a saved token.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_admin_of_the_new_cluster_restores_the_operators() {
-    let (old, new) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (old, new) =
+        (Cluster::start_open(Open::OwnSecurity, 1, &[]), Cluster::start_open(Open::OwnSecurity, 1, &[]));
     let old_admin = Cli::at(&old, 0).add_operator(&old, "ann", &["--role=admin"]);
     old_admin.done(&["keyspace", "create", "shop", "--closed"]);
     old_admin.done(&["put", "k", "v", "--keyspace=shop"]);
@@ -133,7 +134,7 @@ async fn an_admin_of_the_new_cluster_restores_the_operators() {
 /// data directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_author_records_keep_earlier_releases_out() {
-    let source = Cluster::start(1, &[]);
+    let source = Cluster::start_open(Open::Golden, 1, &[]);
     let cli = Cli::at(&source, 0);
     cli.done(&["keyspace", "create", "with", "--record-authors"]);
     cli.done(&["keyspace", "create", "without"]);
@@ -146,7 +147,7 @@ async fn restored_author_records_keep_earlier_releases_out() {
     let dir = source.beside("backup");
     cli.done(&["backup", text(&dir)]);
     for name in ["with", "without"] {
-        let mut target = Cluster::start(1, &[]);
+        let mut target = Cluster::start_open(Open::Golden, 1, &[]);
         Cli::at(&target, 0).done(&["restore", text(&dir), "--keyspace", name]);
         target.kill(0);
         let (_, registry) =

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use super::migration::{AT_ONCE, Import};
 use super::{Cli, text};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Open};
 use member::{Member, is_available};
 
 mod history;
@@ -31,7 +31,7 @@ async fn put(kv: &KvClient<Channel>, key: &str) -> Result<i64, String> {
 
 /// Starts a store, and an etcd with the key `k` at revision 2.
 async fn pair() -> (Cluster, Member, KvClient<Channel>) {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     let mut etcd = Member::single(&cluster.beside("etcd"));
     let kv = KvClient::new(etcd.start().await);
     put(&kv, "k").await.expect("writes");
@@ -44,7 +44,7 @@ async fn etcd_compacts_a_saved_keyspace_with_124_leaves() {
     if !is_available() {
         return;
     }
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     for n in 1..=124 {
         cluster.put(0, &format!("k{n:03}"), &"x".repeat(3000)).await;
     }
@@ -195,7 +195,7 @@ async fn an_export_revokes_a_lease_with_more_keys_than_a_transaction_has_operati
     if !is_available() {
         return;
     }
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     let mut etcd = Member::single(&cluster.beside("etcd"));
     let (mut target, mut kv) = (KvClient::new(etcd.start().await), cluster.kv(0).await);
     cluster.put(0, "first", "").await;

@@ -11,7 +11,7 @@ use tokio_stream::StreamExt as _;
 
 use super::{Cli, now};
 use crate::archive::{Stage, catalogued, shipped};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, KEEP_HISTORY};
 
 async fn pairs(cluster: &Cluster, prefix: &str) -> Vec<(bytes::Bytes, bytes::Bytes)> {
     cluster.range(0, prefix, false).await.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
@@ -29,7 +29,7 @@ async fn delete_prefix_a(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_brings_keys_back_as_new_revisions() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     let cli = Cli::at(&cluster, 0);
     // Write more keys than fit in one page or one transaction.
     for n in 0..300 {

@@ -10,7 +10,7 @@ use pontoon_proto::etcdserverpb::{
 
 use super::Cli;
 use super::migration::{AT_ONCE, Import};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, KEEP_HISTORY, Open};
 
 async fn put_with_lease(etcd: &Cluster, key: &str, id: i64) {
     LeaseClient::new(etcd.channel(0).await)
@@ -38,7 +38,7 @@ async fn add_reader(etcd: &Cluster, name: &str, (key, range_end): (&'static str,
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
-    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (etcd, cluster) = (Cluster::start_open(Open::LikeEtcd, 1, &[]), Cluster::start(1, &[KEEP_HISTORY]));
     let (cli, from) = (Cli::at(&cluster, 0), etcd.endpoint(0));
     for (name, range) in [("ann", ("/a/", "/a0")), ("bob", ("/b/", "/b0")), ("monitor", ("/", "\0"))] {
         add_reader(&etcd, name, range).await;
@@ -106,7 +106,8 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quiet_tenant_is_resumed_after_a_compaction_and_keeps_its_definition() {
-    let (etcd, cluster) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (etcd, cluster) =
+        (Cluster::start_open(Open::LikeEtcd, 1, &[]), Cluster::start_open(Open::OwnSecurity, 1, &[]));
     let (cli, from) = (Cli::at(&cluster, 0), etcd.endpoint(0));
     let admin = cli.add_operator(&cluster, "ann", &["--role=admin"]);
     etcd.put(0, "/a/quiet", "x").await;

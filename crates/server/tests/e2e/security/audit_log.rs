@@ -12,13 +12,13 @@ use pontoon_proto::v1::{CreateKeyspaceRequest, DeleteKeyspaceRequest, KickStoreR
 use tonic::Code;
 
 use super::Cli;
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 const AUDIT: &str = "pontoon-audit";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_whose_caller_timed_out_is_recorded() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let client = AdminClient::new(cluster.channel(0).await);
     // Use request deadlines from 0.1 ms to 1.6 s, so that some expire before the change commits and some
@@ -41,7 +41,7 @@ async fn a_change_whose_caller_timed_out_is_recorded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bulk_change_is_recorded_with_every_name_and_outcome() {
     // The audit records of this test exceed this storage quota, which must not apply to the audit log.
-    let cluster = Cluster::start(1, &["--quota-backend-bytes=2MiB"]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &["--quota-backend-bytes=2MiB"]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     admin.run(&["keyspace", "create", "real"]);
     let names: Vec<_> = (0..10_000).map(|n| format!("tenant-{n:056}")).collect();
@@ -63,7 +63,7 @@ async fn a_bulk_change_is_recorded_with_every_name_and_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_role_deletes_throttles_or_overwrites_the_audit_log() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let operator = admin.login(&["operator", "add", "otto", "--role=operator"]);
     admin.record("AddOperator", "otto", "Ok").await;
@@ -92,7 +92,7 @@ async fn no_role_deletes_throttles_or_overwrites_the_audit_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn anonymous_calls_do_not_displace_other_records() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let viewer = admin.login(&["operator", "add", "eve", "--role=viewer"]);
     let channel = cluster.channel(0).await;
@@ -119,7 +119,7 @@ async fn anonymous_calls_do_not_displace_other_records() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_reading_a_closed_keyspace_is_recorded() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     admin.run(&["keyspace", "create", "--closed", "tenant-a"]);
     let owner = admin.login(&["operator", "add", "tess", "--role=owner", "--owns=tenant-a"]);
@@ -137,7 +137,7 @@ async fn an_operator_reading_a_closed_keyspace_is_recorded() {
 /// that keyspace's name. Audit records cannot be stored in such a log.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_its_record_a_change_is_refused_except_on_the_unix_socket() {
-    let mut cluster = Cluster::new(1, &[]);
+    let mut cluster = Cluster::new_open(Open::OwnSecurity, 1, &[]);
     let socket = format!("unix:{}", cluster.beside("admin.sock").display());
     let network = format!("127.0.0.1:{}", crate::cluster::free_ports(1)[0]);
     cluster.extra_mut().push(format!("--listen-admin={socket},{network}"));
@@ -151,7 +151,7 @@ async fn without_its_record_a_change_is_refused_except_on_the_unix_socket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_keyspace_with_the_name_of_the_audit_log_is_closed() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     anonymous.run(&["keyspace", "create", AUDIT]);
     let admin = anonymous.add_admin();

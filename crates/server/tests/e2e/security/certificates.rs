@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::revocation::{end, watch};
 use super::{Ca, Cli};
 use crate::archive::{Stage, catalogued};
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Open, free_ports, retry};
 
 /// Stores with mutual TLS and an admin that has a token.
 struct Scene {
@@ -41,7 +41,7 @@ async fn put(channel: &Channel, keyspace: &str) -> Result<(), Status> {
 
 impl Scene {
     fn start(stores: usize, flags: &[&str]) -> Self {
-        Self::start_with(Cluster::new(stores, flags))
+        Self::start_with(Cluster::new_open(Open::OwnSecurity, stores, flags))
     }
 
     fn start_with(mut cluster: Cluster) -> Self {

@@ -15,7 +15,7 @@ use pontoon_proto::keyspace::v1::inspect_client::InspectClient;
 use serde_json::{Value, json};
 
 use super::{Ca, Cli};
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Open, free_ports, retry};
 use crate::console::ask;
 
 fn json(cli: &Cli, args: &[&str]) -> Value {
@@ -43,7 +43,7 @@ fn now_ms() -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_author_is_the_verified_client_through_any_store() {
     let ca = Ca::new("ours");
-    let mut cluster = Cluster::new(2, &["--tls-client-auth"]);
+    let mut cluster = Cluster::new_open(Open::OwnSecurity, 2, &["--tls-client-auth"]);
     cluster.extra_mut().extend(ca.flags("tls"));
     cluster.restart_all();
     let at = |i: usize, login: &Cli| Cli { token: login.token.clone(), ..ca.cli(&cluster.endpoint(i)) };
@@ -123,7 +123,8 @@ async fn the_author_is_the_verified_client_through_any_store() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_users_are_recorded_and_see_only_what_their_roles_may_read() {
     let port = free_ports(1)[0];
-    let cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
+    let cluster =
+        Cluster::start_open(Open::OwnSecurity, 1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
     let (cli, channel) = (Cli::at(&cluster.endpoint(0)), cluster.channel(0).await);
     let switch = async |on: bool| {
         cli.run(&["keyspace", "limit", "default", &format!("--record-authors={on}")]);

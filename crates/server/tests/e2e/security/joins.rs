@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::{Ca, Cli, start_with_tls, text};
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Open, free_ports, retry};
 
 const TENANT_A: &str = "pontoon://keyspace/tenant-a";
 
@@ -44,7 +44,7 @@ fn assert_needs_credential(reply: &JoinReply) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_an_admin_only_an_announced_store_joins() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     let admin = anonymous.add_admin();
     let peer_port = Endpoint::from_shared(format!("http://127.0.0.1:{}", cluster.stores[0].peer));
@@ -74,7 +74,7 @@ async fn with_an_admin_only_an_announced_store_joins() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_token_lets_one_store_in() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let bob = admin.login(&["operator", "add", "bob", "--role=admin"]);
     let expired = admin.login(&["store", "token", "--expires-in=2s"]);

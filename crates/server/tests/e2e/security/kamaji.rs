@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{Ca, Cli, text};
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 /// Kamaji's default for both the user and the key prefix of a tenant is the tenant's UID.
 const TENANT: &str = "6f1c3f0e-52b7-4c0b-9a55-0d1f6a1be001";
@@ -161,8 +161,11 @@ fn list() -> RangeRequest {
 #[tokio::test(flavor = "multi_thread")]
 async fn kamaji_sets_up_migrates_and_removes_a_tenant() {
     // Each keyspace has one replica, so one of the two stores forwards the calls together with the certificate's user.
-    let (clients, peers, mut cluster) =
-        (Ca::new("clients"), Ca::new("peers"), Cluster::new(2, &["--tls-client-auth"]));
+    let (clients, peers, mut cluster) = (
+        Ca::new("clients"),
+        Ca::new("peers"),
+        Cluster::new_open(Open::OwnSecurity, 2, &["--tls-client-auth"]),
+    );
     cluster.extra_mut().extend(clients.flags("tls").into_iter().chain(peers.flags("tls-peer")));
     cluster.restart_all();
     let admin = clients.cli(&cluster.endpoint(0)).add_admin();

@@ -28,7 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::{Ca, Cli, start_with_tls};
-use crate::cluster::{Cluster, PATIENCE, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::conformance::DynamicCodec;
 
 /// The part of its request that a call has sent before its credential is revoked or expires.
@@ -138,7 +138,7 @@ fn catch_up(cluster: &Cluster, admin: &Cli, i: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_sent_after_its_credential_ended_is_refused() {
     // The keyspace will have one replica, so one of the two stores has to forward its requests to the other.
-    let cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 2, &[]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     let channels = [cluster.channel(0).await, cluster.channel(1).await];
     let create = |name: &str| CreateKeyspaceRequest { name: name.into(), replicas: 1 };
@@ -208,7 +208,7 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_message_of_a_bulk_stream_is_authorized() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
     let operator = admin.login(&["operator", "add", "otto", "--role=operator"]);
     for name in ["first", "second"] {
@@ -229,7 +229,7 @@ async fn each_message_of_a_bulk_stream_is_authorized() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_on_revocation_removal_and_expiry() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let (anonymous, channel) = (Cli::at(&cluster.endpoint(0)), cluster.channel(0).await);
     anonymous.run(&["keyspace", "create", "tenant-a"]);
     let before_any_operator = watch(channel.clone(), &anonymous, "tenant-a").await;
@@ -289,7 +289,7 @@ async fn a_connection_ends_when_its_certificate_expires() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fast_path_refuses_a_message_for_a_keyspace_that_was_closed_meanwhile() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let (anonymous, channel) = (Cli::at(&cluster.endpoint(0)), cluster.channel(0).await);
     let admin = anonymous.add_admin();
     admin.run(&["keyspace", "create", "tenant-a"]);

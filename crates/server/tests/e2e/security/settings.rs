@@ -3,12 +3,12 @@
 use std::fs::File;
 
 use super::{Cli, text};
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Open, free_ports, retry};
 use crate::gateway::http::Connection;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_warns_about_keys_that_it_ignores() {
-    let mut cluster = Cluster::new(1, &[]);
+    let mut cluster = Cluster::new_open(Open::OwnSecurity, 1, &[]);
     let file = cluster.beside("pontoon.toml");
     std::fs::write(
         &file,
@@ -46,7 +46,7 @@ async fn serve_warns_about_keys_that_it_ignores() {
 
 #[test]
 fn a_token_that_cannot_be_printed_is_taken_back() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let into_full_disk = |cli: &Cli, args: &[&str]| {
         let full = File::options().write(true).open("/dev/full").expect("opens");
         let output = cli.command(args).stdout(full).output().expect("the binary runs");
@@ -64,7 +64,7 @@ fn a_token_that_cannot_be_printed_is_taken_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_reports_the_expiry_of_the_last_admin_token() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     let viewer = anonymous.login(&["operator", "add", "eve", "--role=viewer"]);
     anonymous.run(&["operator", "add", "ann", "--role=admin", "--expires-in=15s"]);
@@ -86,7 +86,8 @@ fn the_health_check_of_the_image_needs_no_login() {
     let check: Vec<String> =
         serde_json::from_str(&format!("[{}", check.expect("a health check"))).expect("JSON");
     let port = free_ports(1)[0];
-    let mut cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
+    let mut cluster =
+        Cluster::start_open(Open::OwnSecurity, 1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
     let anonymous = Cli::at(&cluster.endpoint(0));
     anonymous.add_admin();
     // Run the container image's health check command, with the test's timeout in place of the image's.
@@ -100,8 +101,11 @@ fn the_health_check_of_the_image_needs_no_login() {
 
 #[test]
 fn other_origins_and_host_names_are_refused() {
-    let cluster =
-        Cluster::start(1, &["--cors=https://ui.example", "--host-whitelist=127.0.0.1,*.db.example"]);
+    let cluster = Cluster::start_open(
+        Open::OwnSecurity,
+        1,
+        &["--cors=https://ui.example", "--host-whitelist=127.0.0.1,*.db.example"],
+    );
     let open = || Connection::open(cluster.stores[0].client);
     let put = |headers: &str| open().ask("POST", "/v3/kv/put", headers, r#"{"key":"aw==","value":"dg=="}"#);
     assert_eq!(put("Origin: https://other.example\r\n").status, 403);

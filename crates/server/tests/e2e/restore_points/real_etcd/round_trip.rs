@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::history::{KEYSPACE, Model, Server, TENANTS};
 use super::member::{Member, is_available};
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::restore_points::migration::AT_ONCE;
 use crate::restore_points::model::Random;
 use crate::restore_points::{Cli, text};
@@ -199,7 +199,7 @@ impl Drop for Run {
 }
 
 async fn round_trip(seed: u64) {
-    let (cluster, is_tenant) = (Cluster::start(1, &[]), seed.is_multiple_of(2));
+    let (cluster, is_tenant) = (Cluster::start_open(Open::LikeEtcd, 1, &[]), seed.is_multiple_of(2));
     let mut members = Member::cluster(&cluster.beside("source"), 3);
     members.iter_mut().for_each(Member::spawn);
     let mut run = Run { cluster, members, random: Random(seed), args: Vec::new(), command: None };
