@@ -58,13 +58,15 @@ fn scripts() -> Vec<PathBuf> {
     files
 }
 
-fn create_keyspace(store: &Cluster, name: &str) {
+/// Creates a keyspace, and waits until it has a leader, because a script may begin by asking for its status.
+async fn create_keyspace(store: &Cluster, name: &str) {
     let endpoint = format!("127.0.0.1:{}", store.stores[0].client);
     let created = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["--endpoints", &endpoint, "keyspace", "create", name])
+        .args(["--endpoints", &endpoint, "--timeout=60s", "keyspace", "create", name])
         .output()
         .expect("the binary runs");
     assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    store.catch_up(0, name).await;
 }
 
 /// Runs one script against the server on `port`. Returns the number of compared requests, and all mismatches.
@@ -121,13 +123,15 @@ async fn responses_match_etcd_without_the_fast_path() {
 }
 
 async fn answers_of_store(mode: Mode, flags: &[&str]) {
+    // With a long election timeout, a slow disk does not make the store give up a leadership during a script.
+    let flags = &[flags, &["--election-timeout=20s"]].concat();
     let store = matches!(mode, Mode::Check | Mode::Differences)
         .then(|| Cluster::start_open(Open::LikeEtcd, 1, flags));
     let (mut compared, mut wrong) = (0, Vec::new());
     for path in scripts() {
         let name = path.file_stem().expect("a name").to_string_lossy().replace('_', "-");
         let played = if let Some(store) = &store {
-            create_keyspace(store, &name);
+            create_keyspace(store, &name).await;
             play(&path, store.stores[0].client, Some(&name), mode).await
         } else {
             let etcd = Etcd::start().await;
