@@ -67,7 +67,10 @@ async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
     assert!(cluster.runs(failing));
     assert_eq!(cluster.pid(failing), process);
     let troubles = troubles(&cluster, failing);
-    assert!(troubles.contains("restarted itself") && troubles.contains("engine has failed"), "{troubles}");
+    // On a slow machine the store restarts several times before its files are back. The last cause is then that the engine
+    // failed to open.
+    let names_engine = troubles.contains("engine has failed") || troubles.contains("engine failed");
+    assert!(troubles.contains("restarted itself") && names_engine, "{troubles}");
 }
 
 /// Starts a cluster in which a forged put leaves a lasting difference: it needs no user, and no compaction removes it.
