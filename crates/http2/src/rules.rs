@@ -17,6 +17,16 @@ pub struct Rules {
     pub judges_pings: bool,
 }
 
+impl Rules {
+    /// Returns the settings for connections between the servers of a cluster: few streams, no limit on pings, and a
+    /// short keep-alive that detects a dead peer quickly.
+    #[must_use]
+    pub const fn for_peers() -> Self {
+        let (silence_max, pong_max) = (Duration::from_secs(10), Duration::from_secs(5));
+        Self { streams_max: 16, silence_max, pong_max, judges_pings: false }
+    }
+}
+
 impl Default for Rules {
     fn default() -> Self {
         Self {

@@ -9,6 +9,12 @@ use common::*;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::{Direction, Lane, WaitsFor};
 
+on_both_servers!(
+    all_senders_together_stay_within_the_receive_budget,
+    a_message_larger_than_the_budget_arrives,
+    a_new_stream_has_credits_of_its_own
+);
+
 const SENDERS: u64 = 8;
 const APPENDS: u64 = 100;
 const ENTRY_BYTES: usize = 16 << 10;
@@ -18,19 +24,19 @@ const BUDGET: u64 = 1 << 20;
 const CREDITS: u64 = BUDGET - BUDGET / 4;
 
 /// Starts a store whose received messages count as unprocessed until the test releases them.
-fn slow_store(message_bytes_max: usize) -> Store {
+fn slow_store(server: Server, message_bytes_max: usize) -> Store {
     let mut config = config(0xb);
     config.limits.receive_bytes_max = BUDGET;
     config.limits.message_bytes_max = message_bytes_max;
-    let store = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let store = Store::with(server, config);
     store.host.hold_permits.store(true, Ordering::Relaxed);
     store
 }
 
-fn sender(id: u64, to: &Store, message_bytes_max: usize) -> Store {
+fn sender(server: Server, id: u64, to: &Store, message_bytes_max: usize) -> Store {
     let mut config = config(id);
     config.limits.message_bytes_max = message_bytes_max;
-    let store = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let store = Store::with(server, config);
     store.knows(to);
     to.knows(&store);
     store
@@ -46,10 +52,9 @@ fn send(store: &Store, to: StoreId, from_index: u64, appends: u64) {
     store.transport.send_all(to, appends);
 }
 
-#[test]
-fn all_senders_together_stay_within_the_receive_budget() {
-    let slow = slow_store(16 << 20);
-    let senders: Vec<Store> = (1..=SENDERS).map(|id| sender(id, &slow, 16 << 20)).collect();
+fn all_senders_together_stay_within_the_receive_budget(server: Server) {
+    let slow = slow_store(server, 16 << 20);
+    let senders: Vec<Store> = (1..=SENDERS).map(|id| sender(server, id, &slow, 16 << 20)).collect();
     for sender in &senders {
         sender.wait_up(slow.id);
         slow.wait_up(sender.id);
@@ -101,10 +106,9 @@ fn all_senders_together_stay_within_the_receive_budget() {
 }
 
 /// Entries larger than any flow-control window arrive one at a time, and do not block small messages forever.
-#[test]
-fn a_message_larger_than_the_budget_arrives() {
-    let slow = slow_store(4 << 20);
-    let (large, small) = (sender(1, &slow, 4 << 20), sender(2, &slow, 4 << 20));
+fn a_message_larger_than_the_budget_arrives(server: Server) {
+    let slow = slow_store(server, 4 << 20);
+    let (large, small) = (sender(server, 1, &slow, 4 << 20), sender(server, 2, &slow, 4 << 20));
     for sender in [&large, &small] {
         sender.wait_up(slow.id);
         slow.wait_up(sender.id);
@@ -126,11 +130,10 @@ fn a_message_larger_than_the_budget_arrives() {
 
 /// A new stream gets its own flow-control credit. Bytes received on the previous stream still count against
 /// the receive budget until they are processed.
-#[test]
-fn a_new_stream_has_credits_of_its_own() {
-    let slow = slow_store(16 << 20);
+fn a_new_stream_has_credits_of_its_own(server: Server) {
+    let slow = slow_store(server, 16 << 20);
     let proxy = Proxy::to(slow.address);
-    let sender = sender(1, &slow, 16 << 20);
+    let sender = sender(server, 1, &slow, 16 << 20);
     sender.transport.set_peer(slow.id, proxy.address.to_string());
     sender.wait_up(slow.id);
     slow.wait_up(sender.id);

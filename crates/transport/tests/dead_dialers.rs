@@ -7,7 +7,7 @@ use crate::common;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common::{CLUSTER, Proxy, ProxyFault, Store, TIMEOUT, eventually};
+use common::{CLUSTER, Proxy, ProxyFault, Server, Store, TIMEOUT, eventually};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::StoreId;
@@ -15,6 +15,12 @@ use pontoon_transport::{Direction, Lane, LinkStatus};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+
+on_both_servers!(
+    a_dialer_that_stalls_mid_message_is_disconnected,
+    replies_to_a_dialer_that_never_reads_are_bounded,
+    streams_without_a_handshake_are_limited_and_time_out
+);
 
 const DIALER: u64 = 0xa;
 
@@ -28,8 +34,8 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// Starts a store that accepts the test's client as a peer, but cannot connect back to it.
-fn store() -> Store {
-    let store = Store::start(0xb);
+fn store(server: Server) -> Store {
+    let store = Store::start(server, 0xb);
     store.transport.set_peer(StoreId(DIALER), "127.0.0.1:1");
     store
 }
@@ -63,8 +69,8 @@ async fn greet(
 }
 
 /// Runs a dialer that stops in the middle of a large message without closing its stream.
-fn falls_silent(fault: ProxyFault) {
-    let b = store();
+fn falls_silent(server: Server, fault: ProxyFault) {
+    let b = store(server);
     let proxy = Proxy::to(b.address);
     runtime().block_on(async {
         let (frames, _replies, _) = greet(&mut client(proxy.address).await).await;
@@ -90,23 +96,21 @@ fn falls_silent(fault: ProxyFault) {
     });
 }
 
-#[test]
-fn a_dialer_that_stalls_mid_message_is_disconnected() {
+fn a_dialer_that_stalls_mid_message_is_disconnected(server: Server) {
     std::thread::scope(|scope| {
         for fault in
             [ProxyFault::BlackHole, ProxyFault::DropRequests, ProxyFault::NeverReads, ProxyFault::Trickle]
         {
-            scope.spawn(move || falls_silent(fault));
+            scope.spawn(move || falls_silent(server, fault));
         }
     });
 }
 
 /// If a peer does not read its replies, the store keeps reading from it, merges the pending replies into one,
 /// and delivers the latest once the peer reads.
-#[test]
-fn replies_to_a_dialer_that_never_reads_are_bounded() {
+fn replies_to_a_dialer_that_never_reads_are_bounded(server: Server) {
     const PINGS: u64 = 30_000;
-    let b = store();
+    let b = store(server);
     runtime().block_on(async {
         let (frames, mut replies, _) = greet(&mut client(b.address).await).await;
         for ping in 1..=PINGS {
@@ -130,9 +134,8 @@ fn replies_to_a_dialer_that_never_reads_are_bounded() {
 }
 
 /// Streams that send no handshake are limited in number and time out, after which a known peer can connect.
-#[test]
-fn streams_without_a_handshake_are_limited_and_time_out() {
-    let b = store();
+fn streams_without_a_handshake_are_limited_and_time_out(server: Server) {
+    let b = store(server);
     runtime().block_on(async {
         let until = std::time::Instant::now() + TIMEOUT;
         let mut silent = Vec::new();

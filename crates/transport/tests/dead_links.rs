@@ -7,9 +7,11 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Proxy, ProxyFault, Store, append, eventually, heartbeat, proposal};
+use common::{Proxy, ProxyFault, Server, Store, append, eventually, heartbeat, proposal};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::{Direction, Lane, LinkErrorKind, LinkStatus};
+
+on_both_servers!(accepts_and_never_reads, a_partition_of_the_reply_direction_is_detected);
 
 /// The queue limit in these tests, for queued and in-flight bytes together.
 const QUEUE_BYTES: usize = 1 << 20;
@@ -37,10 +39,10 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Self {
-        let b = Store::start(0xb);
+    fn new(server: Server) -> Self {
+        let b = Store::start(server, 0xb);
         let proxy = Proxy::to(b.address);
-        let a = Store::start(0xa);
+        let a = Store::start(server, 0xa);
         // Give store `b` an unreachable address for `a`, so that `a` can detect the failure only by its own
         // keep-alive probes.
         b.transport.set_peer(a.id, "127.0.0.1:1");
@@ -130,8 +132,8 @@ impl Fixture {
     }
 }
 
-fn fault(what: &str, fault: ProxyFault) {
-    let mut fixture = Fixture::new();
+fn fault(server: Server, what: &str, fault: ProxyFault) {
+    let mut fixture = Fixture::new(server);
     let found = fixture.find(|fixture| fixture.proxy.set(fault));
     fixture.assert_found(what, &found);
     // The peer process is still alive, so the probe timeout remains the last error. With a dead peer, the
@@ -143,34 +145,32 @@ fn fault(what: &str, fault: ProxyFault) {
     fixture.assert_recovers();
 }
 
-#[test]
-fn accepts_and_never_reads() {
-    fault("accepts and never reads", ProxyFault::NeverReads);
+fn accepts_and_never_reads(server: Server) {
+    fault(server, "accepts and never reads", ProxyFault::NeverReads);
 }
 
-#[test]
-fn a_partition_of_the_reply_direction_is_detected() {
-    fault("replies are dropped", ProxyFault::DropReplies);
+fn a_partition_of_the_reply_direction_is_detected(server: Server) {
+    fault(server, "replies are dropped", ProxyFault::DropReplies);
 }
 
 #[test]
 fn a_partition_of_the_send_direction_is_detected() {
-    fault("requests are dropped", ProxyFault::DropRequests);
+    fault(Server::Tonic, "requests are dropped", ProxyFault::DropRequests);
 }
 
 #[test]
 fn trickles_a_byte_a_second() {
-    fault("trickles a byte a second", ProxyFault::Trickle);
+    fault(Server::Tonic, "trickles a byte a second", ProxyFault::Trickle);
 }
 
 #[test]
 fn a_black_hole_is_detected() {
-    fault("takes everything, passes nothing on", ProxyFault::BlackHole);
+    fault(Server::Tonic, "takes everything, passes nothing on", ProxyFault::BlackHole);
 }
 
 #[test]
 fn a_proxy_keeps_the_connection_open_after_the_peer_died() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new(Server::Tonic);
     let found = fixture.find(|fixture| {
         fixture.proxy.set(ProxyFault::KeepsOpen);
         fixture.b.take().unwrap().kill();
@@ -182,7 +182,7 @@ fn a_proxy_keeps_the_connection_open_after_the_peer_died() {
 /// timeout.
 #[test]
 fn a_changed_election_timer_changes_the_bound() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::new(Server::Tonic);
     fixture.a.transport.set_election_timer(1000);
     let found = fixture.find(|fixture| fixture.proxy.set(ProxyFault::BlackHole));
     for found in &found {

@@ -9,6 +9,8 @@ use common::*;
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::{Direction, Lane};
 
+on_both_servers!(a_flapping_link_costs_the_others_nothing);
+
 /// Number of groups that send to each peer.
 const GROUPS: u64 = 50;
 const RESET_EVERY: Duration = Duration::from_millis(200);
@@ -19,9 +21,8 @@ fn length() -> Duration {
     Duration::from_secs(seconds.unwrap_or(4))
 }
 
-#[test]
-fn a_flapping_link_costs_the_others_nothing() {
-    let (a, b, c) = (Store::start(0xa), Store::start(0xb), Store::start(0xc));
+fn a_flapping_link_costs_the_others_nothing(server: Server) {
+    let (a, b, c) = (Store::start(server, 0xa), Store::start(server, 0xb), Store::start(server, 0xc));
     let (there, back) = (Proxy::to(b.address), Proxy::to(a.address));
     a.transport.set_peer(b.id, there.address.to_string());
     b.transport.set_peer(a.id, back.address.to_string());

@@ -4,13 +4,22 @@ use crate::common;
 
 use std::time::Duration;
 
-use common::{CLUSTER, Store, config, eventually, heartbeat, pair};
+use common::{CLUSTER, Server, Store, config, eventually, heartbeat, pair};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::{Direction, Lane, TransportConfig};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+
+on_both_servers!(
+    a_wrong_hello_is_refused_with_its_reason,
+    the_dialer_learns_why_it_is_refused,
+    bad_frames_are_refused_and_the_stream_survives_some,
+    a_peer_without_credits_is_held_to_the_budget,
+    a_newer_stream_replaces_the_older_one,
+    shutdown_ends_the_streams_of_both_sides
+);
 
 fn hello(from: u64, to: u64) -> pb::Hello {
     pb::Hello {
@@ -56,9 +65,8 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
-#[test]
-fn a_wrong_hello_is_refused_with_its_reason() {
-    let b = Store::start(0xb);
+fn a_wrong_hello_is_refused_with_its_reason(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
         let good = hello(0xa, 0xb);
@@ -90,18 +98,17 @@ fn a_wrong_hello_is_refused_with_its_reason() {
     assert!(b.host.with(|log| log.received.is_empty()));
 }
 
-#[test]
-fn the_dialer_learns_why_it_is_refused() {
-    let b = Store::start(0xb);
+fn the_dialer_learns_why_it_is_refused(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     // The dialling store belongs to another cluster.
     let config = TransportConfig { cluster: 99, ..config(0xa) };
-    let a = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let a = Store::with(server, config);
     a.knows(&b);
     let error = |a: &Store, to| a.link(to, Lane::Control, Direction::Outbound).unwrap().last_error;
     eventually("wrong cluster", || error(&a, b.id).is_some_and(|e| e.contains("(cluster)")));
     // The dialled address belongs to a different store than expected.
-    let c = Store::start(0xc);
+    let c = Store::start(server, 0xc);
     let meant = StoreId(0xd);
     c.transport.set_peer(meant, b.address.to_string());
     eventually("wrong destination", || error(&c, meant).is_some_and(|e| e.contains("(destination)")));
@@ -110,9 +117,8 @@ fn the_dialer_learns_why_it_is_refused() {
     assert!(c.host.with(|log| log.up.is_empty()));
 }
 
-#[test]
-fn bad_frames_are_refused_and_the_stream_survives_some() {
-    let b = Store::start(0xb);
+fn bad_frames_are_refused_and_the_stream_survives_some(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
         let (mut raw, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
@@ -179,11 +185,10 @@ fn bad_frames_are_refused_and_the_stream_survives_some() {
 
 /// A peer without credit-based flow control, such as an older version, is kept within the receive budget by
 /// dropping its appends.
-#[test]
-fn a_peer_without_credits_is_held_to_the_budget() {
+fn a_peer_without_credits_is_held_to_the_budget(server: Server) {
     let mut config = config(0xb);
     config.limits.receive_bytes_max = 1 << 20;
-    let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let b = Store::with(server, config);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     b.host.hold_permits.store(true, std::sync::atomic::Ordering::Relaxed);
     runtime().block_on(async {
@@ -209,9 +214,8 @@ fn a_peer_without_credits_is_held_to_the_budget() {
     });
 }
 
-#[test]
-fn a_newer_stream_replaces_the_older_one() {
-    let (a, b) = pair();
+fn a_newer_stream_replaces_the_older_one(server: Server) {
+    let (a, b) = pair(server);
     runtime().block_on(async {
         let (mut first, _) = RawStream::greet(&b, hello(0xa, 0xb)).await;
         let (_second, ack) = RawStream::greet(&b, hello(0xa, 0xb)).await;
@@ -228,9 +232,8 @@ fn a_newer_stream_replaces_the_older_one() {
     });
 }
 
-#[test]
-fn shutdown_ends_the_streams_of_both_sides() {
-    let (a, b) = pair();
+fn shutdown_ends_the_streams_of_both_sides(server: Server) {
+    let (a, b) = pair(server);
     b.transport.shutdown();
     a.host.wait("down", |log| !log.down.is_empty());
     eventually("no inbound stream", || b.transport.links().iter().all(|l| !l.connected));

@@ -7,7 +7,7 @@ use std::alloc::System;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Store, TIMEOUT, append, heartbeat, pair, proposal};
+use common::{Server, Store, TIMEOUT, append, heartbeat, pair, proposal};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::{Direction, Lane};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
@@ -70,7 +70,14 @@ fn burst(from: &Store, to: &Store, rounds: u64) {
 
 #[test]
 fn an_idle_link_frees_its_buffers() {
-    let (a, b) = pair();
+    // One after the other, because the allocator counts the whole process.
+    for server in [Server::Tonic, Server::Pontoon] {
+        assert_buffers_are_freed(server);
+    }
+}
+
+fn assert_buffers_are_freed(server: Server) {
+    let (a, b) = pair(server);
     for store in [&a, &b] {
         store.host.count_only.store(true, Ordering::Relaxed);
         for group in 1..=GROUPS {

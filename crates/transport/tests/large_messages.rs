@@ -18,6 +18,14 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+on_both_servers!(
+    a_large_entry_stays_in_order_within_its_group,
+    large_messages_of_many_groups_all_arrive,
+    a_stream_that_breaks_mid_message_is_reported,
+    invalid_fragments_close_the_stream,
+    a_hot_group_does_not_hold_up_others
+);
+
 const LARGE: usize = 8 << 20;
 
 fn is_large(message: &Message) -> bool {
@@ -25,9 +33,8 @@ fn is_large(message: &Message) -> bool {
 }
 
 /// A large entry arrives before the later messages of its own group.
-#[test]
-fn a_large_entry_stays_in_order_within_its_group() {
-    let (a, b) = pair();
+fn a_large_entry_stays_in_order_within_its_group(server: Server) {
+    let (a, b) = pair(server);
     a.host.set_entries(GroupId(1), 2, LARGE);
     a.host.set_entries(GroupId(2), 200, 1000);
     let large = [(GroupId(1), append(a.id, b.id, 0, 1))];
@@ -60,9 +67,8 @@ fn a_large_entry_stays_in_order_within_its_group() {
 }
 
 /// Large entries of many groups all arrive, as do large proposals.
-#[test]
-fn large_messages_of_many_groups_all_arrive() {
-    let (a, b) = pair();
+fn large_messages_of_many_groups_all_arrive(server: Server) {
+    let (a, b) = pair(server);
     for group in 1..=20 {
         a.host.set_entries(GroupId(group), 3, 3 << 20);
     }
@@ -92,11 +98,10 @@ fn large_messages_of_many_groups_all_arrive() {
 
 /// If a stream breaks during large messages, their groups are notified, a proposal is reported as not sent, and the
 /// receiver frees the partial data.
-#[test]
-fn a_stream_that_breaks_mid_message_is_reported() {
-    let b = Store::start(0xb);
+fn a_stream_that_breaks_mid_message_is_reported(server: Server) {
+    let b = Store::start(server, 0xb);
     let proxy = Proxy::to(b.address);
-    let a = Store::start(0xa);
+    let a = Store::start(server, 0xa);
     a.transport.set_peer(b.id, proxy.address.to_string());
     b.knows(&a);
     a.wait_up(b.id);
@@ -192,8 +197,8 @@ fn a_store_without_fragment_support_gets_unfragmented_messages() {
         let address = listener.local_addr().unwrap();
         let elder = OldPeer { features, frames: Arc::clone(&frames) };
         let service = PeerServer::new(elder).max_decoding_message_size(64 << 20);
-        runtime.spawn(server_builder().add_service(service).serve_with_incoming(incoming(listener)));
-        let a = Store::start(0xa);
+        runtime.spawn(Server::Tonic_builder().add_service(service).serve_with_incoming(incoming(listener)));
+        let a = Store::start(Server::Tonic, 0xa);
         let to = StoreId(0xb);
         a.transport.set_peer(to, address.to_string());
         a.wait_up(to);
@@ -216,11 +221,10 @@ fn a_store_without_fragment_support_gets_unfragmented_messages() {
 }
 
 /// Invalid fragments close the stream and free its other partial messages.
-#[test]
-fn invalid_fragments_close_the_stream() {
+fn invalid_fragments_close_the_stream(server: Server) {
     let mut config = config(0xb);
     config.limits.receive_bytes_max = 4 << 20;
-    let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let b = Store::with(server, config);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let piece = |message, offset: u64, total, bytes: usize| pb::Piece {
         message,
@@ -273,14 +277,13 @@ fn invalid_fragments_close_the_stream() {
 
 /// A group that saturates a slow receiver is throttled by flow control. Other groups wait only for its share
 /// of one round-robin round, not for its whole backlog, and nothing is dropped.
-#[test]
-fn a_hot_group_does_not_hold_up_others() {
+fn a_hot_group_does_not_hold_up_others(server: Server) {
     const HOT: u64 = 400;
     let mut slow = config(0xb);
     slow.limits.receive_bytes_max = 1 << 20;
-    let b = Store::with(slow, "127.0.0.1:0".parse().unwrap());
+    let b = Store::with(server, slow);
     b.host.hold_permits.store(true, Ordering::Relaxed);
-    let (a, b) = linked(Store::start(0xa), b);
+    let (a, b) = linked(Store::start(server, 0xa), b);
     a.host.set_entries(GroupId(1), HOT, 16 << 10);
     a.transport.send_all(b.id, (0..HOT).map(|n| (GroupId(1), append(a.id, b.id, n, n + 1))));
     let waits = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap();

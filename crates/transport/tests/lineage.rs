@@ -6,13 +6,28 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{CLUSTER, Store, eventually, heartbeat, linked};
+use common::{CLUSTER, Server, Store, eventually, heartbeat, linked};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::{Direction, Lane, PeerRejected};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+
+on_both_servers!(
+    the_handshake_exchanges_directory_ids_and_log_positions,
+    a_process_that_fails_admit_is_disconnected_at_its_first_message,
+    nothing_of_a_refused_process_is_delivered,
+    a_snapshot_of_a_refused_process_is_not_taken,
+    a_permanently_rejected_store_closes_all_its_links,
+    only_the_addressed_store_can_reject_permanently,
+    a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive,
+    a_duplicate_with_a_wrong_directory_is_rejected_immediately,
+    a_restarted_process_is_accepted_once_the_old_one_is_gone,
+    an_unresponsive_process_is_replaced_after_a_timeout,
+    an_attempt_that_comes_late_does_not_replace_a_newer_stream,
+    processes_without_a_directory_id_replace_each_other
+);
 
 const GROUP: GroupId = GroupId(1);
 
@@ -64,13 +79,12 @@ fn refuse(at: &Store, whom: StoreId, final_: bool) {
     at.host.rejected.lock().unwrap().insert(whom, rejected);
 }
 
-fn identified_pair() -> (Store, Store) {
-    linked(Store::identified(0xa), Store::identified(0xb))
+fn identified_pair(server: Server) -> (Store, Store) {
+    linked(Store::identified(server, 0xa), Store::identified(server, 0xb))
 }
 
-#[test]
-fn the_handshake_exchanges_directory_ids_and_log_positions() {
-    let (a, b) = identified_pair();
+fn the_handshake_exchanges_directory_ids_and_log_positions(server: Server) {
+    let (a, b) = identified_pair(server);
     for (here, there) in [(&a, &b), (&b, &a)] {
         here.host.with(|log| {
             // The peer identifies its data directory four times: in its two handshakes (control and log
@@ -100,9 +114,8 @@ fn the_handshake_exchanges_directory_ids_and_log_positions() {
     });
 }
 
-#[test]
-fn a_process_that_fails_admit_is_disconnected_at_its_first_message() {
-    let (a, b) = identified_pair();
+fn a_process_that_fails_admit_is_disconnected_at_its_first_message(server: Server) {
+    let (a, b) = identified_pair(server);
     let refusal = PeerRejected { final_: false, reason: "not now".to_owned() };
     b.host.not_admitted.lock().unwrap().insert(a.id, refusal);
     a.host.durable.store(55, Ordering::Relaxed);
@@ -120,9 +133,8 @@ fn a_process_that_fails_admit_is_disconnected_at_its_first_message() {
     });
 }
 
-#[test]
-fn nothing_of_a_refused_process_is_delivered() {
-    let b = Store::identified(0xb);
+fn nothing_of_a_refused_process_is_delivered(server: Server) {
+    let b = Store::identified(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
         for lane in [pb::LaneKind::Control, pb::LaneKind::Log] {
@@ -143,9 +155,8 @@ fn nothing_of_a_refused_process_is_delivered() {
     });
 }
 
-#[test]
-fn a_snapshot_of_a_refused_process_is_not_taken() {
-    let (a, b) = identified_pair();
+fn a_snapshot_of_a_refused_process_is_not_taken(server: Server) {
+    let (a, b) = identified_pair(server);
     refuse(&b, a.id, false);
     let image = common::FakeSnapshot { left: 3, piece: vec![1; 100].into(), pause: Duration::ZERO };
     a.transport.send_snapshot(b.id, GROUP, common::install_snapshot(a.id, b.id), Box::new(image));
@@ -153,16 +164,15 @@ fn a_snapshot_of_a_refused_process_is_not_taken() {
     assert!(b.host.with(|log| log.images.is_empty() && log.sinks_dropped == 0));
 }
 
-#[test]
-fn a_permanently_rejected_store_closes_all_its_links() {
-    let (a, b) = identified_pair();
-    let c = Store::identified(0xc);
+fn a_permanently_rejected_store_closes_all_its_links(server: Server) {
+    let (a, b) = identified_pair(server);
+    let c = Store::identified(server, 0xc);
     a.knows(&c);
     c.knows(&a);
     a.wait_up(c.id);
     c.wait_up(a.id);
     // After a temporary rejection, the dialer keeps retrying.
-    let d = Store::identified(0xd);
+    let d = Store::identified(server, 0xd);
     refuse(&d, a.id, false);
     d.transport.set_peer(a.id, "127.0.0.1:1");
     a.knows(&d);
@@ -173,7 +183,7 @@ fn a_permanently_rejected_store_closes_all_its_links() {
     d.host.rejected.lock().unwrap().clear();
     a.wait_up(d.id);
     // A permanent rejection shuts down the dialling store's transport at its next handshake.
-    let e = Store::identified(0xe);
+    let e = Store::identified(server, 0xe);
     refuse(&e, a.id, true);
     e.transport.set_peer(a.id, "127.0.0.1:1");
     a.knows(&e);
@@ -194,12 +204,11 @@ fn a_permanently_rejected_store_closes_all_its_links() {
     });
 }
 
-#[test]
-fn only_the_addressed_store_can_reject_permanently() {
-    let b = Store::identified(0xb);
+fn only_the_addressed_store_can_reject_permanently(server: Server) {
+    let b = Store::identified(server, 0xb);
     refuse(&b, StoreId(0xa), true);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
-    let a = Store::identified(0xa);
+    let a = Store::identified(server, 0xa);
     // A handshake addressed to another store is rejected before its data directory is checked.
     a.transport.set_peer(StoreId(0xc), b.address.to_string());
     eventually("attempts", || {
@@ -210,7 +219,7 @@ fn only_the_addressed_store_can_reject_permanently() {
 
 #[test]
 fn the_dialer_sends_nothing_to_a_peer_that_it_rejects() {
-    let (a, b) = (Store::identified(0xa), Store::identified(0xb));
+    let (a, b) = (Store::identified(Server::Tonic, 0xa), Store::identified(Server::Tonic, 0xb));
     refuse(&a, b.id, true);
     b.transport.set_peer(a.id, "127.0.0.1:1");
     a.knows(&b);
@@ -223,9 +232,8 @@ fn the_dialer_sends_nothing_to_a_peer_that_it_rejects() {
     assert!(a.host.with(|log| log.up.is_empty() && log.fenced.is_empty()));
 }
 
-#[test]
-fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive() {
-    let (a, b) = identified_pair();
+fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive(server: Server) {
+    let (a, b) = identified_pair(server);
     let first = || b.link(a.id, Lane::Control, Direction::Inbound).unwrap();
     let hellos = first().attempts;
     runtime().block_on(async {
@@ -252,9 +260,8 @@ fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive() {
     });
 }
 
-#[test]
-fn a_duplicate_with_a_wrong_directory_is_rejected_immediately() {
-    let (a, b) = identified_pair();
+fn a_duplicate_with_a_wrong_directory_is_rejected_immediately(server: Server) {
+    let (a, b) = identified_pair(server);
     for (final_, refusal) in [(false, pb::Refusal::Duplicate), (true, pb::Refusal::Fenced)] {
         refuse(&b, a.id, final_);
         runtime().block_on(async {
@@ -266,9 +273,8 @@ fn a_duplicate_with_a_wrong_directory_is_rejected_immediately() {
     assert!(b.link(a.id, Lane::Control, Direction::Inbound).unwrap().connected);
 }
 
-#[test]
-fn a_restarted_process_is_accepted_once_the_old_one_is_gone() {
-    let (a, b) = identified_pair();
+fn a_restarted_process_is_accepted_once_the_old_one_is_gone(server: Server) {
+    let (a, b) = identified_pair(server);
     // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
     b.transport.set_election_timer(600_000);
     a.kill();
@@ -288,9 +294,8 @@ fn a_restarted_process_is_accepted_once_the_old_one_is_gone() {
     });
 }
 
-#[test]
-fn an_unresponsive_process_is_replaced_after_a_timeout() {
-    let b = Store::identified(0xb);
+fn an_unresponsive_process_is_replaced_after_a_timeout(server: Server) {
+    let b = Store::identified(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
         // The first process keeps its connections open but sends nothing more.
@@ -319,9 +324,8 @@ fn an_unresponsive_process_is_replaced_after_a_timeout() {
 
 /// A store that resumes after a pause finds abandoned connection attempts in its accept queue. They must not
 /// replace the live stream.
-#[test]
-fn an_attempt_that_comes_late_does_not_replace_a_newer_stream() {
-    let b = Store::start(0xb);
+fn an_attempt_that_comes_late_does_not_replace_a_newer_stream(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let attempt = |attempt| pb::Hello { attempt, ..hello(1, pb::LaneKind::Log) };
     runtime().block_on(async {
@@ -340,9 +344,8 @@ fn an_attempt_that_comes_late_does_not_replace_a_newer_stream() {
     });
 }
 
-#[test]
-fn processes_without_a_directory_id_replace_each_other() {
-    let b = Store::start(0xb);
+fn processes_without_a_directory_id_replace_each_other(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let silent = |incarnation| pb::Hello { lineage: None, ..hello(incarnation, pb::LaneKind::Control) };
     runtime().block_on(async {

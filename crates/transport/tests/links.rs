@@ -5,13 +5,31 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Proxy, ProxyFault, Store, TIMEOUT, append, entries_of, eventually, heartbeat, pair, proposal};
+use common::{
+    Proxy, ProxyFault, Server, Store, TIMEOUT, append, entries_of, eventually, heartbeat, pair, proposal,
+};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_transport::{Direction, Lane, NotQueued, ProposalOutcome, ProposalReply, QueueFull, StateWanted};
 
-#[test]
-fn messages_arrive_in_order_on_their_lanes() {
-    let (a, b) = pair();
+on_both_servers!(
+    messages_arrive_in_order_on_their_lanes,
+    disk_stalls_are_reported_to_peers,
+    the_leader_count_is_reported_to_peers,
+    a_snapshot_request_is_delivered_without_other_traffic,
+    waiting_messages_share_frames,
+    a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled,
+    forwarded_proposals_get_replies,
+    a_killed_store_is_noticed_at_once_and_found_again,
+    an_idle_link_stays_up_and_follows_the_election_timer,
+    a_full_log_lane_does_not_delay_the_control_lane,
+    over_the_receive_budget_entries_wait_and_control_goes_on,
+    over_the_receive_budget_relayed_commands_are_refused,
+    a_removed_peer_is_refused,
+    a_peer_that_moved_is_followed
+);
+
+fn messages_arrive_in_order_on_their_lanes(server: Server) {
+    let (a, b) = pair(server);
     for group in 1..=4 {
         a.host.set_entries(GroupId(group), 100, 300);
     }
@@ -42,9 +60,8 @@ fn messages_arrive_in_order_on_their_lanes() {
 }
 
 /// A store with a stalled disk still responds, so it must tell its peers not to rely on it.
-#[test]
-fn disk_stalls_are_reported_to_peers() {
-    let (a, b) = pair();
+fn disk_stalls_are_reported_to_peers(server: Server) {
+    let (a, b) = pair(server);
     let says = |millis| {
         a.host.disk_waits_ms.store(millis, Ordering::Relaxed);
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
@@ -57,9 +74,8 @@ fn disk_stalls_are_reported_to_peers() {
     eventually("and that it is over", || heard() == Some(0));
 }
 
-#[test]
-fn the_leader_count_is_reported_to_peers() {
-    let (a, b) = pair();
+fn the_leader_count_is_reported_to_peers(server: Server) {
+    let (a, b) = pair(server);
     for groups in [7, 0] {
         a.host.leads.store(groups, Ordering::Relaxed);
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
@@ -70,9 +86,8 @@ fn the_leader_count_is_reported_to_peers() {
 }
 
 /// A snapshot request must be delivered without a preceding Raft message, because an idle group sends none.
-#[test]
-fn a_snapshot_request_is_delivered_without_other_traffic() {
-    let (a, b) = pair();
+fn a_snapshot_request_is_delivered_without_other_traffic(server: Server) {
+    let (a, b) = pair(server);
     let replica = |store| ReplicaId { store, number: 1 };
     let (group, at_least) = (GroupId(1), LogIndex(0));
     let wanted = StateWanted { group, from: replica(a.id), to: replica(b.id), at_least };
@@ -83,18 +98,16 @@ fn a_snapshot_request_is_delivered_without_other_traffic() {
     b.host.with(|log| assert!(log.received.is_empty() && !log.admitted.is_empty()));
 }
 
-#[test]
-fn waiting_messages_share_frames() {
-    let (a, b) = pair();
+fn waiting_messages_share_frames(server: Server) {
+    let (a, b) = pair(server);
     a.transport.send_all(b.id, (0..5000).map(|i| (GroupId(i), heartbeat(a.id, b.id, i + 1))));
     b.host.wait("all", |log| log.received.len() == 5000);
     let batches = b.host.with(|log| log.batches.len());
     assert!(batches < 50, "5000 messages took {batches} frames");
 }
 
-#[test]
-fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled() {
-    let (a, b) = pair();
+fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled(server: Server) {
+    let (a, b) = pair(server);
     a.host.set_entries(GroupId(1), 3000, 1000);
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 3000));
     // The transport cancels the next two appends: the first ends beyond the log, and the second is for an
@@ -122,9 +135,8 @@ fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled() {
     assert!(a.host.with(|log| log.unreachable.is_empty()));
 }
 
-#[test]
-fn forwarded_proposals_get_replies() {
-    let (a, b) = pair();
+fn forwarded_proposals_get_replies(server: Server) {
+    let (a, b) = pair(server);
     a.transport.send_proposal(b.id, proposal(3, 77, 500)).unwrap();
     b.host.wait("the proposal", |log| log.proposals.len() == 1);
     assert_eq!(b.host.with(|log| log.proposals[0].clone()), (a.id, proposal(3, 77, 500)));
@@ -160,9 +172,8 @@ fn forwarded_proposals_get_replies() {
     );
 }
 
-#[test]
-fn a_killed_store_is_noticed_at_once_and_found_again() {
-    let (a, b) = pair();
+fn a_killed_store_is_noticed_at_once_and_found_again(server: Server) {
+    let (a, b) = pair(server);
     let (id, address) = (b.id, b.address);
     // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
     a.transport.set_election_timer(600_000);
@@ -179,7 +190,7 @@ fn a_killed_store_is_noticed_at_once_and_found_again() {
     // Between connection attempts the send queue is closed, so forwarding a proposal fails.
     eventually("a refusal", || a.transport.send_proposal(id, proposal(1, 1, 10)).is_err());
 
-    let b = Store::with(common::config(id.0), address);
+    let b = Store::at(server, common::config(id.0), address);
     b.knows(&a);
     let back = Instant::now();
     a.wait_up(id);
@@ -193,7 +204,7 @@ fn a_killed_store_is_noticed_at_once_and_found_again() {
 
 #[test]
 fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
-    let (a, mut b) = pair();
+    let (a, mut b) = pair(Server::Tonic);
     let (id, address) = (b.id, b.address);
     // Allow five attempts: on a busy machine, even an immediate reconnection may take longer than the
     // back-off that it should skip.
@@ -203,7 +214,7 @@ fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
         eventually("back-off", || {
             a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff >= Duration::from_secs(2)
         });
-        b = Store::with(common::config(id.0), address);
+        b = Store::at(Server::Tonic, common::config(id.0), address);
         b.knows(&a);
         let back = Instant::now();
         a.wait_up(id);
@@ -216,9 +227,9 @@ fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
 
 #[test]
 fn messages_queued_on_a_broken_stream_are_reported_once() {
-    let b = Store::start(0xb);
+    let b = Store::start(Server::Tonic, 0xb);
     let proxy = Proxy::to(b.address);
-    let a = Store::start(0xa);
+    let a = Store::start(Server::Tonic, 0xa);
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
@@ -275,9 +286,8 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     assert!(link().last_error.is_some());
 }
 
-#[test]
-fn an_idle_link_stays_up_and_follows_the_election_timer() {
-    let (a, b) = pair();
+fn an_idle_link_stays_up_and_follows_the_election_timer(server: Server) {
+    let (a, b) = pair(server);
     a.transport.set_election_timer(500);
     std::thread::sleep(Duration::from_millis(3500));
     for link in a.transport.links().iter().chain(&b.transport.links()) {
@@ -285,9 +295,8 @@ fn an_idle_link_stays_up_and_follows_the_election_timer() {
     }
 }
 
-#[test]
-fn a_full_log_lane_does_not_delay_the_control_lane() {
-    let (a, b) = pair();
+fn a_full_log_lane_does_not_delay_the_control_lane(server: Server) {
+    let (a, b) = pair(server);
     a.host.set_entries(GroupId(1), 200, 1000);
     b.host.count_only.store(false, Ordering::Relaxed);
     let bytes = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap().bytes;
@@ -325,11 +334,11 @@ fn a_full_log_lane_does_not_delay_the_control_lane() {
 }
 
 /// Returns two connected stores. The second has a receive budget of 1 MiB and processes nothing.
-fn pair_with_a_small_budget() -> (Store, Store) {
-    let a = Store::start(0xa);
+fn pair_with_a_small_budget(server: Server) -> (Store, Store) {
+    let a = Store::start(server, 0xa);
     let mut config = common::config(0xb);
     config.limits.receive_bytes_max = 1 << 20;
-    let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let b = Store::with(server, config);
     a.knows(&b);
     b.knows(&a);
     a.wait_up(b.id);
@@ -337,9 +346,8 @@ fn pair_with_a_small_budget() -> (Store, Store) {
     (a, b)
 }
 
-#[test]
-fn over_the_receive_budget_entries_wait_and_control_goes_on() {
-    let (a, b) = pair_with_a_small_budget();
+fn over_the_receive_budget_entries_wait_and_control_goes_on(server: Server) {
+    let (a, b) = pair_with_a_small_budget(server);
     a.host.set_entries(GroupId(1), 1000, 1000);
     for i in 0..400u64 {
         a.transport.send(b.id, GroupId(1), append(a.id, b.id, i, i + 10));
@@ -368,9 +376,8 @@ fn over_the_receive_budget_entries_wait_and_control_goes_on() {
 
 /// Forwarded commands must count against the receive budget even after delivery, or they could accumulate
 /// without bound.
-#[test]
-fn over_the_receive_budget_relayed_commands_are_refused() {
-    let (a, b) = pair_with_a_small_budget();
+fn over_the_receive_budget_relayed_commands_are_refused(server: Server) {
+    let (a, b) = pair_with_a_small_budget(server);
     for id in 1..=200 {
         a.transport.send_proposal(b.id, proposal(3, id, 10_000)).unwrap();
     }
@@ -389,9 +396,8 @@ fn over_the_receive_budget_relayed_commands_are_refused() {
     b.host.wait("one more", |log| log.proposals.iter().any(|p| p.1.id == EntryId(999)));
 }
 
-#[test]
-fn a_removed_peer_is_refused() {
-    let (a, b) = pair();
+fn a_removed_peer_is_refused(server: Server) {
+    let (a, b) = pair(server);
     b.transport.remove_peer(a.id);
     a.host.wait("down", |log| !log.down.is_empty());
     eventually("refused", || {
@@ -404,9 +410,8 @@ fn a_removed_peer_is_refused() {
     a.wait_up(b.id);
 }
 
-#[test]
-fn a_peer_that_moved_is_followed() {
-    let (a, b) = pair();
+fn a_peer_that_moved_is_followed(server: Server) {
+    let (a, b) = pair(server);
     let proxy = Proxy::to(b.address);
     a.transport.set_peer(b.id, proxy.address.to_string());
     eventually("moved", || proxy.accepted.load(Ordering::Relaxed) >= 2);
@@ -417,7 +422,7 @@ fn a_peer_that_moved_is_followed() {
 
 #[test]
 fn the_backlog_threshold_acts_at_once() {
-    let (a, b) = pair();
+    let (a, b) = pair(Server::Tonic);
     a.transport.set_backlog_threshold(0, 0);
     // With a limit of zero, the queue accepts a message only while it is empty. Set the heartbeats' `doubt`
     // field (the sender may have lost its log tail), so that they are not coalesced into one message.

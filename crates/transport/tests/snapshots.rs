@@ -6,21 +6,32 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{FakeSnapshot, Proxy, ProxyFault, Store, heartbeat, install_snapshot, pair};
+use common::{FakeSnapshot, Proxy, ProxyFault, Server, Store, heartbeat, install_snapshot, pair};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::snapshot_frame::Part;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::SNAPSHOT_CHUNK_BYTES_MAX;
 
+on_both_servers!(
+    a_snapshot_is_staged_before_its_message_is_delivered,
+    concurrent_snapshots_are_rejected_as_busy,
+    failed_transfers_are_reported_and_cleaned_up,
+    a_corrupt_chunk_is_rejected,
+    every_chunk_is_verified,
+    both_sides_abort_a_stalled_stream,
+    a_broken_link_resumes_instead_of_starting_over,
+    an_abandoned_partial_snapshot_is_discarded,
+    a_retry_replaces_a_half_open_call
+);
+
 fn image(pieces: usize, bytes: usize) -> Box<FakeSnapshot> {
     let piece: Vec<u8> = (0..bytes).map(|i| (i * 31 % 251) as u8).collect();
     Box::new(FakeSnapshot { left: pieces, piece: Bytes::from(piece), pause: Duration::ZERO })
 }
 
-#[test]
-fn a_snapshot_is_staged_before_its_message_is_delivered() {
-    let (a, b) = pair();
+fn a_snapshot_is_staged_before_its_message_is_delivered(server: Server) {
+    let (a, b) = pair(server);
     let message = install_snapshot(a.id, b.id);
     a.transport.send_snapshot(b.id, GroupId(6), message.clone(), image(100, SNAPSHOT_CHUNK_BYTES_MAX));
     a.host.wait("the end", |log| !log.snapshots_sent.is_empty());
@@ -37,9 +48,8 @@ fn a_snapshot_is_staged_before_its_message_is_delivered() {
     assert!(a.host.with(|log| log.snapshots_sent[1].2));
 }
 
-#[test]
-fn concurrent_snapshots_are_rejected_as_busy() {
-    let (a, b) = pair();
+fn concurrent_snapshots_are_rejected_as_busy(server: Server) {
+    let (a, b) = pair(server);
     let message = install_snapshot(a.id, b.id);
     let slow =
         FakeSnapshot { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
@@ -53,7 +63,7 @@ fn concurrent_snapshots_are_rejected_as_busy() {
         [(b.id, GroupId(2), false), (b.id, GroupId(1), true)]
     );
     // The receiver rejects a second snapshot from another store while one is in progress.
-    let c = Store::start(0xc);
+    let c = Store::start(server, 0xc);
     b.knows(&c);
     c.knows(&b);
     let slow =
@@ -67,9 +77,8 @@ fn concurrent_snapshots_are_rejected_as_busy() {
     assert!(a.host.with(|log| log.snapshots_sent[2].2));
 }
 
-#[test]
-fn failed_transfers_are_reported_and_cleaned_up() {
-    let (a, b) = pair();
+fn failed_transfers_are_reported_and_cleaned_up(server: Server) {
+    let (a, b) = pair(server);
     let message = install_snapshot(a.id, b.id);
     // The receiving application rejects the snapshot.
     b.host.refuse_snapshots.store(true, Ordering::Relaxed);
@@ -94,11 +103,10 @@ fn failed_transfers_are_reported_and_cleaned_up() {
     assert_eq!(b.host.with(|log| log.images.len()), 1);
 }
 
-#[test]
-fn a_corrupt_chunk_is_rejected() {
-    let b = Store::start(0xb);
+fn a_corrupt_chunk_is_rejected(server: Server) {
+    let b = Store::start(server, 0xb);
     let proxy = Proxy::to(b.address);
-    let a = Store::start(0xa);
+    let a = Store::start(server, 0xa);
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
@@ -114,9 +122,8 @@ fn a_corrupt_chunk_is_rejected() {
     });
 }
 
-#[test]
-fn every_chunk_is_verified() {
-    let b = Store::start(0xb);
+fn every_chunk_is_verified(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let hello = pb::Hello {
         protocol_version: 1,
@@ -171,15 +178,14 @@ fn every_chunk_is_verified() {
     assert_eq!(b.host.with(|log| log.received.len()), 1);
 }
 
-#[test]
-fn both_sides_abort_a_stalled_stream() {
+fn both_sides_abort_a_stalled_stream(server: Server) {
     let mut config = common::config(0xb);
     config.limits.snapshot_stall = Duration::from_secs(1);
-    let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let b = Store::with(server, config);
     let proxy = Proxy::to(b.address);
     let mut config = common::config(0xa);
     config.limits.snapshot_stall = Duration::from_secs(1);
-    let a = Store::with(config, "127.0.0.1:0".parse().unwrap());
+    let a = Store::with(server, config);
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
@@ -215,10 +221,9 @@ impl pontoon_transport::SnapshotReader for Counted {
     }
 }
 
-#[test]
-fn a_broken_link_resumes_instead_of_starting_over() {
-    let b = Store::start(0xb);
-    let a = Store::start(0xa);
+fn a_broken_link_resumes_instead_of_starting_over(server: Server) {
+    let b = Store::start(server, 0xb);
+    let a = Store::start(server, 0xa);
     b.knows(&a);
     let mut proxy = Proxy::to(b.address);
     a.transport.set_peer(b.id, proxy.address.to_string());
@@ -252,12 +257,11 @@ fn a_broken_link_resumes_instead_of_starting_over() {
     });
 }
 
-#[test]
-fn an_abandoned_partial_snapshot_is_discarded() {
+fn an_abandoned_partial_snapshot_is_discarded(server: Server) {
     let mut config = common::config(0xb);
     config.limits.snapshot_stall = Duration::from_secs(1);
-    let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
-    let a = Store::start(0xa);
+    let b = Store::with(server, config);
+    let a = Store::start(server, 0xa);
     b.knows(&a);
     a.knows(&b);
     a.wait_up(b.id);
@@ -270,7 +274,7 @@ fn an_abandoned_partial_snapshot_is_discarded() {
     drop(a);
     b.host.wait("thrown away", |log| log.sinks_dropped == 1);
     // With the partial snapshot discarded, the receiver accepts snapshots from other senders.
-    let c = Store::start(0xc);
+    let c = Store::start(server, 0xc);
     b.knows(&c);
     c.knows(&b);
     common::eventually("the next one", || {
@@ -283,9 +287,8 @@ fn an_abandoned_partial_snapshot_is_discarded() {
 
 /// The sender has lost its connection, but the receiver has not noticed. The sender's retry takes over from
 /// the half-open call.
-#[test]
-fn a_retry_replaces_a_half_open_call() {
-    let b = Store::start(0xb);
+fn a_retry_replaces_a_half_open_call(server: Server) {
+    let b = Store::start(server, 0xb);
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     let hello = pb::Hello {
         protocol_version: 1,

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::error::Error;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
@@ -68,10 +67,9 @@ impl ListenerState {
         }
     }
 
-    /// Settings of the peer listener: few streams, and a short keep-alive that detects a dead peer quickly.
+    /// Returns the state of the peer listener.
     pub(crate) fn for_peers(services: Routes) -> Self {
-        let (silence_max, pong_max) = (Duration::from_secs(10), Duration::from_secs(5));
-        let rules = Rules { streams_max: 16, silence_max, pong_max, judges_pings: false };
+        let rules = Rules::for_peers();
         Self { rules, has_http1: false, is_for_peers: true, ..Self::new(services.prepare(), None) }
     }
 }

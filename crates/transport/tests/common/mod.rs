@@ -2,6 +2,8 @@
 
 #![allow(dead_code, unreachable_pub, reason = "every test binary uses a part of it")]
 
+mod servers;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
@@ -16,12 +18,13 @@ use pontoon_raft_core::types::{
 };
 use pontoon_transport::{
     Claim, EntrySource, Identity, Inbound, LinkStatus, PeerRejected, ProposalReply, ReceivePermit, Refused,
-    RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig, incoming,
-    server_builder,
+    RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
+
+pub use servers::Server;
 
 pub const CLUSTER: u64 = 0xc1;
 /// Timeout for all waits. It is far longer than any operation should take.
@@ -266,18 +269,22 @@ pub fn config(id: u64) -> TransportConfig {
 }
 
 impl Store {
-    pub fn start(id: u64) -> Self {
-        Self::with(config(id), "127.0.0.1:0".parse().unwrap())
+    pub fn start(server: Server, id: u64) -> Self {
+        Self::with(server, config(id))
     }
 
     /// Starts a store that identifies its data directory in the handshake.
-    pub fn identified(id: u64) -> Self {
+    pub fn identified(server: Server, id: u64) -> Self {
         let identity = Identity { lineage: 0x1000 + id, start: 3, opened_at: 17, in_doubt: false };
         let config = TransportConfig { identity: Some(identity), ..config(id) };
-        Self::with(config, "127.0.0.1:0".parse().unwrap())
+        Self::with(server, config)
     }
 
-    pub fn with(config: TransportConfig, address: SocketAddr) -> Self {
+    pub fn with(server: Server, config: TransportConfig) -> Self {
+        Self::at(server, config, "127.0.0.1:0".parse().unwrap())
+    }
+
+    pub fn at(server: Server, config: TransportConfig, address: SocketAddr) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let host = Arc::new(Host::default());
@@ -292,10 +299,7 @@ impl Store {
             socket.listen(64).unwrap()
         });
         let address = listener.local_addr().unwrap();
-        let service = transport.peer_service();
-        runtime.spawn(async move {
-            server_builder().add_service(service).serve_with_incoming(incoming(listener)).await.unwrap();
-        });
+        runtime.spawn(server.serve(transport.peer_service(), listener));
         Self { id, address, host, transport, runtime: Some(runtime) }
     }
 
@@ -344,8 +348,8 @@ impl Drop for Store {
 }
 
 /// Starts two stores that are each other's peers, and waits until they are connected.
-pub fn pair() -> (Store, Store) {
-    linked(Store::start(0xa), Store::start(0xb))
+pub fn pair(server: Server) -> (Store, Store) {
+    linked(Store::start(server, 0xa), Store::start(server, 0xb))
 }
 
 /// Makes two stores each other's peers, and waits until they are connected.
