@@ -1,4 +1,6 @@
 //! Tests of the client against fake stores, with real gRPC over loopback and no replication.
+//!
+//! Time is simulated, so durations and timeouts do not depend on the machine's speed.
 
 mod fake;
 
@@ -39,7 +41,7 @@ async fn until(keyspace: &Keyspace, wanted: impl Fn(&pontoon_client::SessionStat
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn calls_reach_the_keyspace_they_name() {
     let cluster = Cluster::start(1);
     let client = Client::new(config(&cluster)).unwrap();
@@ -69,7 +71,7 @@ async fn calls_reach_the_keyspace_they_name() {
     assert!(client.keyspace("Tenant").is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn admin_calls() {
     let cluster = Cluster::start(1);
     let admin = Client::new(config(&cluster)).unwrap().admin();
@@ -81,7 +83,7 @@ async fn admin_calls() {
     assert_eq!(error.outcome(), Outcome::Refused);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_attempts_have_one_id_by_which_a_failure_is_found_in_logs() {
     let cluster = Cluster::start(1);
     let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
@@ -97,7 +99,7 @@ async fn all_attempts_have_one_id_by_which_a_failure_is_found_in_logs() {
     assert!(!ids[0].contains(id), "another call");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_session_has_as_many_connections_as_asked_for() {
     let cluster = Cluster::start(1);
     let mut config = config(&cluster);
@@ -110,7 +112,7 @@ async fn a_session_has_as_many_connections_as_asked_for() {
     assert_eq!(cluster.accepted(), [4], "keyspaces share one session");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
     let cluster = Cluster::start(3);
     cluster.shared.strict.store(true, SeqCst);
@@ -145,7 +147,7 @@ async fn the_leader_is_found_without_waiting_and_hints_are_followed() {
 
 /// After a working session, the client tries each store once without back-off. The brief period without a
 /// leader during an election must not use up those attempts.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_election_is_waited_for_without_back_off() {
     let cluster = Cluster::start(3);
     cluster.shared.strict.store(true, SeqCst);
@@ -162,9 +164,8 @@ async fn an_election_is_waited_for_without_back_off() {
     assert!(stats.attempts - before <= 4, "{} attempts", stats.attempts - before);
 }
 
-/// Measures how long the client is not connected to the leader after each leader change. Set
-/// `PONTOON_LEADER_MOVES_S=60` for a long run.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// The client finds each new leader before the next change. Set `PONTOON_LEADER_MOVES_S=60` for a long run.
+#[tokio::test(start_paused = true)]
 async fn leadership_that_moves_every_300_ms() {
     let seconds = std::env::var("PONTOON_LEADER_MOVES_S").ok().map_or(4, |s| s.parse().unwrap());
     let cluster = Cluster::start(3);
@@ -206,18 +207,16 @@ async fn leadership_that_moves_every_300_ms() {
         "{} moves: without the right leader for {median:?} (median), {most:?} (most); {writes} writes, slowest {slowest:?}",
         gaps.len()
     );
-    assert!(gaps.len() as u64 >= seconds && writes > 0);
+    assert!(gaps.len() as u64 >= seconds && writes > 0 && most < ms(300));
     assert_eq!(keyspace.session().stats.backoff_ms, 0, "healthy stores cost no back-off");
 }
 
 /// With all remotes down for a minute of paused time, the number of attempts must match the back-off schedule.
 #[tokio::test(start_paused = true)]
 async fn all_remotes_down_for_a_minute() {
-    // Use ports that were just released. `connect` fails synchronously, so the paused clock does not skip ahead.
-    let listeners: Vec<_> = (0..3).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let remotes: Vec<_> =
-        listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-    drop(listeners);
+    // `connect` fails synchronously, so the paused clock does not skip ahead.
+    let ports: Vec<_> = (0..3).map(|_| fake::reserve_port()).collect();
+    let remotes = ports.iter().map(|port| port.local_addr().unwrap().to_string());
     let keyspace = Client::new(Config::new(remotes)).unwrap().default_keyspace().with_timeout(ms(60_000));
     let error = keyspace.put("k", "v").await.unwrap_err();
     assert!(matches!(error, CallError::NotConnected { remotes: 3, .. }), "{error:?}");
@@ -228,7 +227,7 @@ async fn all_remotes_down_for_a_minute() {
     assert!(made <= allowed && made >= allowed - 1, "{made} of {allowed}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_leader_the_back_off_limits_attempts() {
     let cluster = Cluster::start(3);
     cluster.lead(NO_LEADER);
@@ -238,12 +237,11 @@ async fn without_a_leader_the_back_off_limits_attempts() {
     assert!(error.to_string().contains("is not the leader"), "{error}");
     let (made, allowed) = (cluster.accepted().iter().sum::<usize>() as u64, 3 + 1);
     assert_eq!(BackoffLimits::default().attempts_within(2500, 3), allowed);
-    // On a busy machine, the last connection attempt may not start before the call's deadline.
-    assert!((3..=allowed).contains(&made), "three free tries, and one after a second: {made}");
+    assert_eq!(made, allowed, "three free tries, and one after a second");
 }
 
 /// If stores accept connections but reject every call with "not leader", the client must eventually back off.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unsuitable_stores_cause_no_reconnect_storm() {
     let cluster = Cluster::start(2);
     cluster.lead(NO_LEADER);
@@ -257,9 +255,9 @@ async fn unsuitable_stores_cause_no_reconnect_storm() {
     assert!((2..=4).contains(&made), "{made} connections in 1.5 s");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_dies() {
-    let mut cluster = Cluster::start(2);
+    let cluster = Cluster::start(2);
     let client = Client::new(config(&cluster)).unwrap();
     let keyspace = client.default_keyspace();
     keyspace.put("k", "v").await.unwrap();
@@ -289,7 +287,7 @@ async fn a_store_that_dies() {
     assert_eq!(error.outcome(), Outcome::NotExecuted);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_is_cut_off_is_found_by_probes() {
     let cluster = Cluster::start(2);
     let proxy = Proxy::start(cluster.stores[0].address).await;
@@ -303,13 +301,13 @@ async fn a_store_that_is_cut_off_is_found_by_probes() {
     // The frozen proxy keeps the connections open and accepts data, so only a keep-alive probe's timeout
     // detects the failure. The read then fails over to another store.
     assert_eq!(keyspace.get("k").await.unwrap().unwrap().value, "v");
-    eprintln!("cut off: found after {:?}, two probe intervals are 2 s", start.elapsed());
+    assert!((ms(1900)..ms(2200)).contains(&start.elapsed()), "two probe intervals: {:?}", start.elapsed());
     let error = keyspace.session().last_error.unwrap();
     assert!(error.contains("no response to a probe within 10"), "{error}");
 }
 
 /// Keep-alive probes keep an idle session open. Each of the session's connections must respond to them.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_idle_session_stays() {
     let cluster = Cluster::start(1);
     let mut config = config(&cluster);
@@ -322,7 +320,7 @@ async fn an_idle_session_stays() {
     assert_eq!(cluster.accepted(), [2]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_store_that_accepts_and_never_answers_is_left() {
     let cluster = Cluster::start(1);
     let mute = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -335,7 +333,7 @@ async fn a_store_that_accepts_and_never_answers_is_left() {
     assert_eq!(keyspace.session().remote.as_deref(), Some(&*cluster.remotes()[0]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writes_of_unknown_outcome_are_retried_with_their_idempotency_key() {
     let cluster = Cluster::start(1);
     let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
@@ -349,7 +347,7 @@ async fn writes_of_unknown_outcome_are_retried_with_their_idempotency_key() {
     assert_eq!(cluster.shared.entry_ids.lock().unwrap().len(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_idempotency_keys_an_unknown_outcome_ends_a_write() {
     for nameless in [true, false] {
         let cluster = Cluster::start(1);
@@ -365,7 +363,7 @@ async fn without_idempotency_keys_an_unknown_outcome_ends_a_write() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expired_idempotency_key() {
     let cluster = Cluster::start(1);
     let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
@@ -391,13 +389,10 @@ async fn an_expired_idempotency_key() {
     assert_eq!(cluster.shared.writes.load(SeqCst), 52);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deadlines_and_cancellation() {
     let cluster = Cluster::start(1);
-    let mut config = config(&cluster);
-    // Use a long probe interval, so that a busy machine is not mistaken for a dead store.
-    config.probe_interval = ms(60_000);
-    let keyspace = Client::new(config).unwrap().default_keyspace();
+    let keyspace = Client::new(config(&cluster)).unwrap().default_keyspace();
     keyspace.put("k", "v").await.unwrap();
     let attempts = keyspace.session().stats.attempts;
     cluster.shared.hang.store(true, SeqCst);

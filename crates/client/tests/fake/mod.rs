@@ -1,9 +1,12 @@
 //! A cluster of fake stores on loopback ports, with real gRPC, a map as the state machine, and fault injection.
+//!
+//! The stores run on the test's runtime, whose clock must be paused. See [`run_clock`].
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use pontoon_client::proto::etcdserverpb::kv_server::{Kv, KvServer};
 use pontoon_client::proto::etcdserverpb::maintenance_server::{Maintenance, MaintenanceServer};
@@ -11,9 +14,9 @@ use pontoon_client::proto::etcdserverpb::*;
 use pontoon_client::proto::mvccpb::KeyValue;
 use pontoon_client::proto::v1;
 use pontoon_client::proto::v1::admin_server::{Admin, AdminServer};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Runtime;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
+use tokio::task::AbortHandle;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::metadata::MetadataMap;
@@ -50,22 +53,20 @@ pub(crate) struct Shared {
 /// One fake store: a gRPC server on a loopback port.
 pub(crate) struct Store {
     pub(crate) address: SocketAddr,
-    pub(crate) accepted: Arc<AtomicUsize>,
-    runtime: Option<Runtime>,
+    /// A handle to each connection that the store has accepted.
+    accepted: Arc<Mutex<Vec<std::net::TcpStream>>>,
+    listener: AbortHandle,
+    _port: TcpSocket,
 }
 
 impl Store {
-    /// Kills the store, which breaks its connections and closes its port.
-    pub(crate) fn kill(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+    /// Kills the store, which breaks its connections. Its port then refuses connections.
+    pub(crate) fn kill(&self) {
+        self.listener.abort();
+        for connection in self.accepted.lock().unwrap().iter() {
+            // This fails if the client has already closed the connection.
+            let _ = connection.shutdown(Shutdown::Both);
         }
-    }
-}
-
-impl Drop for Store {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 
@@ -75,8 +76,9 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `n` stores, of which the first leads.
+    /// Starts `n` stores, of which the first leads. They run until the end of the test.
     pub(crate) fn start(n: usize) -> Self {
+        tokio::spawn(run_clock());
         let shared = Arc::new(Shared::default());
         let stores = (0..n).map(|index| start(index, Arc::clone(&shared))).collect();
         Self { shared, stores }
@@ -87,7 +89,7 @@ impl Cluster {
     }
 
     pub(crate) fn accepted(&self) -> Vec<usize> {
-        self.stores.iter().map(|store| store.accepted.load(Ordering::SeqCst)).collect()
+        self.stores.iter().map(|store| store.accepted.lock().unwrap().len()).collect()
     }
 
     pub(crate) fn lead(&self, index: usize) {
@@ -95,28 +97,48 @@ impl Cluster {
     }
 }
 
-/// Starts a store in its own runtime, so that it can be killed together with all its connections.
+/// Makes the paused clock advance by a millisecond whenever the runtime polls its sockets. Each hop between client
+/// and store then takes about that long, however busy the machine is. Without this task, the clock would jump to the
+/// next timeout while a message is in a socket.
+async fn run_clock() {
+    loop {
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        // The kernel may deliver loopback packets in the background, so give it some real time.
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Returns a socket that does not listen. Its port refuses connections, and no other test can get it.
+pub(crate) fn reserve_port() -> TcpSocket {
+    bind("127.0.0.1:0".parse().unwrap())
+}
+
+fn bind(address: SocketAddr) -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(address).unwrap();
+    socket
+}
+
 fn start(index: usize, shared: Arc<Shared>) -> Store {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.set_nonblocking(true).unwrap();
-    let (address, accepted) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
-    let (service, count) = (Service { index, shared }, Arc::clone(&accepted));
-    runtime.spawn(async move {
-        let incoming =
-            TcpListenerStream::new(TcpListener::from_std(listener).unwrap()).map(move |connection| {
-                count.fetch_add(1, Ordering::SeqCst);
-                connection
-            });
-        tonic::transport::Server::builder()
-            .add_service(KvServer::new(service.clone()))
-            .add_service(MaintenanceServer::new(service.clone()))
-            .add_service(AdminServer::new(service))
-            .serve_with_incoming(incoming)
-            .await
-            .unwrap();
+    let port = reserve_port();
+    let (address, accepted) = (port.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let (service, handles) = (Service { index, shared }, Arc::clone(&accepted));
+    let incoming = TcpListenerStream::new(bind(address).listen(64).unwrap()).map(move |connection| {
+        let connection = connection?.into_std()?;
+        // Nagle's algorithm would delay responses in real time.
+        connection.set_nodelay(true)?;
+        handles.lock().unwrap().push(connection.try_clone()?);
+        TcpStream::from_std(connection)
     });
-    Store { address, accepted, runtime: Some(runtime) }
+    let server = tonic::transport::Server::builder()
+        .add_service(KvServer::new(service.clone()))
+        .add_service(MaintenanceServer::new(service.clone()))
+        .add_service(AdminServer::new(service));
+    let listener = tokio::spawn(async { server.serve_with_incoming(incoming).await.unwrap() }).abort_handle();
+    Store { address, accepted, listener, _port: port }
 }
 
 #[derive(Clone)]
@@ -506,6 +528,8 @@ impl Proxy {
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let Ok(server) = TcpStream::connect(store).await else { continue };
+                client.set_nodelay(true).unwrap();
+                server.set_nodelay(true).unwrap();
                 let ((from_client, to_client), (from_server, to_server)) =
                     (client.into_split(), server.into_split());
                 tokio::spawn(pass_on(from_client, to_server, state.clone()));
