@@ -135,6 +135,10 @@ impl Peer for Calls {
         &self,
         request: Request<Streaming<pb::SnapshotFrame>>,
     ) -> Result<Response<pb::SnapshotResult>, Status> {
-        Ok(Response::new(snapshot::receive::run(&self.shared, request.into_inner()).await))
+        // A server may drop this future when the connection breaks. A separate task sees the stream's error
+        // instead, and keeps the partial snapshot for the sender's retry.
+        let (shared, frames) = (Arc::clone(&self.shared), request.into_inner());
+        let received = tokio::spawn(async move { snapshot::receive::run(&shared, frames).await }).await;
+        received.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
 }
