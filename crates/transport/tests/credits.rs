@@ -133,7 +133,8 @@ fn a_message_larger_than_the_budget_arrives(server: Server) {
 fn a_new_stream_has_credits_of_its_own(server: Server) {
     let slow = slow_store(server, 16 << 20);
     let proxy = Proxy::to(slow.address);
-    let sender = sender(server, 1, &slow, 16 << 20);
+    let sender = Store::start(server, 1);
+    slow.knows(&sender);
     sender.transport.set_peer(slow.id, proxy.address.to_string());
     sender.wait_up(slow.id);
     slow.wait_up(sender.id);

@@ -7,7 +7,8 @@ use crate::common;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use common::{CLUSTER, Proxy, ProxyFault, Server, Store, TIMEOUT, eventually};
+use common::{CLUSTER, FAST_PROBES_MS, Proxy, ProxyFault, Server, Store, TIMEOUT, eventually};
+use futures_util::future::join_all;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::StoreId;
@@ -15,6 +16,7 @@ use pontoon_transport::{Direction, Lane, LinkStatus};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
 
 on_both_servers!(
     a_dialer_that_stalls_mid_message_is_disconnected,
@@ -44,13 +46,13 @@ fn link(store: &Store) -> Option<LinkStatus> {
     store.link(StoreId(DIALER), Lane::Log, Direction::Inbound)
 }
 
-async fn client(address: SocketAddr) -> PeerClient<tonic::transport::Channel> {
+async fn client(address: SocketAddr) -> PeerClient<Channel> {
     PeerClient::connect(format!("http://{address}")).await.unwrap()
 }
 
 /// Opens a log stream with a raw gRPC client, and returns it with the response to its handshake.
 async fn greet(
-    client: &mut PeerClient<tonic::transport::Channel>,
+    client: &mut PeerClient<Channel>,
 ) -> (mpsc::Sender<pb::LaneFrame>, Streaming<pb::LaneReply>, pb::HelloAck) {
     let (frames, stream) = mpsc::channel(8);
     let hello = pb::Hello {
@@ -71,6 +73,7 @@ async fn greet(
 /// Runs a dialer that stops in the middle of a large message without closing its stream.
 fn falls_silent(server: Server, fault: ProxyFault) {
     let b = store(server);
+    b.transport.set_election_timer(FAST_PROBES_MS);
     let proxy = Proxy::to(b.address);
     runtime().block_on(async {
         let (frames, _replies, _) = greet(&mut client(proxy.address).await).await;
@@ -112,7 +115,10 @@ fn replies_to_a_dialer_that_never_reads_are_bounded(server: Server) {
     const PINGS: u64 = 30_000;
     let b = store(server);
     runtime().block_on(async {
-        let (frames, mut replies, _) = greet(&mut client(b.address).await).await;
+        // The default window would hold a reply to every ping.
+        let endpoint = Endpoint::from_shared(format!("http://{}", b.address)).unwrap();
+        let channel = endpoint.initial_stream_window_size(16 << 10).connect().await.unwrap();
+        let (frames, mut replies, _) = greet(&mut PeerClient::new(channel)).await;
         for ping in 1..=PINGS {
             frames.send(pb::LaneFrame { ping: Some(ping), ..Default::default() }).await.unwrap();
         }
@@ -127,8 +133,8 @@ fn replies_to_a_dialer_that_never_reads_are_bounded(server: Server) {
                 break;
             }
         }
-        // The store buffers unread replies only in the HTTP/2 window and in the sixteen slots of its reply
-        // channel.
+        // The store buffers unread replies only in the HTTP/2 window, in one chunk of the response body, and
+        // in the sixteen slots of its reply channel.
         assert!(told < PINGS / 2, "{told} replies waited");
     });
 }
@@ -142,18 +148,18 @@ fn streams_without_a_handshake_are_limited_and_time_out(server: Server) {
         // On a busy machine the first streams hit the handshake timeout before the last are open, so keep
         // opening streams until the store's limit is reached.
         loop {
-            for _ in 0..PENDING_HANDSHAKES_MAX / STREAMS_MAX {
-                let mut client = client(b.address).await;
-                for _ in 0..STREAMS_MAX {
-                    let (frames, stream) = mpsc::channel::<pb::LaneFrame>(1);
-                    // The store rejects the stream once it has reached its limit on streams without a
-                    // handshake.
-                    if let Ok(replies) = client.lane(ReceiverStream::new(stream)).await {
-                        silent.push((frames, replies.into_inner()));
-                    }
-                }
-            }
-            let (_frames, _replies, ack) = greet(&mut client(b.address).await).await;
+            let clients =
+                join_all((0..PENDING_HANDSHAKES_MAX / STREAMS_MAX).map(|_| client(b.address))).await;
+            let mut known_peer = client(b.address).await;
+            let open = async |mut client: PeerClient<Channel>| {
+                let (frames, stream) = mpsc::channel::<pb::LaneFrame>(1);
+                // The store rejects the stream once it has reached its limit on streams without a handshake.
+                let replies = client.lane(ReceiverStream::new(stream)).await.ok()?;
+                Some((frames, replies.into_inner()))
+            };
+            let streams = clients.into_iter().flat_map(|client| vec![client; STREAMS_MAX]).map(open);
+            silent.extend(join_all(streams).await.into_iter().flatten());
+            let (_frames, _replies, ack) = greet(&mut known_peer).await;
             if ack.refusal() == pb::Refusal::Busy {
                 break;
             }

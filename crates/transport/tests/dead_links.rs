@@ -7,23 +7,30 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Proxy, ProxyFault, Server, Store, append, eventually, heartbeat, proposal};
-use pontoon_raft_core::types::GroupId;
+use common::{
+    FAST_PROBES_MS, NO_PROBES_MS, Proxy, ProxyFault, Server, Store, TIMEOUT, append, eventually, heartbeat,
+    proposal,
+};
+use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::{Direction, Lane, LinkErrorKind, LinkStatus};
 
 on_both_servers!(accepts_and_never_reads, a_partition_of_the_reply_direction_is_detected);
 
 /// The queue limit in these tests, for queued and in-flight bytes together.
 const QUEUE_BYTES: usize = 1 << 20;
-/// The probe interval and probe timeout: the election timer (0.1 s) plus 1 s.
-const INTERVAL: Duration = Duration::from_millis(1100);
-/// A generous test timeout for busy machines.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const PEER: StoreId = StoreId(0xb);
+/// A round of sending that takes longer than this was stalled by the machine, and so were the stores.
+const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// What the test observed on one connection while its peer was unreachable.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Found {
+    /// The time from the start of the connection to its end, or more.
+    lifetime: Duration,
+    /// The time from the fault to the end of the connection, without the machine's stalls.
     after: Duration,
+    /// The status in which the test first saw the connection dropped.
+    dropped: Option<LinkStatus>,
     /// Peak of the queued and in-flight bytes, according to the connection's status.
     held: usize,
     /// The peak number of bytes that the store had written to its control and log connections and the proxy
@@ -36,6 +43,8 @@ struct Fixture {
     a: Store,
     b: Option<Store>,
     proxy: Proxy,
+    /// A time before the current connections were established.
+    dialed: Instant,
 }
 
 impl Fixture {
@@ -48,29 +57,31 @@ impl Fixture {
         b.transport.set_peer(a.id, "127.0.0.1:1");
         b.host.count_only.store(true, Ordering::Relaxed);
         a.transport.set_backlog_threshold(10_000, QUEUE_BYTES);
+        let dialed = Instant::now();
         a.transport.set_peer(b.id, proxy.address.to_string());
         a.host.set_entries(GroupId(1), 100, 1000);
         a.wait_up(b.id);
-        Self { a, b: Some(b), proxy }
+        Self { a, b: Some(b), proxy, dialed }
     }
 
     fn link(&self, lane: Lane) -> LinkStatus {
-        self.a.link(pontoon_raft_core::types::StoreId(0xb), lane, Direction::Outbound).unwrap()
+        self.a.link(PEER, lane, Direction::Outbound).unwrap()
     }
 
-    /// Injects the fault `happen`, keeps sending as a leader would, and waits until the control and log
-    /// connections are both dropped.
-    fn find(&mut self, happen: impl FnOnce(&mut Self)) -> [Found; 2] {
+    /// Injects the fault `happen`, turns the keep-alive probes on, keeps sending as a leader would, and waits
+    /// until the control and log connections are both dropped.
+    fn find(&mut self, election_timer_ms: u64, happen: impl FnOnce(&mut Self)) -> [Found; 2] {
         let lanes = [Lane::Control, Lane::Log];
         let before = lanes.map(|lane| self.link(lane));
         let taken = self.proxy.taken.load(Ordering::Relaxed);
         happen(self);
-        let since = Instant::now();
-        let mut found = lanes.map(|_| Found { after: Duration::ZERO, held: 0, seen: 0 });
+        self.a.transport.set_election_timer(election_timer_ms);
+        let (since, mut running) = (Instant::now(), Duration::ZERO);
+        let mut found = lanes.map(|_| Found::default());
         let mut serial = 0;
-        while found.iter().any(|found| found.after.is_zero()) {
+        while found.iter().any(|found| found.dropped.is_none()) {
             assert!(since.elapsed() < TIMEOUT, "not found: {:?}", lanes.map(|lane| self.link(lane)));
-            let to = pontoon_raft_core::types::StoreId(0xb);
+            let (to, round) = (PEER, Instant::now());
             for _ in 0..10 {
                 serial += 1;
                 self.a.transport.send(to, GroupId(2), heartbeat(self.a.id, to, serial));
@@ -84,38 +95,46 @@ impl Fixture {
             let taken = self.proxy.taken.load(Ordering::Relaxed) - taken;
             for ((lane, before), found) in lanes.iter().zip(&before).zip(&mut found) {
                 let link = self.link(*lane);
-                if !found.after.is_zero() {
+                if found.dropped.is_some() {
                     continue;
                 }
                 if link.disconnections > before.disconnections {
-                    found.after = since.elapsed();
+                    // The probe timeout is the last error until the next connection attempt fails.
+                    if link.attempts == before.attempts {
+                        assert_eq!(link.last_error_kind, Some(LinkErrorKind::Silent), "{link:?}");
+                    }
+                    (found.lifetime, found.after, found.dropped) =
+                        (self.dialed.elapsed(), running, Some(link));
                 } else {
                     found.held = found.held.max(link.queued_bytes + link.in_flight_bytes);
                     found.seen = found.seen.max((given as usize).saturating_sub(taken));
                 }
             }
             std::thread::sleep(Duration::from_millis(2));
+            running += round.elapsed().min(ROUND_MAX);
         }
         found
     }
 
     /// Asserts that keep-alive probes detected the failure of both connections in time, and that buffering
     /// stayed within the limit.
-    fn assert_found(&self, what: &str, found: &[Found; 2]) {
+    fn assert_found(&self, what: &str, election_timer_ms: u64, found: &[Found; 2]) {
+        // The probe interval, which is also the probe timeout.
+        let interval = Duration::from_millis(election_timer_ms + 1000);
         for (lane, found) in ["control", "log"].iter().zip(found) {
             eprintln!(
                 "{what}: {lane} lane dropped after {:.2} s (bound {:.1} s), {} KiB held (bound {} KiB); the proxy \
                  missed {} KiB of both lanes",
                 found.after.as_secs_f64(),
-                2.0 * INTERVAL.as_secs_f64(),
+                2.0 * interval.as_secs_f64(),
                 found.held >> 10,
                 QUEUE_BYTES >> 10,
                 found.seen >> 10,
             );
-            // Detecting the failure takes at least one keep-alive probe interval. The upper bound allows for
-            // a busy machine.
-            assert!(found.after > INTERVAL, "{what}: {found:?}");
-            assert!(found.after < 2 * INTERVAL + Duration::from_secs(5), "{what}: {found:?}");
+            assert_eq!(found.dropped.as_ref().unwrap().probe_interval, interval, "{what}");
+            // The transport's clock has whole milliseconds.
+            assert!(found.lifetime >= 2 * interval - Duration::from_millis(2), "{what}: {found:?}");
+            assert!(found.after < 2 * interval + Duration::from_secs(5), "{what}: {found:?}");
             assert!(found.held <= QUEUE_BYTES, "{what}: {found:?}");
             assert!(found.seen <= 2 * QUEUE_BYTES, "{what}: {found:?}");
         }
@@ -123,9 +142,11 @@ impl Fixture {
     }
 
     /// Asserts that the stores reconnect once the fault is removed.
-    fn assert_recovers(&self) {
+    fn assert_recovers(&mut self) {
+        self.a.transport.set_election_timer(NO_PROBES_MS);
+        self.dialed = Instant::now();
         self.proxy.set(ProxyFault::Healthy);
-        self.a.wait_up(pontoon_raft_core::types::StoreId(0xb));
+        self.a.wait_up(PEER);
         eventually("the queues are empty", || {
             [Lane::Control, Lane::Log].iter().all(|lane| self.link(*lane).queued_bytes == 0)
         });
@@ -134,14 +155,8 @@ impl Fixture {
 
 fn fault(server: Server, what: &str, fault: ProxyFault) {
     let mut fixture = Fixture::new(server);
-    let found = fixture.find(|fixture| fixture.proxy.set(fault));
-    fixture.assert_found(what, &found);
-    // The peer process is still alive, so the probe timeout remains the last error. With a dead peer, the
-    // next connection attempt would fail immediately and replace that error.
-    for lane in [Lane::Control, Lane::Log] {
-        let link = fixture.link(lane);
-        assert_eq!(link.last_error_kind, Some(LinkErrorKind::Silent), "{what}: {link:?}");
-    }
+    let found = fixture.find(FAST_PROBES_MS, |fixture| fixture.proxy.set(fault));
+    fixture.assert_found(what, FAST_PROBES_MS, &found);
     fixture.assert_recovers();
 }
 
@@ -171,11 +186,11 @@ fn a_black_hole_is_detected() {
 #[test]
 fn a_proxy_keeps_the_connection_open_after_the_peer_died() {
     let mut fixture = Fixture::new(Server::Tonic);
-    let found = fixture.find(|fixture| {
+    let found = fixture.find(FAST_PROBES_MS, |fixture| {
         fixture.proxy.set(ProxyFault::KeepsOpen);
         fixture.b.take().unwrap().kill();
     });
-    fixture.assert_found("the peer died behind a proxy", &found);
+    fixture.assert_found("the peer died behind a proxy", FAST_PROBES_MS, &found);
 }
 
 /// Changing the election timeout of a connected store changes both the keep-alive interval and the probe
@@ -183,18 +198,9 @@ fn a_proxy_keeps_the_connection_open_after_the_peer_died() {
 #[test]
 fn a_changed_election_timer_changes_the_bound() {
     let mut fixture = Fixture::new(Server::Tonic);
-    fixture.a.transport.set_election_timer(1000);
-    let found = fixture.find(|fixture| fixture.proxy.set(ProxyFault::BlackHole));
-    for found in &found {
-        eprintln!("election timer 1 s: dropped after {:.2} s (bound 4.0 s)", found.after.as_secs_f64());
-        // Detection now takes 2 s until the probe is sent and 2 s until it times out, less a small margin.
-        // With the previous election timeout of 0.1 s it would take only 2.2 s.
-        assert!(found.after > Duration::from_millis(3800), "{found:?}");
-    }
-    fixture.assert_recovers();
-    fixture.a.transport.set_election_timer(100);
-    let found = fixture.find(|fixture| fixture.proxy.set(ProxyFault::BlackHole));
-    for found in &found {
-        assert!(found.after > INTERVAL && found.after < 2 * INTERVAL + Duration::from_secs(5), "{found:?}");
+    for election_timer_ms in [1000, FAST_PROBES_MS] {
+        let found = fixture.find(election_timer_ms, |fixture| fixture.proxy.set(ProxyFault::BlackHole));
+        fixture.assert_found("a changed election timer", election_timer_ms, &found);
+        fixture.assert_recovers();
     }
 }

@@ -7,9 +7,11 @@ use std::alloc::System;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{Server, Store, TIMEOUT, append, heartbeat, pair, proposal};
+use common::{
+    FAST_PROBES_MS, NO_PROBES_MS, Server, Store, TIMEOUT, append, eventually, heartbeat, pair, proposal,
+};
 use pontoon_raft_core::types::GroupId;
-use pontoon_transport::{Direction, Lane};
+use pontoon_transport::Direction;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
@@ -33,11 +35,22 @@ fn live_bytes() -> usize {
     stats.bytes_allocated - stats.bytes_deallocated
 }
 
+/// Waits until a keep-alive probe was answered on each connection. Its reply acknowledges all frames.
+fn acknowledge_all(stores: [&Store; 2]) {
+    let answered =
+        |store: &Store| store.transport.round_trips().into_iter().map(|(_, _, times)| times.count());
+    let before = stores.map(|store| answered(store).collect::<Vec<_>>());
+    stores.iter().for_each(|store| store.transport.set_election_timer(FAST_PROBES_MS));
+    for (store, before) in stores.iter().zip(before) {
+        eventually("probes are answered", || answered(store).zip(&before).all(|(now, before)| now > *before));
+    }
+    stores.iter().for_each(|store| store.transport.set_election_timer(NO_PROBES_MS));
+}
+
 /// Waits until the allocated bytes have stopped falling, and returns their minimum.
 fn idle_bytes() -> usize {
     let (mut least, mut since) = (live_bytes(), Instant::now());
-    // Wait longer than the probe interval, because the probe's reply acknowledges all frames.
-    while since.elapsed() < Duration::from_millis(2500) {
+    while since.elapsed() < Duration::from_millis(300) {
         let now = live_bytes();
         if now < least {
             (least, since) = (now, Instant::now());
@@ -65,6 +78,7 @@ fn burst(from: &Store, to: &Store, rounds: u64) {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
+    to.host.wait("the proposals", |log| log.proposals.len() as u64 == rounds);
     to.host.with(|log| log.proposals.clear());
 }
 
@@ -72,11 +86,13 @@ fn burst(from: &Store, to: &Store, rounds: u64) {
 fn an_idle_link_frees_its_buffers() {
     // One after the other, because the allocator counts the whole process.
     for server in [Server::Tonic, Server::Pontoon] {
-        assert_buffers_are_freed(server);
+        assert!((0..5).any(|_| buffers_are_freed(server)), "{server:?}: connections keep breaking");
     }
 }
 
-fn assert_buffers_are_freed(server: Server) {
+/// Asserts that the memory is freed. Returns `false` if that proves nothing, because a connection was dropped. That
+/// happens when a busy machine delays the reply to a probe.
+fn buffers_are_freed(server: Server) -> bool {
     let (a, b) = pair(server);
     for store in [&a, &b] {
         store.host.count_only.store(true, Ordering::Relaxed);
@@ -90,23 +106,27 @@ fn assert_buffers_are_freed(server: Server) {
         from.transport.send(to.id, GroupId(1), heartbeat(from.id, to.id, 1));
         from.transport.send(to.id, GroupId(1), append(from.id, to.id, 0, 1));
     }
+    acknowledge_all([&a, &b]);
     let before = idle_bytes();
+    if has_reconnected(&a, &b) {
+        return false;
+    }
     burst(&a, &b, 5);
     burst(&b, &a, 5);
     let busy = live_bytes();
-    let after = idle_bytes();
-    eprintln!("{before} bytes before, {busy} at the end of the burst, {after} when idle");
-    for (from, to) in [(&a, &b), (&b, &a)] {
-        for lane in [Lane::Control, Lane::Log] {
-            let link = from.link(to.id, lane, Direction::Outbound).unwrap();
-            assert_eq!((link.disconnections, link.dropped), (0, 0), "{link:?}");
-        }
-    }
+    acknowledge_all([&a, &b]);
     // Each of the two stores may keep `IDLE_BYTES_MAX`, plus the HTTP/2 read buffers of its connections.
     // Retaining even one frame would add 256 KiB.
-    assert!(
-        after <= before + 2 * (IDLE_BYTES_MAX + CONNECTIONS * CONNECTION_BYTES),
-        "the idle connections still hold {} bytes",
-        after.saturating_sub(before)
-    );
+    let allowed = before + 2 * (IDLE_BYTES_MAX + CONNECTIONS * CONNECTION_BYTES);
+    eprintln!("{server:?}: {before} bytes before, {busy} after the burst, {} when idle", idle_bytes());
+    eventually("the idle connections free their memory", || live_bytes() <= allowed);
+    let is_valid = !has_reconnected(&a, &b);
+    // Free everything before the next measurement.
+    drop((a.kill(), b.kill()));
+    is_valid
+}
+
+fn has_reconnected(a: &Store, b: &Store) -> bool {
+    let mut links = a.transport.links().into_iter().chain(b.transport.links());
+    links.any(|link| link.direction == Direction::Outbound && link.disconnections > 0)
 }

@@ -121,6 +121,7 @@ fn a_stream_that_breaks_mid_message_is_reported(server: Server) {
     assert!(b.transport.received_bytes_waiting() > 1 << 20, "it is in the budget");
     assert!(out().large_bytes > 0 && out().waits_for.is_some(), "{:?}", out());
     // A keep-alive probe detects that the connection is dead.
+    a.transport.set_election_timer(FAST_PROBES_MS);
     a.host.wait("the loss is reported", |log| {
         log.unreachable.contains(&(b.id, GroupId(7))) && !log.replies.is_empty()
     });
@@ -132,6 +133,7 @@ fn a_stream_that_breaks_mid_message_is_reported(server: Server) {
     eventually("it is free again", || b.transport.received_bytes_waiting() == 0 && held() == 0);
     assert!(b.host.with(|log| log.proposals.is_empty()));
     // The next stream starts without any partially received message.
+    a.transport.set_election_timer(NO_PROBES_MS);
     proxy.set(ProxyFault::Healthy);
     a.wait_up(b.id);
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 1));
@@ -197,7 +199,7 @@ fn a_store_without_fragment_support_gets_unfragmented_messages() {
         let address = listener.local_addr().unwrap();
         let elder = OldPeer { features, frames: Arc::clone(&frames) };
         let service = PeerServer::new(elder).max_decoding_message_size(64 << 20);
-        runtime.spawn(Server::Tonic_builder().add_service(service).serve_with_incoming(incoming(listener)));
+        runtime.spawn(server_builder().add_service(service).serve_with_incoming(incoming(listener)));
         let a = Store::start(Server::Tonic, 0xa);
         let to = StoreId(0xb);
         a.transport.set_peer(to, address.to_string());
@@ -290,7 +292,6 @@ fn a_hot_group_does_not_hold_up_others(server: Server) {
     eventually("the credit is used up", || {
         waits().waits_for == Some(pontoon_transport::WaitsFor::Credit) && waits().queued_messages > 100
     });
-    let before = b.host.with(|log| log.received.len());
     // Nine other groups each send a tenth as many entries as the busy group.
     for group in 2..=10 {
         a.host.set_entries(GroupId(group), HOT / 10, 16 << 10);
@@ -299,6 +300,8 @@ fn a_hot_group_does_not_hold_up_others(server: Server) {
     let others =
         (0..HOT / 10).flat_map(one).map(|(group, (prev, last))| (group, append(a.id, b.id, prev, last)));
     a.transport.send_all(b.id, others);
+    // Count on the sender, because messages that it sent before the others may not have arrived yet.
+    let before = waits().messages as usize;
     eventually("everything is processed, a little at a time", || {
         let done: Vec<_> = b.host.with(|log| {
             let n = log.permits.len().min(4);

@@ -6,7 +6,7 @@ use crate::common;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::{CLUSTER, Server, Store, eventually, heartbeat, linked};
+use common::{CLUSTER, FAST_PROBES_MS, NO_PROBES_MS, Server, Store, eventually, heartbeat, linked};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
@@ -224,18 +224,20 @@ fn the_dialer_sends_nothing_to_a_peer_that_it_rejects() {
     b.transport.set_peer(a.id, "127.0.0.1:1");
     a.knows(&b);
     let link = || a.link(b.id, Lane::Control, Direction::Outbound).unwrap();
-    eventually("an attempt", || link().attempts > 0);
+    eventually("the rejection", || {
+        link()
+            .last_error
+            .is_some_and(|why| why.contains("not accepted as store") && why.contains("not the one"))
+    });
     let link = link();
     assert!(!link.connected && link.successes == 0);
-    let why = link.last_error.unwrap();
-    assert!(why.contains("not accepted as store") && why.contains("not the one"), "{why}");
     assert!(a.host.with(|log| log.up.is_empty() && log.fenced.is_empty()));
 }
 
 fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive(server: Server) {
     let (a, b) = identified_pair(server);
     let first = || b.link(a.id, Lane::Control, Direction::Inbound).unwrap();
-    let hellos = first().attempts;
+    let before = first();
     runtime().block_on(async {
         let start = Instant::now();
         let (mut raw, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
@@ -252,7 +254,11 @@ fn a_duplicate_process_is_rejected_permanently_once_the_first_proves_alive(serve
         };
         assert!(reason.contains("another process"), "{reason}");
     });
-    assert!(first().connected && first().attempts == hellos && first().disconnections == 0);
+    let after = first();
+    assert_eq!(
+        (after.connected, after.attempts, after.disconnections),
+        (true, before.attempts, before.disconnections)
+    );
     assert!(b.link(a.id, Lane::Control, Direction::Outbound).unwrap().disconnections == 0);
     b.host.with(|log| {
         assert!(log.received.is_empty(), "nothing of the second one");
@@ -275,9 +281,8 @@ fn a_duplicate_with_a_wrong_directory_is_rejected_immediately(server: Server) {
 
 fn a_restarted_process_is_accepted_once_the_old_one_is_gone(server: Server) {
     let (a, b) = identified_pair(server);
-    // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
-    b.transport.set_election_timer(600_000);
-    a.kill();
+    // No keep-alive probe is due, so only closed sockets reveal that the peer has died.
+    let _port = a.kill();
     let start = Instant::now();
     runtime().block_on(async {
         loop {
@@ -299,23 +304,26 @@ fn an_unresponsive_process_is_replaced_after_a_timeout(server: Server) {
     b.transport.set_peer(StoreId(0xa), "127.0.0.1:1");
     runtime().block_on(async {
         // The first process keeps its connections open but sends nothing more.
+        let start = Instant::now();
         let (mut control, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Control)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
         let (mut log, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Log)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
-        let start = Instant::now();
-        let mut duplicates = 0;
+        let (_, ack) = RawStream::greet(&b, hello(2, pb::LaneKind::Control)).await;
+        assert_eq!(ack.refusal(), pb::Refusal::Duplicate);
+        b.transport.set_election_timer(FAST_PROBES_MS);
         let _second = loop {
             let (second, ack) = RawStream::greet(&b, hello(2, pb::LaneKind::Control)).await;
             match ack.refusal() {
                 pb::Refusal::Unspecified => break second,
-                pb::Refusal::Duplicate => duplicates += 1,
+                pb::Refusal::Duplicate => {}
                 other => panic!("{other:?}: {}", ack.reason),
             }
             assert!(start.elapsed() < common::TIMEOUT);
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
-        assert!(duplicates > 0 && start.elapsed() > Duration::from_secs(2), "it seemed alive for a while");
+        assert!(start.elapsed() > Duration::from_secs(2), "it seemed alive for a while");
+        b.transport.set_election_timer(NO_PROBES_MS);
         assert!(control.over().await && log.over().await, "all streams of the old process are closed");
         let (_, ack) = RawStream::greet(&b, hello(1, pb::LaneKind::Log)).await;
         assert_eq!(ack.refusal(), pb::Refusal::Duplicate, "now the old one is the second one");

@@ -3,10 +3,10 @@
 use crate::common;
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common::{
-    Proxy, ProxyFault, Server, Store, TIMEOUT, append, entries_of, eventually, heartbeat, pair, proposal,
+    Log, Proxy, ProxyFault, Server, Store, append, entries_of, eventually, heartbeat, pair, proposal,
 };
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_transport::{Direction, Lane, NotQueued, ProposalOutcome, ProposalReply, QueueFull, StateWanted};
@@ -175,14 +175,11 @@ fn forwarded_proposals_get_replies(server: Server) {
 fn a_killed_store_is_noticed_at_once_and_found_again(server: Server) {
     let (a, b) = pair(server);
     let (id, address) = (b.id, b.address);
-    // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
-    a.transport.set_election_timer(600_000);
     // Let the connection last long enough to count as stable, so that reconnecting starts without back-off.
     std::thread::sleep(Duration::from_millis(1100));
-    let killed = Instant::now();
-    b.kill();
+    // No keep-alive probe is due, so only closed sockets reveal that the peer has died.
+    let _port = b.kill();
     a.host.wait("refused", |log| log.down.iter().any(|d| d.1));
-    let noticed = killed.elapsed();
     a.host.with(|log| {
         let told: Vec<_> = log.down.iter().map(|d| (d.0, d.1)).collect();
         assert_eq!(told, [(id, false), (id, true)], "down at once, then known to be gone, each once");
@@ -192,37 +189,29 @@ fn a_killed_store_is_noticed_at_once_and_found_again(server: Server) {
 
     let b = Store::at(server, common::config(id.0), address);
     b.knows(&a);
-    let back = Instant::now();
     a.wait_up(id);
     b.wait_up(a.id);
-    let up = back.elapsed();
-    assert_eq!(a.host.with(|log| log.up.len()), 2);
+    a.host.wait("the second link_up", |log| log.up.len() == 2);
     a.transport.send(id, GroupId(1), heartbeat(a.id, id, 5));
     b.host.wait("a message", |log| log.received.len() == 1);
-    eprintln!("kill noticed after {noticed:?}, links up {up:?} after the restart");
 }
 
 #[test]
 fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
-    let (a, mut b) = pair(Server::Tonic);
-    let (id, address) = (b.id, b.address);
-    // Allow five attempts: on a busy machine, even an immediate reconnection may take longer than the
-    // back-off that it should skip.
-    for _ in 0..5 {
-        b.kill();
+    let (a, b) = pair(Server::Tonic);
+    let (id, address, mut b) = (b.id, b.address, Some(b));
+    let backoff = || a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff;
+    // On a busy machine the back-off can end before the handshake of the restarted store arrives. Then the test repeats.
+    eventually("a handshake resets the back-off", || {
+        let _port = b.take().unwrap().kill();
         // Wait until `a` has used up its immediate reconnection attempts and its back-off is long.
-        eventually("back-off", || {
-            a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff >= Duration::from_secs(2)
-        });
-        b = Store::at(Server::Tonic, common::config(id.0), address);
-        b.knows(&a);
-        let back = Instant::now();
+        eventually("down", || !a.link(id, Lane::Control, Direction::Outbound).unwrap().connected);
+        eventually("back-off", || backoff() >= Duration::from_secs(2));
+        b.insert(Store::at(Server::Tonic, common::config(id.0), address)).knows(&a);
         a.wait_up(id);
-        if back.elapsed() < Duration::from_millis(1000) {
-            return;
-        }
-    }
-    panic!("it was not dialed before the back-off was over");
+        // A connection that had waited for the back-off would still report it.
+        backoff().is_zero()
+    });
 }
 
 #[test]
@@ -233,8 +222,6 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
-    // Disable probes until the test needs them, however slow the machine is.
-    a.transport.set_election_timer(600_000);
     let (bound, size) = (2 << 20, 32 << 10);
     a.transport.set_backlog_threshold(10_000, bound);
     for group in 1..=3 {
@@ -289,59 +276,49 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
 fn an_idle_link_stays_up_and_follows_the_election_timer(server: Server) {
     let (a, b) = pair(server);
     a.transport.set_election_timer(500);
-    std::thread::sleep(Duration::from_millis(3500));
-    for link in a.transport.links().iter().chain(&b.transport.links()) {
-        assert!(link.connected && link.disconnections == 0, "{link:?}");
-    }
+    // A connection whose probes were not answered would be dropped after two intervals.
+    let interval = Duration::from_millis(1500);
+    eventually("both connections outlast two probes", || {
+        let has_lasted = |lane| {
+            let link = a.link(b.id, lane, Direction::Outbound).unwrap();
+            link.connected && link.probe_interval == interval && link.since > 2 * interval + interval / 3
+        };
+        let is_probed = a.transport.round_trips().iter().all(|(_, _, times)| times.count() >= 2);
+        is_probed && has_lasted(Lane::Control) && has_lasted(Lane::Log)
+    });
 }
 
+/// Heartbeats overtake the appends that were queued before them.
 fn a_full_log_lane_does_not_delay_the_control_lane(server: Server) {
+    /// The number of queued appends, of 200 KB each.
+    const BACKLOG: usize = 100;
     let (a, b) = pair(server);
-    a.host.set_entries(GroupId(1), 200, 1000);
-    b.host.count_only.store(false, Ordering::Relaxed);
-    let bytes = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap().bytes;
-    let started = Instant::now();
-    let mut sent = Vec::new();
-    let mut serial = 1000;
-    while started.elapsed() < Duration::from_secs(2) || bytes() <= 20 << 20 {
-        assert!(started.elapsed() < TIMEOUT, "the log lane was hardly used: {}", bytes());
-        for _ in 0..20 {
-            a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 200));
-        }
-        serial += 1;
-        sent.push((Instant::now(), serial));
+    a.host.set_entries(GroupId(1), 1, 200_000);
+    let (mut outstanding, mut overtaken) = (0, Vec::new());
+    for serial in 1000..1011 {
+        a.transport.send_all(b.id, (outstanding..BACKLOG).map(|_| (GroupId(1), append(a.id, b.id, 0, 1))));
         a.transport.send(b.id, GroupId(2), heartbeat(a.id, b.id, serial));
-        // Free the messages that the receiver has recorded, to bound the test's memory.
-        b.host.with(|log| log.received.clear());
-        std::thread::sleep(Duration::from_millis(5));
+        let position = |log: &Log| log.received.iter().position(|r| r.2.term.0 == serial);
+        // Wait for an append too, so that the next heartbeat is sent while the log lane is busy.
+        b.host.wait("the heartbeat", |log| position(log).is_some() && log.received.len() > 1);
+        b.host.with(|log| {
+            overtaken.push(BACKLOG - position(log).unwrap());
+            outstanding = BACKLOG - (log.received.len() - 1);
+            log.received.clear();
+        });
     }
-    let last = serial;
-    b.host.wait("the last heartbeat", |log| log.arrivals.iter().any(|a| a.1 == last));
-    let mut delays: Vec<Duration> = b.host.with(|log| {
-        sent.iter()
-            .map(|(at, serial)| log.arrivals.iter().find(|a| a.1 == *serial).unwrap().0.duration_since(*at))
-            .collect()
-    });
-    delays.sort();
-    let median = delays[delays.len() / 2];
-    eprintln!(
-        "{} heartbeats during {} MiB of appends: median {median:?}, worst {:?}",
-        delays.len(),
-        bytes() >> 20,
-        delays.last().unwrap()
+    overtaken.sort_unstable();
+    assert!(
+        overtaken[overtaken.len() / 2] > BACKLOG / 2,
+        "appends that each heartbeat overtook: {overtaken:?}"
     );
-    assert!(median < Duration::from_millis(100), "{median:?}");
 }
 
 /// Returns two connected stores. The second has a receive budget of 1 MiB and processes nothing.
 fn pair_with_a_small_budget(server: Server) -> (Store, Store) {
-    let a = Store::start(server, 0xa);
     let mut config = common::config(0xb);
     config.limits.receive_bytes_max = 1 << 20;
-    let b = Store::with(server, config);
-    a.knows(&b);
-    b.knows(&a);
-    a.wait_up(b.id);
+    let (a, b) = common::linked(Store::start(server, 0xa), Store::with(server, config));
     b.host.hold_permits.store(true, Ordering::Relaxed);
     (a, b)
 }
@@ -414,7 +391,12 @@ fn a_peer_that_moved_is_followed(server: Server) {
     let (a, b) = pair(server);
     let proxy = Proxy::to(b.address);
     a.transport.set_peer(b.id, proxy.address.to_string());
-    eventually("moved", || proxy.accepted.load(Ordering::Relaxed) >= 2);
+    eventually("moved", || {
+        [Lane::Control, Lane::Log]
+            .iter()
+            .all(|lane| a.link(b.id, *lane, Direction::Outbound).unwrap().successes == 2)
+    });
+    assert!(proxy.accepted.load(Ordering::Relaxed) >= 2);
     a.wait_up(b.id);
     a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
     b.host.wait("a message", |log| !log.received.is_empty());

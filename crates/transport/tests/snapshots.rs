@@ -3,6 +3,7 @@
 use crate::common;
 
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::snapshot_frame::Part;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use pontoon_transport::SNAPSHOT_CHUNK_BYTES_MAX;
+use pontoon_transport::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 
 on_both_servers!(
     a_snapshot_is_staged_before_its_message_is_delivered,
@@ -28,6 +29,40 @@ on_both_servers!(
 fn image(pieces: usize, bytes: usize) -> Box<FakeSnapshot> {
     let piece: Vec<u8> = (0..bytes).map(|i| (i * 31 % 251) as u8).collect();
     Box::new(FakeSnapshot { left: pieces, piece: Bytes::from(piece), pause: Duration::ZERO })
+}
+
+/// A snapshot reader that yields the chunks that the test sends it, and ends when the test drops the sender.
+struct Fed(mpsc::Receiver<Bytes>);
+
+impl SnapshotReader for Fed {
+    fn read(&mut self) -> std::io::Result<Option<Bytes>> {
+        Ok(self.0.recv().ok())
+    }
+}
+
+/// Starts a transfer, and waits until `to` has written its first chunk. It completes when the result is dropped.
+fn begin_transfer(from: &Store, to: &Store) -> mpsc::Sender<Bytes> {
+    let (before, (chunks, fed)) = (to.host.with(|log| log.chunks_written), mpsc::channel());
+    chunks.send(Bytes::from_static(b"piece")).unwrap();
+    from.transport.send_snapshot(to.id, GroupId(1), install_snapshot(from.id, to.id), Box::new(Fed(fed)));
+    to.host.wait("the first chunk", |log| log.chunks_written > before);
+    chunks
+}
+
+/// Starts a transfer that never completes, and waits until `to` has written some chunks. If a busy machine
+/// makes the transfer hit its stall timeout, starts another. Returns the number of transfers started.
+fn begin_endless_transfer(from: &Store, to: &Store) -> usize {
+    let mut started = 0;
+    common::eventually("chunks", || {
+        if from.host.with(|log| log.snapshots_sent.len()) == started {
+            let (piece, pause) = (Bytes::from(vec![1; 100_000]), Duration::from_millis(10));
+            let endless = Box::new(FakeSnapshot { left: usize::MAX, piece, pause });
+            from.transport.send_snapshot(to.id, GroupId(1), install_snapshot(from.id, to.id), endless);
+            started += 1;
+        }
+        to.host.with(|log| log.chunks_written > 10)
+    });
+    started
 }
 
 fn a_snapshot_is_staged_before_its_message_is_delivered(server: Server) {
@@ -50,13 +85,10 @@ fn a_snapshot_is_staged_before_its_message_is_delivered(server: Server) {
 
 fn concurrent_snapshots_are_rejected_as_busy(server: Server) {
     let (a, b) = pair(server);
-    let message = install_snapshot(a.id, b.id);
-    let slow =
-        FakeSnapshot { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
-    a.transport.send_snapshot(b.id, GroupId(1), message.clone(), Box::new(slow));
-    b.host.wait("nothing yet", |_| true);
-    std::thread::sleep(Duration::from_millis(200));
-    a.transport.send_snapshot(b.id, GroupId(2), message.clone(), image(1, 10));
+    let first = begin_transfer(&a, &b);
+    a.transport.send_snapshot(b.id, GroupId(2), install_snapshot(a.id, b.id), image(1, 10));
+    a.host.wait("the second", |log| log.snapshots_sent.len() == 1);
+    drop(first);
     a.host.wait("both", |log| log.snapshots_sent.len() == 2);
     assert_eq!(
         a.host.with(|log| log.snapshots_sent.clone()),
@@ -66,13 +98,11 @@ fn concurrent_snapshots_are_rejected_as_busy(server: Server) {
     let c = Store::start(server, 0xc);
     b.knows(&c);
     c.knows(&b);
-    let slow =
-        FakeSnapshot { left: 10, piece: Bytes::from_static(b"piece"), pause: Duration::from_millis(100) };
-    a.transport.send_snapshot(b.id, GroupId(1), message, Box::new(slow));
-    std::thread::sleep(Duration::from_millis(200));
+    let first = begin_transfer(&a, &b);
     c.transport.send_snapshot(b.id, GroupId(3), install_snapshot(c.id, b.id), image(1, 10));
     c.host.wait("refusal", |log| log.snapshots_sent.len() == 1);
     assert!(!c.host.with(|log| log.snapshots_sent[0].2));
+    drop(first);
     a.host.wait("the end", |log| log.snapshots_sent.len() == 3);
     assert!(a.host.with(|log| log.snapshots_sent[2].2));
 }
@@ -161,19 +191,22 @@ fn every_chunk_is_verified(server: Server) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
         let mut client = PeerClient::connect(format!("http://{}", b.address)).await.unwrap();
+        let start = std::time::Instant::now();
         for (parts, words) in cases {
             let frames: Vec<_> = parts.into_iter().map(|p| pb::SnapshotFrame { part: Some(p) }).collect();
-            let result = client.snapshot(tokio_stream::iter(frames)).await.unwrap().into_inner();
+            // The receiver accepts another snapshot only once the previous writer thread has exited.
+            let result = loop {
+                let result = client.snapshot(tokio_stream::iter(frames.clone())).await.unwrap().into_inner();
+                if !result.busy {
+                    break result;
+                }
+                assert!(start.elapsed() < common::TIMEOUT, "{words}: the receiver stays busy");
+            };
             assert!(result.refused.contains(words), "{words}: {}", result.refused);
             assert_eq!(result.refused.is_empty(), words.is_empty(), "{}", result.refused);
-            // The receiver accepts another snapshot only once its writer thread has exited.
-            common::eventually("the sink is gone", || {
-                b.host.with(|log| log.sinks_dropped + log.images.len() > 0 || words == "no header")
-            });
-            b.host.with(|log| log.sinks_dropped = 0);
-            std::thread::sleep(Duration::from_millis(20));
         }
     });
+    b.host.wait("the six invalid snapshots with a header are discarded", |log| log.sinks_dropped == 6);
     assert_eq!(b.host.with(|log| log.images.clone()), [b"good"]);
     assert_eq!(b.host.with(|log| log.received.len()), 1);
 }
@@ -189,15 +222,12 @@ fn both_sides_abort_a_stalled_stream(server: Server) {
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
-    let slow =
-        FakeSnapshot { left: 1000, piece: Bytes::from(vec![1; 100_000]), pause: Duration::from_millis(10) };
-    a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), Box::new(slow));
-    common::eventually("chunks", || {
-        b.transport.links().iter().any(|l| l.lane == pontoon_transport::Lane::Snapshot && l.frames > 10)
-    });
+    let started = begin_endless_transfer(&a, &b);
     proxy.set(ProxyFault::BlackHole);
-    a.host.wait("the transfer is aborted", |log| log.snapshots_sent == [(b.id, GroupId(1), false)]);
-    b.host.wait("thrown away", |log| log.sinks_dropped == 1);
+    a.host.wait("the transfer is aborted", |log| {
+        log.snapshots_sent == vec![(b.id, GroupId(1), false); started]
+    });
+    b.host.wait("thrown away", |log| log.sinks_dropped == log.sinks_begun);
     // After the aborted transfer, both sender and receiver accept a new snapshot.
     proxy.set(ProxyFault::Healthy);
     common::eventually("the next one", || {
@@ -214,7 +244,7 @@ struct Counted {
     read: std::sync::Arc<std::sync::atomic::AtomicUsize>,
 }
 
-impl pontoon_transport::SnapshotReader for Counted {
+impl SnapshotReader for Counted {
     fn read(&mut self) -> std::io::Result<Option<Bytes>> {
         self.read.fetch_add(1, Ordering::Relaxed);
         self.image.read()
@@ -239,11 +269,9 @@ fn a_broken_link_resumes_instead_of_starting_over(server: Server) {
         common::eventually("more of it", || read.load(Ordering::Relaxed) >= pieces);
         // Break the snapshot's connection by dropping the proxy. The new proxy has another address, which the
         // sender must be told.
-        proxy = {
-            drop(proxy);
-            Proxy::to(b.address)
-        };
-        a.transport.set_peer(b.id, proxy.address.to_string());
+        let next = Proxy::to(b.address);
+        a.transport.set_peer(b.id, next.address.to_string());
+        drop(std::mem::replace(&mut proxy, next));
     }
     a.host.wait("the end", |log| !log.snapshots_sent.is_empty());
     assert_eq!(a.host.with(|log| log.snapshots_sent.clone()), [(b.id, GroupId(1), true)]);
@@ -265,14 +293,9 @@ fn an_abandoned_partial_snapshot_is_discarded(server: Server) {
     b.knows(&a);
     a.knows(&b);
     a.wait_up(b.id);
-    let slow =
-        FakeSnapshot { left: 1000, piece: Bytes::from(vec![1; 100_000]), pause: Duration::from_millis(10) };
-    a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), Box::new(slow));
-    common::eventually("chunks", || {
-        b.transport.links().iter().any(|l| l.lane == pontoon_transport::Lane::Snapshot && l.frames > 5)
-    });
+    begin_endless_transfer(&a, &b);
     drop(a);
-    b.host.wait("thrown away", |log| log.sinks_dropped == 1);
+    b.host.wait("thrown away", |log| log.sinks_dropped == log.sinks_begun);
     // With the partial snapshot discarded, the receiver accepts snapshots from other senders.
     let c = Store::start(server, 0xc);
     b.knows(&c);
@@ -337,7 +360,7 @@ fn a_retry_replaces_a_half_open_call(server: Server) {
         for frame in [header(77), chunk(0, b"one")] {
             say.send(frame).await.unwrap();
         }
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        b.host.wait("the first chunk", |log| log.chunks_written == 1);
         // A different snapshot would be rejected as busy, but the same snapshot resumes.
         let frames = [header(77), chunk(0, b"one"), chunk(3, b"two3!"), trailer];
         let mut second = connect().await.unwrap();

@@ -21,21 +21,25 @@ use pontoon_transport::{
     RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 
 pub use servers::Server;
 
 pub const CLUSTER: u64 = 0xc1;
-/// Timeout for all waits. It is far longer than any operation should take.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for all waits. It only ends a test that hangs, so it allows for an overloaded machine.
+pub const TIMEOUT: Duration = Duration::from_secs(180);
+/// The default election timer of the tests. It is so long that no keep-alive timer fires, which would take a store
+/// on an overloaded machine for dead.
+pub const NO_PROBES_MS: u64 = 600_000;
+/// The election timer for tests of keep-alive: an idle connection is probed after 1.1 s, and dropped after 2.2 s.
+pub const FAST_PROBES_MS: u64 = 100;
 
 /// A record of the callbacks that the transport has made.
 #[derive(Default)]
 pub struct Log {
     pub received: Vec<(StoreId, GroupId, Message)>,
     pub batches: Vec<usize>,
-    pub arrivals: Vec<(Instant, u64)>,
     pub permits: Vec<ReceivePermit>,
     pub proposals: Vec<(StoreId, RelayedProposal)>,
     pub replies: Vec<(StoreId, ProposalReply)>,
@@ -44,6 +48,8 @@ pub struct Log {
     pub down: Vec<(StoreId, bool, Instant)>,
     pub snapshots_sent: Vec<(StoreId, GroupId, bool)>,
     pub images: Vec<Vec<u8>>,
+    pub sinks_begun: usize,
+    pub chunks_written: usize,
     pub sinks_dropped: usize,
     pub claims: Vec<(StoreId, Option<Claim>)>,
     /// The `Inbound::admit` calls, each with the number of messages received before it.
@@ -161,6 +167,7 @@ struct Sink {
 impl SnapshotSink for Sink {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
         self.image.extend_from_slice(&chunk);
+        self.host.0.note(|log| log.chunks_written += 1);
         Ok(())
     }
 
@@ -193,11 +200,7 @@ impl Inbound for HostInbound {
         }
         self.0.note(|log| {
             log.batches.push(messages.len());
-            let now = Instant::now();
-            for (group, message) in messages {
-                log.arrivals.push((now, message.term.0));
-                log.received.push((from, group, message));
-            }
+            log.received.extend(messages.into_iter().map(|(group, message)| (from, group, message)));
             if self.0.hold_permits.load(Ordering::Relaxed) {
                 log.permits.push(permit);
             }
@@ -230,6 +233,7 @@ impl Inbound for HostInbound {
         if self.0.refuse_snapshots.load(Ordering::Relaxed) {
             return Err(Refused::UnknownReplica);
         }
+        self.0.note(|log| log.sinks_begun += 1);
         Ok(Box::new(Sink { image: Vec::new(), host: Arc::new(self.clone()), finished: false }))
     }
     fn snapshot_sent(&self, to: StoreId, group: GroupId, _: ReplicaId, ok: bool) {
@@ -257,15 +261,15 @@ pub struct Store {
     pub address: SocketAddr,
     pub host: Arc<Host>,
     pub transport: Transport,
+    port: Arc<TcpSocket>,
     runtime: Option<Runtime>,
 }
 
 pub fn config(id: u64) -> TransportConfig {
-    TransportConfig {
-        // With this timeout, an idle connection is probed after 1.1 s and dropped after 2.2 s.
-        election_timer_ms: 100,
-        ..TransportConfig::new(CLUSTER, StoreId(id), format!("store-{id}"))
-    }
+    let mut config = TransportConfig::new(CLUSTER, StoreId(id), format!("store-{id}"));
+    config.election_timer_ms = NO_PROBES_MS;
+    config.limits.snapshot_stall = TIMEOUT;
+    config
 }
 
 impl Store {
@@ -292,26 +296,30 @@ impl Store {
         let inbound = Arc::new(HostInbound(Arc::clone(&host)));
         let source: Arc<Host> = Arc::clone(&host);
         let transport = Transport::start(config, inbound, source, runtime.handle().clone());
-        let listener = runtime.block_on(async {
-            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        let bind = |address| {
+            let socket = TcpSocket::new_v4().unwrap();
             socket.set_reuseaddr(true).unwrap();
             socket.bind(address).unwrap();
-            socket.listen(64).unwrap()
-        });
-        let address = listener.local_addr().unwrap();
+            socket
+        };
+        let port = Arc::new(bind(address));
+        let address = port.local_addr().unwrap();
+        let listener = runtime.block_on(async { bind(address).listen(64).unwrap() });
         runtime.spawn(server.serve(transport.peer_service(), listener));
-        Self { id, address, host, transport, runtime: Some(runtime) }
+        Self { id, address, host, transport, port, runtime: Some(runtime) }
     }
 
     pub fn knows(&self, other: &Self) {
         self.transport.set_peer(other.id, other.address.to_string());
     }
 
-    /// Simulates `kill -9`: all sockets close, and the port refuses connections.
-    pub fn kill(mut self) {
+    /// Simulates `kill -9`: all sockets close, and the port refuses connections. The returned socket does not listen,
+    /// but keeps other tests from getting the port.
+    pub fn kill(mut self) -> Arc<TcpSocket> {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            runtime.shutdown_timeout(TIMEOUT);
         }
+        Arc::clone(&self.port)
     }
 
     pub fn link(
