@@ -376,12 +376,18 @@ pub mod restore_server {
         async fn follow(
             &self,
             request: tonic::Request<super::FollowRequest>,
-        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("not implemented"))
+        }
         /// Ends the `Follow` phase. The keyspace then serves requests.
         async fn open(
             &self,
             request: tonic::Request<super::OpenRequest>,
-        ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("not implemented"))
+        }
     }
     /// Like etcd's services, it is addressed to a keyspace (by host, metadata `pontoon-keyspace`, or
     /// listener), and every store serves it.
@@ -2855,7 +2861,10 @@ pub mod admin_server {
         async fn health(
             &self,
             request: tonic::Request<super::HealthRequest>,
-        ) -> std::result::Result<tonic::Response<super::HealthResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::HealthResponse>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("not implemented"))
+        }
     }
     #[derive(Debug)]
     pub struct AdminServer<T> {
