@@ -43,13 +43,9 @@ struct Entry {
 /// Reads the next record. Returns `None` at the end of the file, or at a torn last record.
 fn read_record(file: &mut impl Read) -> Result<Option<Record>, FileError> {
     let mut length = [0; 8];
-    let mut read = |buffer: &mut [u8]| match file.read_exact(buffer) {
-        Ok(()) => Ok(true),
-        Err(e) if e.kind() == ErrorKind::UnexpectedEof => Ok(false),
-        Err(e) => Err(e),
-    };
-    if !read(&mut length)? {
-        return Ok(None);
+    match file.read_exact(&mut length) {
+        Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        other => other?,
     }
     let field = u64::from_le_bytes(length);
     let bytes = field & (u64::MAX >> 8);
@@ -57,8 +53,9 @@ fn read_record(file: &mut impl Read) -> Result<Option<Record>, FileError> {
     if bytes == 0 || bytes > RECORD_BYTES_MAX {
         return Ok(None);
     }
-    let mut record = vec![0; (bytes + padding) as usize];
-    if !read(&mut record)? {
+    // Let the buffer grow with the data, because a corrupt length can exceed the file's.
+    let mut record = Vec::new();
+    if (file.take(bytes + padding).read_to_end(&mut record)? as u64) < bytes + padding {
         return Ok(None);
     }
     record.truncate(bytes as usize);
