@@ -106,9 +106,9 @@ zones *flags:
 mixed commit *flags:
     deploy/mixed-build {{commit}} {{flags}}
 
-# Checks that no public item of the library crates was removed since any released commit.
-api:
-    .ci/check-api
+# Checks that programs for any released commit still compile. `--sources-only` only compares the public items, which is quick.
+api *flags:
+    .ci/check-api {{flags}}
 
 # A .tar.gz and a Debian package with a static binary, in target/package.
 package *arguments:
@@ -230,7 +230,7 @@ fuzz-storage seconds="300":
 fuzz-transport seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run gate -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 
-# Fuzzes a parser of client input, with the same requirements and limits: http2, hpack or json.
+# Fuzzes another parser, with the same requirements and limits: http2, hpack, json or etcd_file.
 fuzz target seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run {{target}} -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 

@@ -137,40 +137,6 @@ fn a_write_beyond_the_commit_index_of_the_log_is_detected() {
     assert!(matches!(opened, Err(FileError::Behind { changes: 1 })), "{opened:?}");
 }
 
-/// Corrupts the structural bytes of real files: page headers, element tables and WAL records. Reading such a
-/// file must end with a result or an error. `PONTOON_SEED=N` chooses other mutations.
-#[test]
-fn mutated_files_never_panic() {
-    let mut state: u64 = std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    // Returns a pseudo-random number below `bound`, using the SplitMix64 generator.
-    let mut below = |bound: usize| {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % bound as u64) as usize
-    };
-    let read = |name| fs::read(of_etcd(name)).expect(name);
-    let databases = ["etcd-3.4.23.snapshot", "etcd-3.5.30.snapshot", "killed.db"].map(read);
-    let (log, mut outcomes) = (read("killed.wal"), [0; 2]);
-    for case in 0..1500 {
-        let mut database = databases[below(databases.len())].clone();
-        // Strip the trailing checksum, or it would reject every corrupted file before the parser sees it.
-        database.truncate(database.len() / 4096 * 4096);
-        let mut wal = if case % 4 == 0 { log.clone() } else { Vec::new() };
-        for _ in 0..=below(4) {
-            let target = if wal.is_empty() || below(2) == 0 { &mut database } else { &mut wal };
-            let reach = [24, 128, 4096][below(3)];
-            let at = (below(target.len().div_ceil(4096)) * 4096 + below(reach)) % target.len();
-            let (end, byte) =
-                ((at + [1, 1, 2, 4, 8][below(5)]).min(target.len()), [0, 1, 0x7f, 0xff, below(256) as u8]);
-            target[at..end].fill(byte[below(5)]);
-        }
-        let dir = member(&database, &wal);
-        outcomes[usize::from(EtcdFile::open(dir.path()).and_then(|file| read_all(&file)).is_ok())] += 1;
-    }
-    assert!(outcomes.iter().all(|count| *count > 100), "refused and read: {outcomes:?}");
-}
-
 #[test]
 fn files_of_other_formats_are_rejected() {
     let whole = fs::read(of_etcd("etcd-3.5.30.snapshot")).expect("a snapshot");
