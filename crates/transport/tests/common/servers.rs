@@ -24,7 +24,7 @@ impl Server {
         let mut connections = incoming(listener);
         match self {
             Self::Tonic => {
-                server_builder().add_service(service).serve_with_incoming(connections).await.unwrap()
+                server_builder().add_service(service).serve_with_incoming(connections).await.unwrap();
             }
             Self::Pontoon => {
                 while let Some(connection) = connections.next().await {
