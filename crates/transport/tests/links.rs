@@ -3,15 +3,33 @@
 use crate::common;
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use common::{Proxy, ProxyFault, Store, TIMEOUT, append, entries_of, eventually, heartbeat, pair, proposal};
+use common::{
+    Log, Proxy, ProxyFault, Server, Store, append, entries_of, eventually, heartbeat, pair, proposal,
+};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_transport::{Direction, Lane, NotQueued, ProposalOutcome, ProposalReply, QueueFull, StateWanted};
 
-#[test]
-fn messages_arrive_in_order_on_their_lanes() {
-    let (a, b) = pair();
+on_both_servers!(
+    messages_arrive_in_order_on_their_lanes,
+    disk_stalls_are_reported_to_peers,
+    the_leader_count_is_reported_to_peers,
+    a_snapshot_request_is_delivered_without_other_traffic,
+    waiting_messages_share_frames,
+    a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled,
+    forwarded_proposals_get_replies,
+    a_killed_store_is_noticed_at_once_and_found_again,
+    an_idle_link_stays_up_and_follows_the_election_timer,
+    a_full_log_lane_does_not_delay_the_control_lane,
+    over_the_receive_budget_entries_wait_and_control_goes_on,
+    over_the_receive_budget_relayed_commands_are_refused,
+    a_removed_peer_is_refused,
+    a_peer_that_moved_is_followed
+);
+
+fn messages_arrive_in_order_on_their_lanes(server: Server) {
+    let (a, b) = pair(server);
     for group in 1..=4 {
         a.host.set_entries(GroupId(group), 100, 300);
     }
@@ -42,9 +60,8 @@ fn messages_arrive_in_order_on_their_lanes() {
 }
 
 /// A store with a stalled disk still responds, so it must tell its peers not to rely on it.
-#[test]
-fn disk_stalls_are_reported_to_peers() {
-    let (a, b) = pair();
+fn disk_stalls_are_reported_to_peers(server: Server) {
+    let (a, b) = pair(server);
     let says = |millis| {
         a.host.disk_waits_ms.store(millis, Ordering::Relaxed);
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
@@ -57,9 +74,8 @@ fn disk_stalls_are_reported_to_peers() {
     eventually("and that it is over", || heard() == Some(0));
 }
 
-#[test]
-fn the_leader_count_is_reported_to_peers() {
-    let (a, b) = pair();
+fn the_leader_count_is_reported_to_peers(server: Server) {
+    let (a, b) = pair(server);
     for groups in [7, 0] {
         a.host.leads.store(groups, Ordering::Relaxed);
         a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
@@ -70,9 +86,8 @@ fn the_leader_count_is_reported_to_peers() {
 }
 
 /// A snapshot request must be delivered without a preceding Raft message, because an idle group sends none.
-#[test]
-fn a_snapshot_request_is_delivered_without_other_traffic() {
-    let (a, b) = pair();
+fn a_snapshot_request_is_delivered_without_other_traffic(server: Server) {
+    let (a, b) = pair(server);
     let replica = |store| ReplicaId { store, number: 1 };
     let (group, at_least) = (GroupId(1), LogIndex(0));
     let wanted = StateWanted { group, from: replica(a.id), to: replica(b.id), at_least };
@@ -83,18 +98,16 @@ fn a_snapshot_request_is_delivered_without_other_traffic() {
     b.host.with(|log| assert!(log.received.is_empty() && !log.admitted.is_empty()));
 }
 
-#[test]
-fn waiting_messages_share_frames() {
-    let (a, b) = pair();
+fn waiting_messages_share_frames(server: Server) {
+    let (a, b) = pair(server);
     a.transport.send_all(b.id, (0..5000).map(|i| (GroupId(i), heartbeat(a.id, b.id, i + 1))));
     b.host.wait("all", |log| log.received.len() == 5000);
     let batches = b.host.with(|log| log.batches.len());
     assert!(batches < 50, "5000 messages took {batches} frames");
 }
 
-#[test]
-fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled() {
-    let (a, b) = pair();
+fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled(server: Server) {
+    let (a, b) = pair(server);
     a.host.set_entries(GroupId(1), 3000, 1000);
     a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 3000));
     // The transport cancels the next two appends: the first ends beyond the log, and the second is for an
@@ -122,9 +135,8 @@ fn a_long_interval_is_sent_in_parts_and_a_stale_one_is_cancelled() {
     assert!(a.host.with(|log| log.unreachable.is_empty()));
 }
 
-#[test]
-fn forwarded_proposals_get_replies() {
-    let (a, b) = pair();
+fn forwarded_proposals_get_replies(server: Server) {
+    let (a, b) = pair(server);
     a.transport.send_proposal(b.id, proposal(3, 77, 500)).unwrap();
     b.host.wait("the proposal", |log| log.proposals.len() == 1);
     assert_eq!(b.host.with(|log| log.proposals[0].clone()), (a.id, proposal(3, 77, 500)));
@@ -160,18 +172,14 @@ fn forwarded_proposals_get_replies() {
     );
 }
 
-#[test]
-fn a_killed_store_is_noticed_at_once_and_found_again() {
-    let (a, b) = pair();
+fn a_killed_store_is_noticed_at_once_and_found_again(server: Server) {
+    let (a, b) = pair(server);
     let (id, address) = (b.id, b.address);
-    // Disable keep-alive probes, so that only closed sockets reveal that the peer has died.
-    a.transport.set_election_timer(600_000);
     // Let the connection last long enough to count as stable, so that reconnecting starts without back-off.
     std::thread::sleep(Duration::from_millis(1100));
-    let killed = Instant::now();
-    b.kill();
+    // No keep-alive probe is due, so only closed sockets reveal that the peer has died.
+    let _port = b.kill();
     a.host.wait("refused", |log| log.down.iter().any(|d| d.1));
-    let noticed = killed.elapsed();
     a.host.with(|log| {
         let told: Vec<_> = log.down.iter().map(|d| (d.0, d.1)).collect();
         assert_eq!(told, [(id, false), (id, true)], "down at once, then known to be gone, each once");
@@ -179,51 +187,41 @@ fn a_killed_store_is_noticed_at_once_and_found_again() {
     // Between connection attempts the send queue is closed, so forwarding a proposal fails.
     eventually("a refusal", || a.transport.send_proposal(id, proposal(1, 1, 10)).is_err());
 
-    let b = Store::with(common::config(id.0), address);
+    let b = Store::at(server, common::config(id.0), address);
     b.knows(&a);
-    let back = Instant::now();
     a.wait_up(id);
     b.wait_up(a.id);
-    let up = back.elapsed();
-    assert_eq!(a.host.with(|log| log.up.len()), 2);
+    a.host.wait("the second link_up", |log| log.up.len() == 2);
     a.transport.send(id, GroupId(1), heartbeat(a.id, id, 5));
     b.host.wait("a message", |log| log.received.len() == 1);
-    eprintln!("kill noticed after {noticed:?}, links up {up:?} after the restart");
 }
 
 #[test]
 fn a_store_that_comes_back_late_is_dialed_when_it_says_hello() {
-    let (a, mut b) = pair();
-    let (id, address) = (b.id, b.address);
-    // Allow five attempts: on a busy machine, even an immediate reconnection may take longer than the
-    // back-off that it should skip.
-    for _ in 0..5 {
-        b.kill();
+    let (a, b) = pair(Server::Tonic);
+    let (id, address, mut b) = (b.id, b.address, Some(b));
+    let backoff = || a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff;
+    // On a busy machine the back-off can end before the handshake of the restarted store arrives. Then the test repeats.
+    eventually("a handshake resets the back-off", || {
+        let _port = b.take().unwrap().kill();
         // Wait until `a` has used up its immediate reconnection attempts and its back-off is long.
-        eventually("back-off", || {
-            a.link(id, Lane::Control, Direction::Outbound).unwrap().backoff >= Duration::from_secs(2)
-        });
-        b = Store::with(common::config(id.0), address);
-        b.knows(&a);
-        let back = Instant::now();
+        eventually("down", || !a.link(id, Lane::Control, Direction::Outbound).unwrap().connected);
+        eventually("back-off", || backoff() >= Duration::from_secs(2));
+        b.insert(Store::at(Server::Tonic, common::config(id.0), address)).knows(&a);
         a.wait_up(id);
-        if back.elapsed() < Duration::from_millis(1000) {
-            return;
-        }
-    }
-    panic!("it was not dialed before the back-off was over");
+        // A connection that had waited for the back-off would still report it.
+        backoff().is_zero()
+    });
 }
 
 #[test]
 fn messages_queued_on_a_broken_stream_are_reported_once() {
-    let b = Store::start(0xb);
+    let b = Store::start(Server::Tonic, 0xb);
     let proxy = Proxy::to(b.address);
-    let a = Store::start(0xa);
+    let a = Store::start(Server::Tonic, 0xa);
     b.knows(&a);
     a.transport.set_peer(b.id, proxy.address.to_string());
     a.wait_up(b.id);
-    // Disable probes until the test needs them, however slow the machine is.
-    a.transport.set_election_timer(600_000);
     let (bound, size) = (2 << 20, 32 << 10);
     a.transport.set_backlog_threshold(10_000, bound);
     for group in 1..=3 {
@@ -275,71 +273,58 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     assert!(link().last_error.is_some());
 }
 
-#[test]
-fn an_idle_link_stays_up_and_follows_the_election_timer() {
-    let (a, b) = pair();
+fn an_idle_link_stays_up_and_follows_the_election_timer(server: Server) {
+    let (a, b) = pair(server);
     a.transport.set_election_timer(500);
-    std::thread::sleep(Duration::from_millis(3500));
-    for link in a.transport.links().iter().chain(&b.transport.links()) {
-        assert!(link.connected && link.disconnections == 0, "{link:?}");
-    }
+    // A connection whose probes were not answered would be dropped after two intervals.
+    let interval = Duration::from_millis(1500);
+    eventually("both connections outlast two probes", || {
+        let has_lasted = |lane| {
+            let link = a.link(b.id, lane, Direction::Outbound).unwrap();
+            link.connected && link.probe_interval == interval && link.since > 2 * interval + interval / 3
+        };
+        let is_probed = a.transport.round_trips().iter().all(|(_, _, times)| times.count() >= 2);
+        is_probed && has_lasted(Lane::Control) && has_lasted(Lane::Log)
+    });
 }
 
-#[test]
-fn a_full_log_lane_does_not_delay_the_control_lane() {
-    let (a, b) = pair();
-    a.host.set_entries(GroupId(1), 200, 1000);
-    b.host.count_only.store(false, Ordering::Relaxed);
-    let bytes = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap().bytes;
-    let started = Instant::now();
-    let mut sent = Vec::new();
-    let mut serial = 1000;
-    while started.elapsed() < Duration::from_secs(2) || bytes() <= 20 << 20 {
-        assert!(started.elapsed() < TIMEOUT, "the log lane was hardly used: {}", bytes());
-        for _ in 0..20 {
-            a.transport.send(b.id, GroupId(1), append(a.id, b.id, 0, 200));
-        }
-        serial += 1;
-        sent.push((Instant::now(), serial));
+/// Heartbeats overtake the appends that were queued before them.
+fn a_full_log_lane_does_not_delay_the_control_lane(server: Server) {
+    /// The number of queued appends, of 200 KB each.
+    const BACKLOG: usize = 100;
+    let (a, b) = pair(server);
+    a.host.set_entries(GroupId(1), 1, 200_000);
+    let (mut outstanding, mut overtaken) = (0, Vec::new());
+    for serial in 1000..1011 {
+        a.transport.send_all(b.id, (outstanding..BACKLOG).map(|_| (GroupId(1), append(a.id, b.id, 0, 1))));
         a.transport.send(b.id, GroupId(2), heartbeat(a.id, b.id, serial));
-        // Free the messages that the receiver has recorded, to bound the test's memory.
-        b.host.with(|log| log.received.clear());
-        std::thread::sleep(Duration::from_millis(5));
+        let position = |log: &Log| log.received.iter().position(|r| r.2.term.0 == serial);
+        // Wait for an append too, so that the next heartbeat is sent while the log lane is busy.
+        b.host.wait("the heartbeat", |log| position(log).is_some() && log.received.len() > 1);
+        b.host.with(|log| {
+            overtaken.push(BACKLOG - position(log).unwrap());
+            outstanding = BACKLOG - (log.received.len() - 1);
+            log.received.clear();
+        });
     }
-    let last = serial;
-    b.host.wait("the last heartbeat", |log| log.arrivals.iter().any(|a| a.1 == last));
-    let mut delays: Vec<Duration> = b.host.with(|log| {
-        sent.iter()
-            .map(|(at, serial)| log.arrivals.iter().find(|a| a.1 == *serial).unwrap().0.duration_since(*at))
-            .collect()
-    });
-    delays.sort();
-    let median = delays[delays.len() / 2];
-    eprintln!(
-        "{} heartbeats during {} MiB of appends: median {median:?}, worst {:?}",
-        delays.len(),
-        bytes() >> 20,
-        delays.last().unwrap()
+    overtaken.sort_unstable();
+    assert!(
+        overtaken[overtaken.len() / 2] > BACKLOG / 2,
+        "appends that each heartbeat overtook: {overtaken:?}"
     );
-    assert!(median < Duration::from_millis(100), "{median:?}");
 }
 
 /// Returns two connected stores. The second has a receive budget of 1 MiB and processes nothing.
-fn pair_with_a_small_budget() -> (Store, Store) {
-    let a = Store::start(0xa);
+fn pair_with_a_small_budget(server: Server) -> (Store, Store) {
     let mut config = common::config(0xb);
     config.limits.receive_bytes_max = 1 << 20;
-    let b = Store::with(config, "127.0.0.1:0".parse().unwrap());
-    a.knows(&b);
-    b.knows(&a);
-    a.wait_up(b.id);
+    let (a, b) = common::linked(Store::start(server, 0xa), Store::with(server, config));
     b.host.hold_permits.store(true, Ordering::Relaxed);
     (a, b)
 }
 
-#[test]
-fn over_the_receive_budget_entries_wait_and_control_goes_on() {
-    let (a, b) = pair_with_a_small_budget();
+fn over_the_receive_budget_entries_wait_and_control_goes_on(server: Server) {
+    let (a, b) = pair_with_a_small_budget(server);
     a.host.set_entries(GroupId(1), 1000, 1000);
     for i in 0..400u64 {
         a.transport.send(b.id, GroupId(1), append(a.id, b.id, i, i + 10));
@@ -368,9 +353,8 @@ fn over_the_receive_budget_entries_wait_and_control_goes_on() {
 
 /// Forwarded commands must count against the receive budget even after delivery, or they could accumulate
 /// without bound.
-#[test]
-fn over_the_receive_budget_relayed_commands_are_refused() {
-    let (a, b) = pair_with_a_small_budget();
+fn over_the_receive_budget_relayed_commands_are_refused(server: Server) {
+    let (a, b) = pair_with_a_small_budget(server);
     for id in 1..=200 {
         a.transport.send_proposal(b.id, proposal(3, id, 10_000)).unwrap();
     }
@@ -389,9 +373,8 @@ fn over_the_receive_budget_relayed_commands_are_refused() {
     b.host.wait("one more", |log| log.proposals.iter().any(|p| p.1.id == EntryId(999)));
 }
 
-#[test]
-fn a_removed_peer_is_refused() {
-    let (a, b) = pair();
+fn a_removed_peer_is_refused(server: Server) {
+    let (a, b) = pair(server);
     b.transport.remove_peer(a.id);
     a.host.wait("down", |log| !log.down.is_empty());
     eventually("refused", || {
@@ -404,12 +387,16 @@ fn a_removed_peer_is_refused() {
     a.wait_up(b.id);
 }
 
-#[test]
-fn a_peer_that_moved_is_followed() {
-    let (a, b) = pair();
+fn a_peer_that_moved_is_followed(server: Server) {
+    let (a, b) = pair(server);
     let proxy = Proxy::to(b.address);
     a.transport.set_peer(b.id, proxy.address.to_string());
-    eventually("moved", || proxy.accepted.load(Ordering::Relaxed) >= 2);
+    eventually("moved", || {
+        [Lane::Control, Lane::Log]
+            .iter()
+            .all(|lane| a.link(b.id, *lane, Direction::Outbound).unwrap().successes == 2)
+    });
+    assert!(proxy.accepted.load(Ordering::Relaxed) >= 2);
     a.wait_up(b.id);
     a.transport.send(b.id, GroupId(1), heartbeat(a.id, b.id, 1));
     b.host.wait("a message", |log| !log.received.is_empty());
@@ -417,7 +404,7 @@ fn a_peer_that_moved_is_followed() {
 
 #[test]
 fn the_backlog_threshold_acts_at_once() {
-    let (a, b) = pair();
+    let (a, b) = pair(Server::Tonic);
     a.transport.set_backlog_threshold(0, 0);
     // With a limit of zero, the queue accepts a message only while it is empty. Set the heartbeats' `doubt`
     // field (the sender may have lost its log tail), so that they are not coalesced into one message.

@@ -2,6 +2,8 @@
 
 #![allow(dead_code, unreachable_pub, reason = "every test binary uses a part of it")]
 
+mod servers;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
@@ -16,23 +18,28 @@ use pontoon_raft_core::types::{
 };
 use pontoon_transport::{
     Claim, EntrySource, Identity, Inbound, LinkStatus, PeerRejected, ProposalReply, ReceivePermit, Refused,
-    RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig, incoming,
-    server_builder,
+    RelayedProposal, SnapshotReader, SnapshotSink, StateWanted, Transport, TransportConfig,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 
+pub use servers::Server;
+
 pub const CLUSTER: u64 = 0xc1;
-/// Timeout for all waits. It is far longer than any operation should take.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for all waits. It only ends a test that hangs, so it allows for an overloaded machine.
+pub const TIMEOUT: Duration = Duration::from_secs(180);
+/// The default election timer of the tests. It is so long that no keep-alive timer fires, which would take a store
+/// on an overloaded machine for dead.
+pub const NO_PROBES_MS: u64 = 600_000;
+/// The election timer for tests of keep-alive: an idle connection is probed after 1.1 s, and dropped after 2.2 s.
+pub const FAST_PROBES_MS: u64 = 100;
 
 /// A record of the callbacks that the transport has made.
 #[derive(Default)]
 pub struct Log {
     pub received: Vec<(StoreId, GroupId, Message)>,
     pub batches: Vec<usize>,
-    pub arrivals: Vec<(Instant, u64)>,
     pub permits: Vec<ReceivePermit>,
     pub proposals: Vec<(StoreId, RelayedProposal)>,
     pub replies: Vec<(StoreId, ProposalReply)>,
@@ -41,6 +48,8 @@ pub struct Log {
     pub down: Vec<(StoreId, bool, Instant)>,
     pub snapshots_sent: Vec<(StoreId, GroupId, bool)>,
     pub images: Vec<Vec<u8>>,
+    pub sinks_begun: usize,
+    pub chunks_written: usize,
     pub sinks_dropped: usize,
     pub claims: Vec<(StoreId, Option<Claim>)>,
     /// The `Inbound::admit` calls, each with the number of messages received before it.
@@ -158,6 +167,7 @@ struct Sink {
 impl SnapshotSink for Sink {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
         self.image.extend_from_slice(&chunk);
+        self.host.0.note(|log| log.chunks_written += 1);
         Ok(())
     }
 
@@ -190,11 +200,7 @@ impl Inbound for HostInbound {
         }
         self.0.note(|log| {
             log.batches.push(messages.len());
-            let now = Instant::now();
-            for (group, message) in messages {
-                log.arrivals.push((now, message.term.0));
-                log.received.push((from, group, message));
-            }
+            log.received.extend(messages.into_iter().map(|(group, message)| (from, group, message)));
             if self.0.hold_permits.load(Ordering::Relaxed) {
                 log.permits.push(permit);
             }
@@ -227,6 +233,7 @@ impl Inbound for HostInbound {
         if self.0.refuse_snapshots.load(Ordering::Relaxed) {
             return Err(Refused::UnknownReplica);
         }
+        self.0.note(|log| log.sinks_begun += 1);
         Ok(Box::new(Sink { image: Vec::new(), host: Arc::new(self.clone()), finished: false }))
     }
     fn snapshot_sent(&self, to: StoreId, group: GroupId, _: ReplicaId, ok: bool) {
@@ -254,30 +261,34 @@ pub struct Store {
     pub address: SocketAddr,
     pub host: Arc<Host>,
     pub transport: Transport,
+    port: Arc<TcpSocket>,
     runtime: Option<Runtime>,
 }
 
 pub fn config(id: u64) -> TransportConfig {
-    TransportConfig {
-        // With this timeout, an idle connection is probed after 1.1 s and dropped after 2.2 s.
-        election_timer_ms: 100,
-        ..TransportConfig::new(CLUSTER, StoreId(id), format!("store-{id}"))
-    }
+    let mut config = TransportConfig::new(CLUSTER, StoreId(id), format!("store-{id}"));
+    config.election_timer_ms = NO_PROBES_MS;
+    config.limits.snapshot_stall = TIMEOUT;
+    config
 }
 
 impl Store {
-    pub fn start(id: u64) -> Self {
-        Self::with(config(id), "127.0.0.1:0".parse().unwrap())
+    pub fn start(server: Server, id: u64) -> Self {
+        Self::with(server, config(id))
     }
 
     /// Starts a store that identifies its data directory in the handshake.
-    pub fn identified(id: u64) -> Self {
+    pub fn identified(server: Server, id: u64) -> Self {
         let identity = Identity { lineage: 0x1000 + id, start: 3, opened_at: 17, in_doubt: false };
         let config = TransportConfig { identity: Some(identity), ..config(id) };
-        Self::with(config, "127.0.0.1:0".parse().unwrap())
+        Self::with(server, config)
     }
 
-    pub fn with(config: TransportConfig, address: SocketAddr) -> Self {
+    pub fn with(server: Server, config: TransportConfig) -> Self {
+        Self::at(server, config, "127.0.0.1:0".parse().unwrap())
+    }
+
+    pub fn at(server: Server, config: TransportConfig, address: SocketAddr) -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let host = Arc::new(Host::default());
@@ -285,29 +296,30 @@ impl Store {
         let inbound = Arc::new(HostInbound(Arc::clone(&host)));
         let source: Arc<Host> = Arc::clone(&host);
         let transport = Transport::start(config, inbound, source, runtime.handle().clone());
-        let listener = runtime.block_on(async {
-            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        let bind = |address| {
+            let socket = TcpSocket::new_v4().unwrap();
             socket.set_reuseaddr(true).unwrap();
             socket.bind(address).unwrap();
-            socket.listen(64).unwrap()
-        });
-        let address = listener.local_addr().unwrap();
-        let service = transport.peer_service();
-        runtime.spawn(async move {
-            server_builder().add_service(service).serve_with_incoming(incoming(listener)).await.unwrap();
-        });
-        Self { id, address, host, transport, runtime: Some(runtime) }
+            socket
+        };
+        let port = Arc::new(bind(address));
+        let address = port.local_addr().unwrap();
+        let listener = runtime.block_on(async { bind(address).listen(64).unwrap() });
+        runtime.spawn(server.serve(transport.peer_service(), listener));
+        Self { id, address, host, transport, port, runtime: Some(runtime) }
     }
 
     pub fn knows(&self, other: &Self) {
         self.transport.set_peer(other.id, other.address.to_string());
     }
 
-    /// Simulates `kill -9`: all sockets close, and the port refuses connections.
-    pub fn kill(mut self) {
+    /// Simulates `kill -9`: all sockets close, and the port refuses connections. The returned socket does not listen,
+    /// but keeps other tests from getting the port.
+    pub fn kill(mut self) -> Arc<TcpSocket> {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            runtime.shutdown_timeout(TIMEOUT);
         }
+        Arc::clone(&self.port)
     }
 
     pub fn link(
@@ -344,8 +356,8 @@ impl Drop for Store {
 }
 
 /// Starts two stores that are each other's peers, and waits until they are connected.
-pub fn pair() -> (Store, Store) {
-    linked(Store::start(0xa), Store::start(0xb))
+pub fn pair(server: Server) -> (Store, Store) {
+    linked(Store::start(server, 0xa), Store::start(server, 0xb))
 }
 
 /// Makes two stores each other's peers, and waits until they are connected.
