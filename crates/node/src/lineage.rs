@@ -340,6 +340,10 @@ impl Lineages {
         // counter. Add 2, so that no start number is used twice.
         own.start = own.start.saturating_add(if in_doubt { 2 } else { 1 });
         write_own(log, &own)?;
+        if in_doubt {
+            // If the log lost this record too, the next start would add 2 to the same number. Write a second copy.
+            write_own(log, &own)?;
+        }
         let identity = Identity { lineage: own.lineage, start: own.start, opened_at, in_doubt };
         Ok(Self {
             log: log.clone(),

@@ -96,6 +96,23 @@ fn a_restart_after_any_power_cut_is_accepted() {
     }
 }
 
+/// Peers fence a process that reuses the start number of an earlier one.
+#[test]
+fn a_start_number_is_not_reused_if_the_last_record_is_damaged_repeatedly() {
+    let (mut disk, mut previous) = (MemoryDisk::new(), 0);
+    for round in 0..3 {
+        let running = begin(&disk);
+        let Identity { start, in_doubt, .. } = running.identity();
+        assert_eq!(in_doubt, round > 0);
+        assert!(start > previous, "start {start} follows start {previous}");
+        previous = start;
+        disk = disk.copy();
+        disk.damage("journal-00000001.seg", |bytes| {
+            *bytes.iter_mut().rfind(|byte| **byte != 0).expect("it has a record") ^= 0xff;
+        });
+    }
+}
+
 #[test]
 fn a_wiped_directory_is_rejected_permanently() {
     let disk = MemoryDisk::new();
