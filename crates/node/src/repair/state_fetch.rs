@@ -3,6 +3,7 @@
 
 use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{Body, Message};
+use pontoon_raft_core::status::FollowerStatus;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 use pontoon_storage::GroupLog;
 use pontoon_transport::{StateWanted, Transport};
@@ -77,6 +78,12 @@ pub(crate) fn advance(
             warn_still_waiting(core, lost, group, now);
         }
     }
+    if is_deadlocked(core) {
+        tracing::debug!(%group, "stepping down, so that a replica in doubt that has the state can be elected");
+        core.resign(now);
+        // Let the other replicas campaign first.
+        lost.heard_at = now;
+    }
     let Some(leader) = leader else {
         lost.next_at = now + core.election_timer_ms() / 4;
         return;
@@ -89,6 +96,19 @@ pub(crate) fn advance(
         }
         Err(position) => lost.next_at = now + position as u64 * PERMIT_RETRY_MS,
     }
+}
+
+/// Returns whether this replica, which has lost its state, leads a group that can recover only by an election.
+///
+/// That is so if each other voter either needs a snapshot, which this leader cannot take, or is in doubt. Nothing then
+/// commits, so no doubt is settled, and a replica in doubt accepts no leader transfer. But one that has the whole log can
+/// win a unanimous election.
+fn is_deadlocked(core: &Group<GroupLog>) -> bool {
+    let voters = || core.followers().filter(|follower| core.configuration().is_voter(follower.id));
+    let needs_snapshot = |follower: &FollowerStatus| follower.next_index < core.first_index();
+    voters().any(|follower| needs_snapshot(&follower))
+        && voters().all(|follower| follower.in_doubt || needs_snapshot(&follower))
+        && voters().any(|follower| follower.in_doubt && follower.match_index == core.last_index())
 }
 
 fn warn_still_waiting(core: &Group<GroupLog>, lost: &LostState, group: GroupId, now: u64) {
