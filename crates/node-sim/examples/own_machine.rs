@@ -130,6 +130,7 @@ fn simulate(seed: u64, trace: bool) -> Result<Report, Failure> {
         .duration(Duration::from_secs(20))
         // `Counter` does not implement `give_up`.
         .without(Fault::StateLoss)
+        .without(Fault::DamagedLog)
         .trace(trace)
         .run(Counters)
 }

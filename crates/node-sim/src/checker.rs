@@ -16,9 +16,21 @@ use crate::world::{World, lock};
 /// The number of a client's write, unique within a run. Commands and replies carry it as a prefix.
 pub(crate) type WriteId = u64;
 
+/// The upper half of an encoded write id, by which [`ids_in`] recognizes it.
+const ID_TAG: u64 = 0xd1f3_9a5c << 32;
+
+fn decode_id(encoded: u64) -> Option<WriteId> {
+    (encoded >> 32 == ID_TAG >> 32).then_some(encoded ^ ID_TAG)
+}
+
+/// Returns the ids of the commands that start anywhere in `bytes`.
+pub(crate) fn ids_in(bytes: &[u8]) -> impl Iterator<Item = WriteId> {
+    bytes.windows(size_of::<WriteId>()).filter_map(|mut window| decode_id(window.get_u64_le()))
+}
+
 pub(crate) fn with_id(id: WriteId, body: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(size_of::<WriteId>() + body.len());
-    bytes.put_u64_le(id);
+    bytes.put_u64_le(ID_TAG | id);
     bytes.put_slice(body);
     bytes.freeze()
 }
@@ -26,7 +38,7 @@ pub(crate) fn with_id(id: WriteId, body: &[u8]) -> Bytes {
 /// Splits a command or a reply into the write id that prefixes it, and the application's bytes.
 pub(crate) fn split_id(bytes: &Bytes) -> Option<(WriteId, Bytes)> {
     let mut body = bytes.clone();
-    body.try_get_u64_le().ok().map(|id| (id, body))
+    body.try_get_u64_le().ok().and_then(decode_id).map(|id| (id, body))
 }
 
 #[derive(Debug)]
@@ -118,6 +130,11 @@ impl Checker {
         let command = with_id(id, body);
         writes.push(Write { group, command: xxh3_64(&command), after, applied_at: None, rejected: None });
         (id, command)
+    }
+
+    /// Returns whether any replica has applied the write.
+    pub(crate) fn is_applied(&self, id: WriteId) -> bool {
+        lock(&self.state).writes[id as usize].applied_at.is_some()
     }
 
     /// Checks the response to a write.

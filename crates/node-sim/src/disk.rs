@@ -5,11 +5,13 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pontoon_node::storage::Options;
 use pontoon_node::storage::disk::memory::MemoryDisk;
 use pontoon_node::storage::disk::{Disk, DiskFile};
 use pontoon_platform::thread;
 use tokio::time::Instant;
 
+use crate::damage::Damage;
 use crate::world::{Life, World, lock};
 
 /// The name of the log store's directory.
@@ -33,6 +35,8 @@ struct State {
     free_bytes: Option<u64>,
     /// The number of syncs in flight.
     syncs: usize,
+    /// Whether the next process finds the last record of the log corrupt.
+    is_damage_pending: bool,
 }
 
 impl Drive {
@@ -59,6 +63,23 @@ impl Drive {
         }
     }
 
+    /// Makes the next process find the last record of the log corrupt. A power cut must follow.
+    pub(crate) fn damage_log_at_next_start(&self) {
+        lock(&self.state).is_damage_pending = true;
+    }
+
+    /// Applies the pending damage, if any. A process calls this before it opens the log. Blocks.
+    pub(crate) fn apply_damage(&self, life: &Life, options: &Options) {
+        if !life.is_alive() || !std::mem::take(&mut lock(&self.state).is_damage_pending) {
+            return;
+        }
+        let log = self.directory(LOG);
+        if let Some(damage) = Damage::of_last_record(&log, options).filter(|_| life.is_alive()) {
+            self.world.event("record corrupted", format_args!("the last one of the log"));
+            damage.apply(&log);
+        }
+    }
+
     /// Blocks all syncs for `duration` from now.
     pub(crate) fn stall(&self, duration: Duration) {
         lock(&self.state).stalled_until = Some(Instant::now() + duration);
@@ -71,6 +92,10 @@ impl Drive {
 
     pub(crate) fn set_free_bytes(&self, bytes: Option<u64>) {
         lock(&self.state).free_bytes = bytes;
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        lock(&self.state).free_bytes.is_some()
     }
 
     pub(crate) fn is_syncing(&self) -> bool {
@@ -94,15 +119,20 @@ impl Access {
         if self.life.is_alive() { Ok(()) } else { Err(io::Error::other("the process has crashed")) }
     }
 
-    /// Blocks for the duration of one sync.
-    fn wait_for_sync(&self) -> io::Result<()> {
+    /// Blocks for the duration of one request to the device.
+    fn wait_for_device(&self) {
         let drive = &self.drive;
-        lock(&drive.state).syncs += 1;
         thread::sleep(drive.world.millis(0, drive.sync_ms_max));
         while drive.is_stalled() && self.life.is_alive() {
             thread::sleep(STALL_POLL_INTERVAL);
         }
-        lock(&drive.state).syncs -= 1;
+    }
+
+    /// Blocks for the duration of one sync.
+    fn wait_for_sync(&self) -> io::Result<()> {
+        lock(&self.drive.state).syncs += 1;
+        self.wait_for_device();
+        lock(&self.drive.state).syncs -= 1;
         self.check()
     }
 
@@ -150,9 +180,9 @@ impl Disk for Directory {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        // The log store releases its lock while it queries the free space. Sleep, so that other threads run
+        // The log store releases its lock while it queries the free space. Block, so that other threads run
         // in that window.
-        thread::sleep(self.access.drive.world.millis(0, self.access.drive.sync_ms_max));
+        self.access.wait_for_device();
         lock(&self.access.drive.state).free_bytes.map_or_else(|| self.memory.free_bytes(), Ok)
     }
 

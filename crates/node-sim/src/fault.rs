@@ -20,9 +20,9 @@ pub enum Fault {
     SlowLink,
     /// Some of a store's connections are reset, several times.
     ConnectionReset,
-    /// A store's syncs block for up to 10 s.
+    /// A store's syncs and queries of the free space block for up to 10 s.
     DiskStall,
-    /// A store's disk is nearly full.
+    /// The disks of one or several stores are nearly full.
     DiskFull,
     /// The syncs of a store's log fail until the process restarts.
     DiskError,
@@ -32,6 +32,11 @@ pub enum Fault {
     StateLoss,
     /// Replicas are removed and added.
     MembershipChange,
+    /// A store's links lose packets. TCP retransmits them, which delays one connection and not the others.
+    PacketLoss,
+    /// A store loses power, and the last record of its log is corrupt afterwards, even if it was acknowledged. It is
+    /// always the same store in one run. Needs `StateMachine::give_up`.
+    DamagedLog,
 }
 
 impl Fault {
@@ -51,6 +56,8 @@ impl Fault {
         Self::LeaderTransfer,
         Self::StateLoss,
         Self::MembershipChange,
+        Self::PacketLoss,
+        Self::DamagedLog,
     ];
 
     /// Returns the name under which [`Report::events`](crate::Report::events) counts this fault.
@@ -71,6 +78,8 @@ impl Fault {
             Self::LeaderTransfer => "leader transfer",
             Self::StateLoss => "state loss",
             Self::MembershipChange => "membership change",
+            Self::PacketLoss => "packet loss",
+            Self::DamagedLog => "damaged log",
         }
     }
 

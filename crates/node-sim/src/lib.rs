@@ -24,6 +24,9 @@
 //! - Each reply belongs to its proposal. Writes and reads are linearizable.
 //! - Nothing panics. No store fails, is fenced or loses a state, unless a fault causes that.
 //! - Leader transfers and membership changes alone make no write time out.
+//! - Full disks alone make no write time out uncommitted: the write is committed or rejected.
+//! - A write times out early only if a snapshot may contain it.
+//! - Packet loss alone causes no election, and no retransmission of a command by the node.
 //! - After the faults end, every replica catches up and serves writes and reads, also with one store down.
 //!
 //! # Limits
@@ -37,6 +40,7 @@ mod application;
 mod checker;
 mod clients;
 mod cluster;
+mod damage;
 mod disk;
 mod fault;
 mod hash_chain;
@@ -51,6 +55,7 @@ mod panics;
 mod process;
 mod profile;
 mod simulation;
+mod stability;
 mod world;
 
 pub use application::Application;

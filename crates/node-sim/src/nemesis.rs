@@ -11,6 +11,9 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{Cluster, Exit};
 use crate::fault::Fault;
 
+/// An upper estimate of the duration of a store's start, in syncs.
+const STARTUP_SYNCS: u64 = 20;
+
 /// Injects faults until `stop` is cancelled, and returns when all of them have ended. Membership changes have their
 /// own task (`membership.rs`), because they can outlast the faults.
 pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
@@ -31,15 +34,19 @@ pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
 
 /// Injects one fault at `store`, and ends it after a random time.
 async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
+    let store = cluster.site.profile.damages_log_on.filter(|_| fault == Fault::DamagedLog).unwrap_or(store);
     let (world, network, drive) = (cluster.world(), &cluster.site.network, &cluster.site.drives[&store]);
     // Some faults end before an election timeout, and some outlast a request's timeout.
-    let duration = world.millis(0, world.pick([300, 3_000, 10_000]).unwrap_or_default());
+    let duration = world.millis(0, world.pick([300, 300, 3_000, 3_000, 10_000, 20_000]).unwrap_or_default());
     world.event(fault.name(), format_args!("store {store} for {duration:?}"));
     match fault {
-        Fault::Kill => crash(&cluster, store, Exit::Process, duration).await,
-        Fault::PowerCut => {
-            wait_for_sync(&cluster, store).await;
-            crash(&cluster, store, Exit::PowerCut, duration).await;
+        Fault::Kill | Fault::PowerCut | Fault::DamagedLog => {
+            crash_by(&cluster, fault, store, duration).await;
+            // Often crash again during the recovery or the first handshakes.
+            while world.chance(400) {
+                sleep(world.millis(0, STARTUP_SYNCS * cluster.site.profile.sync_ms_max)).await;
+                crash_by(&cluster, fault, store, world.millis(0, 300)).await;
+            }
         }
         Fault::ClusterPowerCut => {
             wait_for_sync(&cluster, store).await;
@@ -63,7 +70,7 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
                 crash(&cluster, store, Exit::Process, duration).await;
             }
         }
-        Fault::Partition | Fault::OneWayPartition | Fault::SlowLink => {
+        Fault::Partition | Fault::OneWayPartition | Fault::SlowLink | Fault::PacketLoss => {
             degrade_links(&cluster, fault, store);
             sleep(duration).await;
             network.heal();
@@ -80,9 +87,14 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
         }
         Fault::DiskFull => {
             let reserve = cluster.site.profile.log.space_reserve_bytes;
-            drive.set_free_bytes(Some(world.random(|rng| rng.between(reserve / 8, reserve))));
+            let free_bytes = world.random(|rng| rng.between(reserve / 8, reserve));
+            // Stores hold the same data, so their disks tend to fill up together.
+            let drives =
+                cluster.site.drives.iter().filter(|(other, _)| **other == store || world.chance(400));
+            let drives: Vec<_> = drives.map(|(_, drive)| drive).filter(|drive| !drive.is_full()).collect();
+            drives.iter().for_each(|drive| drive.set_free_bytes(Some(free_bytes)));
             sleep(duration).await;
-            drive.set_free_bytes(None);
+            drives.iter().for_each(|drive| drive.set_free_bytes(None));
         }
         Fault::DiskError => {
             let Some(process) = cluster.process(store) else { return };
@@ -118,6 +130,18 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
         }
         Fault::MembershipChange => unreachable!("`run` does not choose it"),
     }
+}
+
+/// Crashes a store by a kill, a power cut, or a power cut that damages its log.
+async fn crash_by(cluster: &Cluster, fault: Fault, store: StoreId, downtime: Duration) {
+    if fault == Fault::PowerCut {
+        wait_for_sync(cluster, store).await;
+    }
+    if fault == Fault::DamagedLog && cluster.process(store).is_some() {
+        cluster.site.drives[&store].damage_log_at_next_start();
+    }
+    let exit = if fault == Fault::Kill { Exit::Process } else { Exit::PowerCut };
+    crash(cluster, store, exit, downtime).await;
 }
 
 async fn crash(cluster: &Cluster, store: StoreId, exit: Exit, downtime: Duration) {
@@ -157,6 +181,7 @@ fn degrade_links(cluster: &Cluster, fault: Fault, store: StoreId) {
                     link.latency_ms_max = world.random(|rng| rng.between(20, 800));
                     link.bytes_per_ms = world.random(|rng| rng.between(20, 2_000));
                 }
+                Fault::PacketLoss => link.loss_permille = world.random(|rng| rng.between(10, 200)),
                 _ => link.blocked = true,
             });
         }

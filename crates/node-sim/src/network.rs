@@ -4,6 +4,7 @@
 //! one end closes the connection.
 
 mod socket;
+mod wiretap;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -17,12 +18,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::socket::Socket;
+use self::wiretap::Wiretap;
 use crate::world::{Life, World, lock};
 
 /// The interval between the retransmissions of a connection request.
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The bandwidth of a healthy link: 1 Gbit/s.
 const BYTES_PER_MS: u64 = 125_000;
+/// The range of the time after which TCP retransmits a lost packet. Linux waits at least 200 ms.
+const RETRANSMISSION_MS: (u64, u64) = (200, 300);
 
 /// The condition of one direction between two stores.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +34,8 @@ pub(crate) struct Link {
     pub(crate) blocked: bool,
     pub(crate) latency_ms_max: u64,
     pub(crate) bytes_per_ms: u64,
+    /// The probability that a segment is lost once, which delays it and the later ones of its connection.
+    pub(crate) loss_permille: u64,
 }
 
 #[derive(Debug)]
@@ -49,6 +55,7 @@ struct State {
     /// The dialer's and the listener's end of each connection.
     connections: BTreeMap<u64, [End; 2]>,
     next_connection: u64,
+    wiretap: Option<Wiretap>,
 }
 
 #[derive(Debug, Default)]
@@ -119,7 +126,10 @@ impl State {
         let link = self.link(ends[side].store, ends[1 - side].store);
         let bytes = if let Segment::Data(data) = &segment { data.len() } else { 0 };
         let to = &mut self.ends(connection)[1 - side];
-        let earliest = Instant::now() + world.millis(link.latency_ms_max / 2, link.latency_ms_max);
+        let mut earliest = Instant::now() + world.millis(link.latency_ms_max / 2, link.latency_ms_max);
+        if link.loss_permille > 0 && world.chance(link.loss_permille) {
+            earliest += world.millis(RETRANSMISSION_MS.0, RETRANSMISSION_MS.1);
+        }
         let begins = to.inbox.back().map_or(earliest, |(previous, _)| earliest.max(*previous));
         to.inbox.push_back((begins + Duration::from_millis(bytes as u64 / link.bytes_per_ms), segment));
         to.inbox_bytes += bytes;
@@ -153,12 +163,13 @@ impl State {
 impl Network {
     pub(crate) fn new(world: Arc<World>, latency_ms_max: u64) -> Arc<Self> {
         let state = State {
-            healthy: Link { blocked: false, latency_ms_max, bytes_per_ms: BYTES_PER_MS },
+            healthy: Link { blocked: false, latency_ms_max, bytes_per_ms: BYTES_PER_MS, loss_permille: 0 },
             links: BTreeMap::new(),
             hosts: BTreeMap::new(),
             routes: BTreeMap::new(),
             connections: BTreeMap::new(),
             next_connection: 0,
+            wiretap: None,
         };
         Arc::new(Self { world, state: Mutex::new(state) })
     }
@@ -249,6 +260,15 @@ impl Network {
         let mut state = lock(&self.state);
         let healthy = state.healthy;
         change(state.links.entry((from, to)).or_insert(healthy));
+    }
+
+    /// Starts to record the commands that are sent on any connection.
+    pub(crate) fn start_wiretap(&self) {
+        lock(&self.state).wiretap = Some(Wiretap::default());
+    }
+
+    pub(crate) fn end_wiretap(&self) -> Wiretap {
+        lock(&self.state).wiretap.take().unwrap_or_default()
     }
 
     /// Makes all links healthy.

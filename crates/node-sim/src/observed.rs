@@ -22,7 +22,7 @@ pub(crate) struct Replica {
     pub(crate) id: ReplicaId,
     /// The applied index of the state that a read would see, or `DISCARDED`.
     visible: AtomicU64,
-    /// The number of snapshots that were installed.
+    /// The number of snapshots whose installation has begun.
     snapshots: AtomicU64,
 }
 
@@ -121,10 +121,12 @@ impl<A: Application> Observed<A> {
         }
     }
 
-    /// Fails the run if the node finds the state unusable although no fault has discarded it.
+    /// Fails the run if the node finds the state unusable although no fault can have caused that.
     fn check_state_loss(&self, detail: &dyn std::fmt::Display) {
         let Observer { world, life, replica, profile, .. } = &self.observer;
-        if life.is_alive() && profile.discards_state_on != Some(replica.id.store) {
+        let may_lose_state =
+            [profile.discards_state_on, profile.damages_log_on].contains(&Some(replica.id.store));
+        if life.is_alive() && !may_lose_state {
             world.violate(
                 "state and log agree",
                 format!("group {} on {}: {detail}", replica.group, replica.id),
@@ -191,9 +193,13 @@ impl<A: Application> StateMachine for Observed<A> {
     }
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
+        let Observer { world, replica, profile, .. } = &self.observer;
+        replica.snapshots.fetch_add(1, Ordering::Relaxed);
+        if profile.install_ms_max > 0 {
+            thread::sleep(world.millis(1, profile.install_ms_max));
+        }
         self.machine.activate(index).inspect_err(|error| self.check_state_loss(error))?;
         self.event("snapshot installed");
-        self.observer.replica.snapshots.fetch_add(1, Ordering::Relaxed);
         self.make_visible();
         Ok(())
     }

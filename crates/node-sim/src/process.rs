@@ -139,6 +139,7 @@ impl Process {
     fn start_node(&self) -> Result<Node, AnyError> {
         let Site { world, profile, drives, .. } = &*self.site;
         let store = self.store;
+        drives[&store].apply_damage(&self.life, &profile.log);
         let (log, recovery) = LogStore::open_on(drives[&store].open(LOG, &self.life), profile.log.clone())?;
         if recovery.doubt {
             world.event("torn log", format_args!("store {store}"));

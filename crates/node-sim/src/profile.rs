@@ -15,6 +15,10 @@ use crate::fault::Fault;
 /// The number of voters that a group starts with.
 pub(crate) const VOTERS: u64 = 3;
 
+/// The sets of faults for which stronger properties hold. A quarter of the runs use only one of them.
+const MILD_FAULTS: [&[Fault]; 3] =
+    [&[Fault::LeaderTransfer, Fault::MembershipChange], &[Fault::DiskFull], &[Fault::PacketLoss]];
+
 #[derive(Debug)]
 pub(crate) struct Profile {
     /// The configuration of every node, apart from its store id.
@@ -29,6 +33,8 @@ pub(crate) struct Profile {
     /// The kinds of faults in this run. It is a subset, because some bugs show only if other faults do not interfere.
     pub(crate) faults: Vec<Fault>,
     pub(crate) fault_interval_ms_max: u64,
+    /// The only store whose log a fault may damage, so that a quorum never loses an entry.
+    pub(crate) damages_log_on: Option<StoreId>,
     pub(crate) groups: BTreeMap<GroupId, GroupProfile>,
 }
 
@@ -38,11 +44,15 @@ pub(crate) struct GroupProfile {
     pub(crate) pause_ms_max: u64,
     /// The longest duration of a call that applies entries.
     pub(crate) apply_ms_max: u64,
+    /// The longest duration of a call that installs a snapshot.
+    pub(crate) install_ms_max: u64,
     /// Whether the node sees a state machine with `prepare` and `publish`, even if the application's has neither.
     pub(crate) applies_in_two_phases: bool,
     /// The only store on which a fault may discard the group's state. If set, the group's membership never
     /// changes, so the state always survives on another replica.
     pub(crate) discards_state_on: Option<StoreId>,
+    /// The store whose log may be damaged. The node discards a state that is then ahead of the log.
+    pub(crate) damages_log_on: Option<StoreId>,
 }
 
 /// Returns the stores of a group's initial voters.
@@ -54,11 +64,22 @@ fn one_of<T: Copy, const N: usize>(rng: &mut Rng, values: [T; N]) -> T {
     values[rng.below(N as u64) as usize]
 }
 
+fn choose_faults(rng: &mut Rng, stores: u64, enabled: &[Fault]) -> Vec<Fault> {
+    let mild = rng.pick(&MILD_FAULTS).filter(|_| rng.chance(250));
+    let is_used = |fault: &Fault| mild.map_or_else(|| rng.chance(500), |mild| mild.contains(fault));
+    let mut faults: Vec<_> = enabled.iter().copied().filter(is_used).collect();
+    // Without a spare store, a group has two voters while a replica is replaced. The Raft core does not tolerate the
+    // loss of the record that adds the third; see `doubt.rs` in `pontoon-raft-core`.
+    if stores == VOTERS && faults.contains(&Fault::MembershipChange) {
+        faults.retain(|fault| *fault != Fault::DamagedLog);
+    }
+    faults
+}
+
 impl Profile {
     pub(crate) fn new(rng: &mut Rng, stores: u64, groups: u64, enabled: &[Fault]) -> Self {
-        let allows_failures = rng.chance(900);
-        let is_used = |fault: &Fault| if allows_failures { rng.chance(500) } else { !fault.is_failure() };
-        let faults = enabled.iter().copied().filter(is_used).collect();
+        let faults = choose_faults(rng, stores, enabled);
+        let damages_log_on = faults.contains(&Fault::DamagedLog).then(|| StoreId(rng.between(1, stores)));
 
         let mut node = NodeConfig::new(StoreId(0));
         node.shards = one_of(rng, [1, 2]);
@@ -83,17 +104,24 @@ impl Profile {
         log.cold_slack_bytes = one_of(rng, [16 << 10, log.cold_slack_bytes]);
 
         let mut transport = Limits::default();
-        transport.queue_messages_max =
-            one_of(rng, [16, transport.queue_messages_max, transport.queue_messages_max]);
+        // A leader with a full disk holds forwarded commands. A short queue would drop their status queries, and they
+        // would time out, which a run with only full disks does not allow.
+        if one_of(rng, [true, false, false]) && faults != [Fault::DiskFull] {
+            transport.queue_messages_max = 16;
+        }
         transport.batch_bytes = one_of(rng, [16 << 10, transport.batch_bytes]);
+        transport.message_bytes_max =
+            one_of(rng, [256 << 10, transport.message_bytes_max, transport.message_bytes_max]);
 
         let groups = (1..=groups).map(GroupId).map(|group| {
             let voters: Vec<_> = initial_stores(group, stores).collect();
             let profile = GroupProfile {
                 pause_ms_max: one_of(rng, [200, 1_000, 1_000, 10_000]),
                 apply_ms_max: one_of(rng, [0, 0, 0, 2, 30]),
+                install_ms_max: one_of(rng, [0, 30, 500]),
                 applies_in_two_phases: rng.chance(500),
                 discards_state_on: rng.pick(&voters).filter(|_| rng.chance(300)),
+                damages_log_on,
             };
             (group, profile)
         });
@@ -107,11 +135,17 @@ impl Profile {
             latency_ms_max: one_of(rng, [1, 4, 30]),
             preemption_permille: one_of(rng, [0, 20, 200]),
             faults,
+            damages_log_on,
             fault_interval_ms_max: one_of(rng, [1_000, 3_000, 8_000]),
         }
     }
 
     pub(crate) fn has_failures(&self) -> bool {
         self.faults.iter().any(|fault| fault.is_failure())
+    }
+
+    /// Returns whether the run has no fault other than `fault`.
+    pub(crate) fn has_only(&self, fault: Fault) -> bool {
+        self.faults.iter().all(|other| *other == fault)
     }
 }

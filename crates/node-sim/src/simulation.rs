@@ -29,7 +29,7 @@ use crate::outcome::{Failure, Report};
 use crate::process::Site;
 use crate::profile::{Profile, VOTERS, initial_stores};
 use crate::world::{Violation, World};
-use crate::{clients, membership, nemesis, panics};
+use crate::{clients, membership, nemesis, panics, stability};
 
 /// The settings of one run.
 #[derive(Clone, Debug)]
@@ -156,13 +156,19 @@ async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> Result<(), Str
     if cluster.site.profile.faults.contains(&Fault::MembershipChange) {
         tasks.spawn(membership::run(Arc::clone(&cluster), stop.clone()));
     }
+    if cluster.site.profile.has_only(Fault::PacketLoss) {
+        tasks.spawn(stability::run(Arc::clone(&cluster), stop.clone()));
+    }
     tasks.spawn(nemesis::run(Arc::clone(&cluster), stop.clone()));
     sleep(duration).await;
     stop.cancel();
     let ended = timeout(RECOVERY_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
     world.event("healed", format_args!("checking liveness"));
     if ended.is_err() {
-        liveness::serve_everywhere(&cluster, Duration::ZERO).await?;
+        // Try to name a replica that fails. That needs a timeout too, because a forwarded write waits for as long as
+        // its leader reports it as in progress.
+        let served = timeout(RECOVERY_TIMEOUT, liveness::serve_everywhere(&cluster, Duration::ZERO)).await;
+        served.unwrap_or(Ok(()))?;
         return Err("a request, a shutdown or a membership change does not end".to_owned());
     }
     timeout(10 * RECOVERY_TIMEOUT, liveness::check(&cluster)).await.map_err(|_| "a request does not end")?

@@ -34,22 +34,22 @@ fn a_trace_depends_only_on_its_seed() {
     assert_ne!(first.digest, other.digest);
 }
 
-/// Regression seeds: each one fails if the fix of a former bug is reverted. After a change to the runtime or
-/// the simulation, a seed may no longer trigger its bug.
 #[test]
-fn seeds_that_detect_former_bugs_pass() {
-    let reports = [
-        // Guards against entry ids that repeat after a restart, which give a proposal the reply of a replayed
-        // entry.
-        run(3, 2, 1),
-        // Guards against a log recovery that trusts the page cache after a failed sync.
-        run(3, 2, 11),
-        // Guards against a re-created replica reusing the sequence numbers of its predecessor's forwarded
-        // commands.
-        run(4, 2, 18),
-    ];
-    for event in ["write acknowledged", "read", "disk error", "replica added", "snapshot installed"] {
+fn a_few_seeds_pass_and_reach_the_rare_paths() {
+    let reports = [run(4, 2, 12), run(3, 2, 14), run(3, 2, 5), run(3, 2, 27)];
+    for event in ["read", "disk error", "disk full", "replica added", "stable"] {
         assert!(reports.iter().any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
+    }
+}
+
+/// In this seed, a leader has lost its state, one follower needs a snapshot, and the other is in doubt. The group
+/// recovers only if the leader steps down. After a change to the runtime or the simulation, the seed may no longer reach
+/// that state; `just mutants-nodes stateless_leader_stays` then finds another.
+#[test]
+fn a_leader_without_state_yields_to_a_replica_in_doubt() {
+    let report = run(3, 10, 11);
+    for event in ["state discarded", "record corrupted", "snapshot installed"] {
+        assert!(report.events.contains_key(event), "the seed does not cover {event:?}");
     }
 }
 

@@ -93,6 +93,9 @@ impl AsyncWrite for Socket {
             len = world.random(|rng| rng.between(1, len as u64)) as usize;
         }
         world.hash(&buf[..len]);
+        if let Some(wiretap) = &mut state.wiretap {
+            wiretap.inspect(self.connection, &buf[..len]);
+        }
         state.send(world, self.connection, self.side, Segment::Data(Bytes::copy_from_slice(&buf[..len])));
         Poll::Ready(Ok(len))
     }
