@@ -171,6 +171,10 @@ soak-flow seeds="2000" events="100000" first="1":
 mutants-flow *mutations:
     cargo run --locked -p pontoon-sim --bin pontoon-mutants -- --flow {{mutations}}
 
+# Mutation tests of the runtime: its simulation must detect each former bug within ten minutes.
+mutants-nodes *mutations:
+    cargo run --locked -p pontoon-sim --bin pontoon-mutants -- --nodes {{mutations}}
+
 # Moves the leadership of a running cluster every 300 ms, under a leader-only client that writes.
 leader-moves endpoints="127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379" seconds="60":
     cargo run --release --locked -p pontoon-client --example figures -- moves {{endpoints}} {{seconds}}

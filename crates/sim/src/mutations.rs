@@ -1,4 +1,4 @@
-//! Mutation testing: deliberate bugs in the Raft core and in flow control. A mutant that survives shows a gap in the
+//! Mutation testing: deliberate bugs in the Raft core, in flow control and in the runtime. A mutant that survives shows a gap in the
 //! models, the invariants or the tests.
 //!
 //! Each file in `crates/sim/mutations` defines one mutation: a description, the invariants of which it violates at
@@ -7,6 +7,9 @@
 //!
 //! The mutations in `crates/sim/mutations/flow` have no `breaks:` and `model:` lines, because the tests of
 //! `pontoon-flow` must detect them.
+//!
+//! Those in `crates/sim/mutations/nodes` restore real bugs of the node, the transport and the log store, which
+//! `pontoon-node-sim` must detect. Instead of the two lines they have `fixed by:`, with the commit that fixed the bug.
 //!
 //! ```text
 //! A short description of the bug.
@@ -45,10 +48,12 @@ pub struct Mutation {
     pub name: String,
     /// A description of the deliberate bug.
     pub story: String,
-    /// The invariants of which the mutant violates at least one. Empty for a mutation of flow control.
+    /// The invariants of which the mutant violates at least one. Empty unless it mutates the Raft core.
     pub breaks: Vec<String>,
-    /// The name of the model whose search detects the bug. Empty for a mutation of flow control.
+    /// The name of the model whose search detects the bug. Empty unless it mutates the Raft core.
     pub model: String,
+    /// The commit that fixed the bug. Empty unless it mutates the runtime.
+    pub fixed_by: String,
     /// The source edits that introduce the bug.
     pub edits: Vec<Edit>,
 }
@@ -111,6 +116,18 @@ pub fn of_flow_control(root: &Path) -> Result<Vec<Mutation>, MutationError> {
     load(root.join("crates/sim/mutations/flow"))
 }
 
+/// Loads all mutations of the runtime from the repository at `root`, sorted by name.
+///
+/// # Errors
+/// A mutation file is unreadable or malformed.
+pub fn of_runtime(root: &Path) -> Result<Vec<Mutation>, MutationError> {
+    let mutations = load(root.join("crates/sim/mutations/nodes"))?;
+    match mutations.iter().find(|mutation| mutation.fixed_by.is_empty()) {
+        Some(mutation) => Err(MutationError::Malformed(mutation.name.clone(), "`fixed by:` is needed")),
+        None => Ok(mutations),
+    }
+}
+
 fn load(directory: PathBuf) -> Result<Vec<Mutation>, MutationError> {
     let io = |error| MutationError::Io(directory.clone(), error);
     let mut mutations = Vec::new();
@@ -136,6 +153,8 @@ fn parse(name: &str, text: &str) -> Result<Mutation, MutationError> {
             mutation.breaks = breaks.split(", ").map(str::to_owned).collect();
         } else if let Some(model) = line.strip_prefix("model: ") {
             model.clone_into(&mut mutation.model);
+        } else if let Some(commit) = line.strip_prefix("fixed by: ") {
+            commit.clone_into(&mut mutation.fixed_by);
         } else if let Some(path) = line.strip_prefix("file: ") {
             file = Some(path.to_owned());
         } else {

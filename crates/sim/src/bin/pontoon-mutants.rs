@@ -12,7 +12,7 @@ use clap::Parser;
 use pontoon_sim::mutations::{self, Mutation};
 
 /// Applies each mutation to a copy of the sources. The model checker (pontoon-explore) must detect those of the Raft
-/// core, and the tests of pontoon-flow those of flow control.
+/// core, the tests of pontoon-flow those of flow control, and pontoon-node-sim those of the runtime.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The mutations to test; all if none is given.
@@ -20,6 +20,12 @@ struct Arguments {
     /// Test the mutations of flow control instead of those of the Raft core.
     #[arg(long)]
     flow: bool,
+    /// Test the mutations of the runtime (node, transport and log store) instead of those of the Raft core.
+    #[arg(long, conflicts_with = "flow")]
+    nodes: bool,
+    /// A mutant of the runtime survives if it is not detected within this many seconds, not counting its build.
+    #[arg(long, default_value_t = 600)]
+    seconds_max: u64,
     /// The repository root.
     #[arg(long, default_value = ".")]
     root: PathBuf,
@@ -66,18 +72,30 @@ const BUILD_CHECKERS: &[&str] = &[
 /// The arguments of cargo that run the tests of flow control.
 const TEST_FLOW: &[&str] =
     &["test", "--offline", "-p", "pontoon-flow", "--lib", "--test", "simulation", "--test", "force"];
+/// The arguments of cargo that build the simulation of the runtime.
+const BUILD_NODE_SIM: &[&str] = &["build", "--release", "--offline", "-p", "pontoon-node-sim"];
+/// The file in the work directory that holds the simulation of the runtime without a mutation.
+const UNMODIFIED_NODE_SIM: &str = "unmodified-node-sim";
 
 fn run(arguments: &Arguments) -> Result<usize, Error> {
-    let load = if arguments.flow { mutations::of_flow_control } else { mutations::all };
-    let mut all = load(&arguments.root)?;
+    let (mut all, directory) = if arguments.flow {
+        (mutations::of_flow_control(&arguments.root)?, "mutations/flow")
+    } else if arguments.nodes {
+        (mutations::of_runtime(&arguments.root)?, "mutations/nodes")
+    } else {
+        (mutations::all(&arguments.root)?, "mutations")
+    };
     for name in &arguments.mutations {
         if !all.iter().any(|mutation| mutation.name == *name) {
-            let directory = if arguments.flow { "mutations/flow" } else { "mutations" };
             return Err(format!("there is no mutation {name} in crates/sim/{directory}").into());
         }
     }
     all.retain(|m| arguments.mutations.is_empty() || arguments.mutations.contains(&m.name));
     let tree = arguments.work.join("tree");
+    if arguments.nodes {
+        copy_sources(&arguments.root, &tree)?;
+        fs::copy(build_node_sim(arguments, &tree)?, arguments.work.join(UNMODIFIED_NODE_SIM))?;
+    }
     let mut survivors = 0;
     for mutation in &all {
         let began = Instant::now();
@@ -86,6 +104,8 @@ fn run(arguments: &Arguments) -> Result<usize, Error> {
         mutation.apply(&tree)?;
         let outcome = if arguments.flow {
             test_flow(arguments, &tree)?
+        } else if arguments.nodes {
+            simulate_nodes(arguments, &tree)?
         } else {
             check_core(arguments, mutation, &tree)?
         };
@@ -144,6 +164,37 @@ fn test_flow(arguments: &Arguments, tree: &Path) -> Result<Outcome, Error> {
     let output = String::from_utf8_lossy(&tested.stdout);
     let how = output.lines().find(|line| line.contains("seed ")).unwrap_or("a unit test or a scenario");
     Ok(Outcome::Found(how.chars().take(110).collect()))
+}
+
+/// Builds the simulation of the runtime from the copy in `tree`, and returns the program's path.
+fn build_node_sim(arguments: &Arguments, tree: &Path) -> Result<PathBuf, Error> {
+    let target = arguments.work.join("build");
+    build(cargo(tree, &target)?.args(BUILD_NODE_SIM))?;
+    Ok(env::current_dir()?.join(target).join("release/pontoon-node-sim"))
+}
+
+/// Simulates the mutated runtime in `tree` from seed 1 until a seed fails. The unmodified runtime must pass that seed.
+fn simulate_nodes(arguments: &Arguments, tree: &Path) -> Result<Outcome, Error> {
+    let simulate = |program: PathBuf, flags: &[&str]| {
+        Command::new(program).args(flags).env("RUST_BACKTRACE", "0").output()
+    };
+    let mutant = build_node_sim(arguments, tree)?;
+    let began = Instant::now();
+    let simulated = simulate(mutant, &["--seconds", &arguments.seconds_max.to_string()])?;
+    let seconds = began.elapsed().as_secs();
+    let output = String::from_utf8_lossy(&simulated.stdout);
+    if simulated.status.success() {
+        return Ok(Outcome::Survived(output.lines().last().unwrap_or_default().to_owned()));
+    }
+    let Some(seed) = output.lines().find_map(|line| line.strip_prefix("seed ")?.split(' ').next()) else {
+        return Err(format!("the simulation crashed:\n{}", String::from_utf8_lossy(&simulated.stderr)).into());
+    };
+    let control = simulate(arguments.work.join(UNMODIFIED_NODE_SIM), &["--first", seed, "--seeds", "1"])?;
+    if !control.status.success() {
+        let output = String::from_utf8_lossy(&control.stdout);
+        return Err(format!("seed {seed} also fails without the mutation:\n{output}").into());
+    }
+    Ok(Outcome::Found(format!("{} after {seconds} s", first_failure(&simulated))))
 }
 
 fn explore(binaries: &Path, mutation: &Mutation, order: &str, states_max: u64) -> io::Result<Output> {
