@@ -1,4 +1,4 @@
-//! The clock, threads, randomness and sockets of `pontoon-node`, `pontoon-transport` and `pontoon-storage`.
+//! The clock, threads, randomness, files and sockets of Pontoon's runtime and of the services on top of it.
 //!
 //! By default the types here are re-exports from std and tokio, so they cost nothing. The `simulation` feature
 //! replaces them with wrappers that have the same methods. A wrapper is simulated inside `simulation::run`, and
@@ -9,11 +9,16 @@
 //!   A `HashMap` needs this `RandomState` if its iteration order has an effect.
 //! - Use [`sync::Mutex`] for a lock that is held across a blocking call. All simulated threads share one real thread,
 //!   so a contended `std::sync::Mutex` deadlocks.
-//! - Write `biased;` in every `tokio::select!`, and let only one task wait on a `tokio::sync::watch` channel that
-//!   changes. tokio randomizes both orders, and its stable API cannot seed that.
+//! - Take the wall clock, random bytes and files from here too, unless the files are behind a `Disk`.
+//! - Use this crate's `select!`, or write `biased;` in `tokio::select!`. If several tasks wait on one
+//!   `tokio::sync::watch` channel, wrap each wait in `task::in_order`. tokio randomizes both orders, and its stable API
+//!   cannot seed that.
 
 #[cfg(not(feature = "simulation"))]
 mod native;
+#[cfg(feature = "os")]
+#[cfg_attr(feature = "simulation", expect(unreachable_pub, reason = "only `native` re-exports it all"))]
+mod os;
 #[cfg(feature = "simulation")]
 mod simulated;
 

@@ -1,5 +1,24 @@
 //! The production platform: std and tokio.
 
+#[cfg(feature = "tokio")]
+pub use tokio::select;
+
+/// Files.
+#[cfg(feature = "os")]
+pub mod fs {
+    pub use std::fs::{
+        File, create_dir, exists, metadata, read, read_dir, remove_dir_all, remove_file, rename,
+    };
+
+    pub use crate::os::{Space, open_or_create, space};
+
+    /// Returns the operating system's file, for system calls that a simulated file does not support.
+    #[must_use]
+    pub const fn as_real(file: &File) -> Option<&File> {
+        Some(file)
+    }
+}
+
 /// Randomly seeded hashing.
 pub mod hash {
     pub use std::hash::RandomState;
@@ -22,6 +41,12 @@ pub mod net {
     pub use tokio::net::TcpStream;
 }
 
+/// Random bytes.
+#[cfg(feature = "os")]
+pub mod random {
+    pub use crate::os::random_bytes as bytes;
+}
+
 /// Blocking locks and condition variables.
 pub mod sync {
     pub use std::sync::{Condvar, Mutex, MutexGuard};
@@ -36,11 +61,34 @@ pub mod task {
     pub fn blocking_recv<T>(receiver: &mut tokio::sync::mpsc::Receiver<T>) -> Option<T> {
         receiver.blocking_recv()
     }
+
+    /// Calls [`JoinSet::spawn_blocking`](tokio::task::JoinSet::spawn_blocking).
+    pub fn spawn_blocking_in<T: Send + 'static>(
+        set: &mut tokio::task::JoinSet<T>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) {
+        set.spawn_blocking(work);
+    }
+
+    /// Returns `wait` unchanged. A simulation wakes such waits in the order in which they began.
+    pub const fn in_order<F: Future>(wait: F) -> F {
+        wait
+    }
 }
 
 /// Threads.
 pub mod thread {
-    pub use std::thread::{Builder, JoinHandle, sleep};
+    pub use std::thread::{Builder, JoinHandle, park_timeout, sleep};
+
+    /// Calls [`JoinHandle::join`], for a destructor that may also run in an async task.
+    pub fn join_in_drop(thread: JoinHandle<()>) -> std::thread::Result<()> {
+        thread.join()
+    }
+
+    /// Calls [`Thread::unpark`](std::thread::Thread::unpark).
+    pub fn unpark<T>(thread: &JoinHandle<T>) {
+        thread.thread().unpark();
+    }
 
     /// Returns whether the caller runs on `thread`.
     #[must_use]
@@ -55,7 +103,13 @@ pub mod thread {
     }
 }
 
-/// The monotonic clock.
+/// The monotonic clock and the wall clock.
 pub mod time {
     pub use std::time::Instant;
+
+    /// Calls [`SystemTime::now`](std::time::SystemTime::now).
+    #[must_use]
+    pub fn wall_clock() -> std::time::SystemTime {
+        std::time::SystemTime::now()
+    }
 }

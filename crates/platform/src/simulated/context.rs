@@ -1,12 +1,17 @@
 //! The state of the simulation that runs on the current real thread.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+
+use super::file_system::FileSystem;
 
 /// One end of a simulated connection.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug {}
@@ -16,8 +21,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug> Socket f
 /// A simulated connection attempt.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Socket>>> + Send>>;
 
-/// Supplies a simulation with what the operating system provides in production: randomness, scheduling delays
-/// and connections.
+/// Supplies a simulation with what the operating system provides in production: randomness, scheduling delays,
+/// connections and files.
 pub trait Environment {
     /// Returns the next number of a seeded random sequence.
     fn random(&self) -> u64;
@@ -27,6 +32,11 @@ pub trait Environment {
 
     /// Opens a connection to `address`.
     fn connect(&self, address: &str) -> Connecting;
+
+    /// Returns the file system behind the `fs` module. Without one, every call of that module fails.
+    fn file_system(&self) -> Option<&dyn FileSystem> {
+        None
+    }
 }
 
 thread_local! {
@@ -36,6 +46,10 @@ thread_local! {
     static IS_ACTIVE: Cell<bool> = const { Cell::new(false) };
     /// The number of simulated threads that have not finished.
     pub(super) static THREADS: Cell<usize> = const { Cell::new(0) };
+    /// The simulated instant at which the run began.
+    pub(super) static BEGAN: Cell<Option<tokio::time::Instant>> = const { Cell::new(None) };
+    /// The unpark token of each simulated thread that has parked or was unparked.
+    pub(super) static UNPARKS: RefCell<HashMap<tokio::task::Id, Arc<Notify>>> = RefCell::default();
 }
 
 pub(super) fn is_active() -> bool {
@@ -59,6 +73,6 @@ pub(super) fn enter(environment: Rc<dyn Environment>) -> Entered {
 impl Drop for Entered {
     fn drop(&mut self) {
         IS_ACTIVE.set(false);
-        drop(ENVIRONMENT.take());
+        drop((ENVIRONMENT.take(), UNPARKS.take()));
     }
 }

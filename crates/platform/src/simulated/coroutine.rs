@@ -71,6 +71,11 @@ pub(super) fn block_on<F: Future>(future: F) -> F::Output {
     output
 }
 
+/// Returns whether the caller is a simulated thread, as opposed to an async task.
+pub(super) fn is_running() -> bool {
+    RUNNING.with_borrow(Option::is_some)
+}
+
 fn wait_for_cpu() {
     let delay = context::environment().map_or(Duration::ZERO, |environment| environment.scheduling_delay());
     if !delay.is_zero() {

@@ -123,6 +123,15 @@ impl Condvar {
         map(mutex.lock(), |guard| (guard, WaitTimeoutResult(timed_out)))
     }
 
+    /// Wakes one waiting thread. A simulation wakes all, which the others see as a spurious wakeup.
+    pub fn notify_one(&self) {
+        if context::is_active() {
+            self.simulated.notify_waiters();
+        } else {
+            self.real.notify_one();
+        }
+    }
+
     /// Wakes all waiting threads.
     pub fn notify_all(&self) {
         if context::is_active() {

@@ -1,7 +1,10 @@
 //! Threads.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::sync::Notify;
 
 use super::{context, coroutine};
 
@@ -100,4 +103,35 @@ pub fn sleep(duration: Duration) {
     } else {
         std::thread::sleep(duration);
     }
+}
+
+fn unpark_token(task: tokio::task::Id) -> Arc<Notify> {
+    context::UNPARKS.with_borrow_mut(|tokens| Arc::clone(tokens.entry(task).or_default()))
+}
+
+/// Like [`std::thread::park_timeout`].
+pub fn park_timeout(timeout: Duration) {
+    if context::is_active() {
+        let token = unpark_token(tokio::task::id());
+        let _ = coroutine::block_on(tokio::time::timeout(timeout, token.notified()));
+    } else {
+        std::thread::park_timeout(timeout);
+    }
+}
+
+/// Like [`std::thread::Thread::unpark`].
+pub fn unpark<T>(thread: &JoinHandle<T>) {
+    match &thread.0 {
+        Thread::Real(thread) => thread.thread().unpark(),
+        Thread::Simulated(task) => unpark_token(task.id()).notify_one(),
+    }
+}
+
+/// Like [`JoinHandle::join`], for a destructor that may also run in an async task. A simulated task cannot block, so
+/// it detaches the thread instead.
+///
+/// # Errors
+/// The thread panicked.
+pub fn join_in_drop(thread: JoinHandle<()>) -> std::thread::Result<()> {
+    if context::is_active() && !coroutine::is_running() { Ok(()) } else { thread.join() }
 }

@@ -1,14 +1,17 @@
-//! The monotonic clock.
+//! The monotonic clock and the wall clock.
 
 use std::cell::Cell;
 use std::ops::{Add, AddAssign, Sub};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::context;
 
 /// The number of times that the simulated clock may be read at one instant. The clock advances only while everything
 /// waits, so a busy loop would stop it forever.
 const READS_PER_INSTANT_MAX: u32 = 100_000;
+
+/// The time at which every simulation begins: 2030-01-01T00:00:00Z.
+const WALL_CLOCK_START: Duration = Duration::from_secs(1_893_456_000);
 
 thread_local! {
     /// The last simulated instant that was read, and the number of reads at that instant. Used to detect busy
@@ -22,6 +25,15 @@ fn simulated_now() -> std::time::Instant {
     assert!(reads < READS_PER_INSTANT_MAX, "a busy loop keeps the simulated clock from advancing");
     READS.set(Some((now, reads + 1)));
     now
+}
+
+/// Like [`SystemTime::now`]. In a simulation it advances with the monotonic clock.
+#[must_use]
+pub fn wall_clock() -> SystemTime {
+    match context::BEGAN.get().filter(|_| context::is_active()) {
+        Some(began) => UNIX_EPOCH + WALL_CLOCK_START + began.elapsed(),
+        None => SystemTime::now(),
+    }
 }
 
 /// Like [`std::time::Instant`].
@@ -48,6 +60,24 @@ impl Instant {
     #[must_use]
     pub fn saturating_duration_since(&self, earlier: Self) -> Duration {
         *self - earlier
+    }
+
+    /// Like [`saturating_duration_since`](Self::saturating_duration_since).
+    #[must_use]
+    pub fn duration_since(&self, earlier: Self) -> Duration {
+        *self - earlier
+    }
+
+    /// Returns the instant `duration` later, or `None` on overflow.
+    #[must_use]
+    pub fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    /// Returns the instant `duration` earlier, or `None` on overflow.
+    #[must_use]
+    pub fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
     }
 }
 
