@@ -13,13 +13,13 @@ use tokio::time::Instant;
 use crate::world::{Life, World, lock};
 
 /// The name of the log store's directory.
-pub(crate) const LOG: &str = "log";
+pub const LOG: &str = "log";
 
 /// The interval at which a stalled sync checks whether the stall or its process has ended.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
-pub(crate) struct Drive {
+pub struct Drive {
     world: Arc<World>,
     sync_ms_max: u64,
     state: Mutex<State>,
@@ -36,12 +36,12 @@ struct State {
 }
 
 impl Drive {
-    pub(crate) fn new(world: Arc<World>, sync_ms_max: u64) -> Arc<Self> {
+    pub fn new(world: Arc<World>, sync_ms_max: u64) -> Arc<Self> {
         Arc::new(Self { world, sync_ms_max, state: Mutex::default() })
     }
 
     /// Opens or creates a directory for one process.
-    pub(crate) fn open(self: &Arc<Self>, name: &str, life: &Life) -> Arc<dyn Disk> {
+    pub fn open(self: &Arc<Self>, name: &str, life: &Life) -> Arc<dyn Disk> {
         let access = Access { drive: Arc::clone(self), life: life.clone() };
         Arc::new(Directory { memory: self.directory(name), access })
     }
@@ -51,7 +51,7 @@ impl Drive {
     }
 
     /// Loses a random subset of the unsynced sectors and directory changes.
-    pub(crate) fn cut_power(&self) {
+    pub fn cut_power(&self) {
         for directory in lock(&self.state).directories.values_mut() {
             let seed = self.world.random(|rng| rng.next_u64());
             *directory = directory.after_power_cut(directory.recorded(), seed).0;
@@ -60,20 +60,20 @@ impl Drive {
     }
 
     /// Blocks all syncs for `duration` from now.
-    pub(crate) fn stall(&self, duration: Duration) {
+    pub fn stall(&self, duration: Duration) {
         lock(&self.state).stalled_until = Some(Instant::now() + duration);
     }
 
     /// Makes the log's syncs fail, or succeed again.
-    pub(crate) fn fail_log_syncs(&self, fail: bool) {
+    pub fn fail_log_syncs(&self, fail: bool) {
         self.directory(LOG).fail_syncs_after(if fail { 0 } else { u64::MAX });
     }
 
-    pub(crate) fn set_free_bytes(&self, bytes: Option<u64>) {
+    pub fn set_free_bytes(&self, bytes: Option<u64>) {
         lock(&self.state).free_bytes = bytes;
     }
 
-    pub(crate) fn is_syncing(&self) -> bool {
+    pub fn is_syncing(&self) -> bool {
         lock(&self.state).syncs > 0
     }
 

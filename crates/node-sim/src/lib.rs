@@ -33,25 +33,31 @@
 //! This crate enables the `simulation` feature of `pontoon-platform` and tokio's `test-util`, so use it only as a
 //! dev-dependency.
 
+// The hidden modules are shared with `pontoon-store-sim`, and are not part of the API.
 mod application;
 mod checker;
 mod clients;
 mod cluster;
-mod disk;
+#[doc(hidden)]
+pub mod disk;
 mod fault;
 mod hash_chain;
 mod liveness;
 mod membership;
 mod memory;
 mod nemesis;
-mod network;
+#[doc(hidden)]
+pub mod network;
 mod observed;
 mod outcome;
-mod panics;
+#[doc(hidden)]
+pub mod panics;
 mod process;
-mod profile;
+#[doc(hidden)]
+pub mod profile;
 mod simulation;
-mod world;
+#[doc(hidden)]
+pub mod world;
 
 pub use application::Application;
 pub use fault::Fault;

@@ -16,7 +16,7 @@ use pontoon_node::StoreId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::socket::Socket;
+pub use self::socket::Socket;
 use crate::world::{Life, World, lock};
 
 /// The interval between the retransmissions of a connection request.
@@ -26,14 +26,14 @@ const BYTES_PER_MS: u64 = 125_000;
 
 /// The condition of one direction between two stores.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Link {
-    pub(crate) blocked: bool,
-    pub(crate) latency_ms_max: u64,
-    pub(crate) bytes_per_ms: u64,
+pub struct Link {
+    pub blocked: bool,
+    pub latency_ms_max: u64,
+    pub bytes_per_ms: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Network {
+pub struct Network {
     world: Arc<World>,
     state: Mutex<State>,
 }
@@ -151,7 +151,7 @@ impl State {
 }
 
 impl Network {
-    pub(crate) fn new(world: Arc<World>, latency_ms_max: u64) -> Arc<Self> {
+    pub fn new(world: Arc<World>, latency_ms_max: u64) -> Arc<Self> {
         let state = State {
             healthy: Link { blocked: false, latency_ms_max, bytes_per_ms: BYTES_PER_MS },
             links: BTreeMap::new(),
@@ -165,7 +165,7 @@ impl Network {
 
     /// Returns the address at which a process on `from` reaches `to`. Each process gets its own addresses, which is
     /// how [`connect`](Self::connect) identifies the dialer.
-    pub(crate) fn address(&self, life: &Life, from: StoreId, to: StoreId) -> String {
+    pub fn address(&self, life: &Life, from: StoreId, to: StoreId) -> String {
         let mut state = lock(&self.state);
         let address = format!("store-{}.route-{}:2380", to.0, state.routes.len());
         state.routes.insert(address.clone(), (life.clone(), from, to));
@@ -173,13 +173,13 @@ impl Network {
     }
 
     /// Starts to accept connections on `store`.
-    pub(crate) fn listen(&self, store: StoreId) -> UnboundedReceiver<Socket> {
+    pub fn listen(&self, store: StoreId) -> UnboundedReceiver<Socket> {
         let (listener, accepted) = unbounded_channel();
         lock(&self.state).hosts.entry(store).or_default().listener = Some(listener);
         accepted
     }
 
-    pub(crate) async fn connect(self: Arc<Self>, address: String) -> io::Result<Socket> {
+    pub async fn connect(self: Arc<Self>, address: String) -> io::Result<Socket> {
         let route = lock(&self.state).routes.get(&address).cloned();
         let (life, from, to) = route.ok_or(io::ErrorKind::HostUnreachable)?;
         loop {
@@ -213,7 +213,7 @@ impl Network {
 
     /// Closes the sockets of the process on `store`. With `power_off` its peers are not notified, and the host
     /// responds to nothing until [`power_on`](Self::power_on).
-    pub(crate) fn disconnect(&self, store: StoreId, power_off: bool) {
+    pub fn disconnect(&self, store: StoreId, power_off: bool) {
         let mut state = lock(&self.state);
         state.hosts.insert(store, Host { is_off: power_off, listener: None });
         for (connection, side) in state.ends_on(store) {
@@ -225,7 +225,7 @@ impl Network {
         }
     }
 
-    pub(crate) fn power_on(&self, store: StoreId) {
+    pub fn power_on(&self, store: StoreId) {
         let mut state = lock(&self.state);
         state.hosts.entry(store).or_default().is_off = false;
         for (connection, side) in state.ends_on(store) {
@@ -234,7 +234,7 @@ impl Network {
     }
 
     /// Resets about half of the connections of `store`, at that end only. The other end finds out when it next sends.
-    pub(crate) fn reset_connections(&self, store: StoreId) {
+    pub fn reset_connections(&self, store: StoreId) {
         let mut state = lock(&self.state);
         for (connection, side) in state.ends_on(store) {
             if self.world.chance(500) {
@@ -245,14 +245,14 @@ impl Network {
     }
 
     /// Degrades the link from one store to another.
-    pub(crate) fn degrade(&self, from: StoreId, to: StoreId, change: impl FnOnce(&mut Link)) {
+    pub fn degrade(&self, from: StoreId, to: StoreId, change: impl FnOnce(&mut Link)) {
         let mut state = lock(&self.state);
         let healthy = state.healthy;
         change(state.links.entry((from, to)).or_insert(healthy));
     }
 
     /// Makes all links healthy.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         let mut state = lock(&self.state);
         state.links.clear();
         state.connections.values_mut().flatten().for_each(End::wake);

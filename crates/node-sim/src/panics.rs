@@ -11,9 +11,10 @@ thread_local! {
 }
 
 /// Reports the current thread's panics to a run until it is dropped.
-pub(crate) struct PanicWatch(());
+#[derive(Debug)]
+pub struct PanicWatch(());
 
-pub(crate) fn watch(world: Arc<World>) -> PanicWatch {
+pub fn watch(world: Arc<World>) -> PanicWatch {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let previous = panic::take_hook();

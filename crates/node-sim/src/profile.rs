@@ -16,19 +16,19 @@ use crate::fault::Fault;
 pub(crate) const VOTERS: u64 = 3;
 
 #[derive(Debug)]
-pub(crate) struct Profile {
+pub struct Profile {
     /// The configuration of every node, apart from its store id.
-    pub(crate) node: NodeConfig,
-    pub(crate) log: Options,
-    pub(crate) transport: Limits,
-    pub(crate) uses_leases: bool,
-    pub(crate) sync_ms_max: u64,
-    pub(crate) latency_ms_max: u64,
+    pub node: NodeConfig,
+    pub log: Options,
+    pub transport: Limits,
+    pub uses_leases: bool,
+    pub sync_ms_max: u64,
+    pub latency_ms_max: u64,
     /// The probability that a runnable thread is delayed.
-    pub(crate) preemption_permille: u64,
+    pub preemption_permille: u64,
     /// The kinds of faults in this run. It is a subset, because some bugs show only if other faults do not interfere.
-    pub(crate) faults: Vec<Fault>,
-    pub(crate) fault_interval_ms_max: u64,
+    pub faults: Vec<Fault>,
+    pub fault_interval_ms_max: u64,
     pub(crate) groups: BTreeMap<GroupId, GroupProfile>,
 }
 
@@ -50,12 +50,12 @@ pub(crate) fn initial_stores(group: GroupId, stores: u64) -> impl Iterator<Item 
     (0..VOTERS).map(move |n| StoreId((group.0 + n) % stores + 1))
 }
 
-fn one_of<T: Copy, const N: usize>(rng: &mut Rng, values: [T; N]) -> T {
+pub fn one_of<T: Copy, const N: usize>(rng: &mut Rng, values: [T; N]) -> T {
     values[rng.below(N as u64) as usize]
 }
 
 impl Profile {
-    pub(crate) fn new(rng: &mut Rng, stores: u64, groups: u64, enabled: &[Fault]) -> Self {
+    pub fn new(rng: &mut Rng, stores: u64, groups: u64, enabled: &[Fault]) -> Self {
         let allows_failures = rng.chance(900);
         let is_used = |fault: &Fault| if allows_failures { rng.chance(500) } else { !fault.is_failure() };
         let faults = enabled.iter().copied().filter(is_used).collect();

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Locks a mutex and ignores poisoning, because a panic already fails the run.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -21,32 +21,32 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The tasks and threads of a crashed process continue until they have shut down. They have no effect, because the
 /// disks, the network and the checker ignore a process that is not alive.
 #[derive(Clone, Debug)]
-pub(crate) struct Life(Arc<AtomicBool>);
+pub struct Life(Arc<AtomicBool>);
 
 impl Life {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self(Arc::new(AtomicBool::new(true)))
     }
 
-    pub(crate) fn is_alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn end(&self) {
+    pub fn end(&self) {
         self.0.store(false, Ordering::Relaxed);
     }
 }
 
 /// A violated property.
 #[derive(Clone, Debug)]
-pub(crate) struct Violation {
-    pub(crate) property: &'static str,
-    pub(crate) detail: String,
-    pub(crate) at: Duration,
+pub struct Violation {
+    pub property: &'static str,
+    pub detail: String,
+    pub at: Duration,
 }
 
 #[derive(Debug)]
-pub(crate) struct World {
+pub struct World {
     began: OnceLock<Instant>,
     rng: Mutex<Rng>,
     /// A hash of the trace so far.
@@ -57,7 +57,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(rng: Rng) -> Self {
+    pub fn new(rng: Rng) -> Self {
         Self {
             began: OnceLock::new(),
             rng: Mutex::new(rng),
@@ -69,38 +69,38 @@ impl World {
     }
 
     /// Returns the simulated time since the first call.
-    pub(crate) fn now(&self) -> Duration {
+    pub fn now(&self) -> Duration {
         self.began.get_or_init(Instant::now).elapsed()
     }
 
-    pub(crate) fn random<T>(&self, generate: impl FnOnce(&mut Rng) -> T) -> T {
+    pub fn random<T>(&self, generate: impl FnOnce(&mut Rng) -> T) -> T {
         generate(&mut lock(&self.rng))
     }
 
-    pub(crate) fn chance(&self, permille: u64) -> bool {
+    pub fn chance(&self, permille: u64) -> bool {
         self.random(|rng| rng.chance(permille))
     }
 
     /// Returns a random duration from `low` to `high` milliseconds.
-    pub(crate) fn millis(&self, low: u64, high: u64) -> Duration {
+    pub fn millis(&self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.random(|rng| rng.between(low, high)))
     }
 
     /// Returns a random element of `items`, or `None` if there are none.
-    pub(crate) fn pick<T>(&self, items: impl IntoIterator<Item = T>) -> Option<T> {
+    pub fn pick<T>(&self, items: impl IntoIterator<Item = T>) -> Option<T> {
         let items: Vec<T> = items.into_iter().collect();
         let at = self.random(|rng| rng.below(items.len() as u64));
         items.into_iter().nth(at as usize)
     }
 
     /// Adds `bytes` and the current time to the trace's hash.
-    pub(crate) fn hash(&self, bytes: &[u8]) {
+    pub fn hash(&self, bytes: &[u8]) {
         let mut digest = lock(&self.digest);
         *digest = xxh3_64_with_seed(bytes, digest.wrapping_add(self.now().as_millis() as u64));
     }
 
     /// Counts an event of this `kind`, and adds it to the trace.
-    pub(crate) fn event(&self, kind: &'static str, detail: fmt::Arguments<'_>) {
+    pub fn event(&self, kind: &'static str, detail: fmt::Arguments<'_>) {
         let line = format!("{kind}: {detail}");
         tracing::info!(target: "sim", "{line}");
         self.hash(line.as_bytes());
@@ -108,25 +108,25 @@ impl World {
     }
 
     /// Fails the run, unless it has failed already.
-    pub(crate) fn violate(&self, property: &'static str, detail: String) {
+    pub fn violate(&self, property: &'static str, detail: String) {
         self.violation.get_or_init(|| Violation { property, detail, at: self.now() });
         self.violated.cancel();
     }
 
     /// Waits until the run fails.
-    pub(crate) async fn violated(&self) {
+    pub async fn violated(&self) {
         self.violated.cancelled().await;
     }
 
-    pub(crate) fn violation(&self) -> Option<Violation> {
+    pub fn violation(&self) -> Option<Violation> {
         self.violation.get().cloned()
     }
 
-    pub(crate) fn digest(&self) -> u64 {
+    pub fn digest(&self) -> u64 {
         *lock(&self.digest)
     }
 
-    pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
+    pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.counts).clone()
     }
 }

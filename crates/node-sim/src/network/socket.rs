@@ -18,7 +18,7 @@ use crate::world::lock;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug)]
-pub(crate) struct Socket {
+pub struct Socket {
     network: Arc<Network>,
     connection: u64,
     side: usize,
