@@ -73,7 +73,7 @@ pub use session::{Event, Operation, Session};
 pub use snapshot::definition::{KeyspaceSpec, Overrides};
 pub use snapshot::download::{SavedKeyspace, SnapshotFormat, save_keyspace};
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Formats milliseconds since 1970 as RFC 3339, as `restore --at` reads it.
 #[must_use]
@@ -85,7 +85,7 @@ pub fn format_time(ms: u64) -> String {
 
 /// Milliseconds since 1970, by this machine's clock.
 fn now_ms() -> u64 {
-    SystemTime::now()
+    pontoon_platform::time::wall_clock()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
 }

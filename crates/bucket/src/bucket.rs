@@ -58,6 +58,13 @@ impl Bucket {
         Self { place: place.clone(), clients: Arc::new(Clients::local(InMemory::new())), key }
     }
 
+    /// Creates a client of a test's own object store, without retries or encryption.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn with_store(place: &BucketUrl, store: impl object_store::ObjectStore) -> Self {
+        Self { place: place.clone(), clients: Arc::new(Clients::local(store)), key: None }
+    }
+
     /// Creates a client for a local directory, which the first write creates. Its calls block the thread.
     #[must_use]
     pub fn directory(path: &std::path::Path, key: Option<Key>) -> Self {

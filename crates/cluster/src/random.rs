@@ -24,8 +24,6 @@ pub fn random_entry_id() -> anyhow::Result<EntryId> {
 /// # Errors
 /// The system's random number generator fails.
 pub fn random_u64() -> anyhow::Result<u64> {
-    let mut bytes = [0; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .context("the system's random number generator failed")?;
+    let bytes = pontoon_platform::random::bytes().context("the system's random number generator failed")?;
     Ok(u64::from_le_bytes(bytes))
 }

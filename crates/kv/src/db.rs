@@ -44,15 +44,14 @@ mod tests;
 mod worker;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
-use std::thread::{self, JoinHandle};
 
+use pontoon_platform::thread::{self, JoinHandle};
+use pontoon_platform::{fs, mpsc};
 use pontoon_storage::SpaceReport;
-use pontoon_storage::disk::make_directory;
 
 pub(crate) use self::batch::Batch;
 pub(crate) use self::health::Health;
@@ -66,7 +65,7 @@ pub(crate) use self::snapshot::{Iter, Measure, Snapshot, prefix_range};
 pub use self::space::DiskUsage;
 pub(crate) use self::table::Table;
 use self::worker::Worker;
-use crate::engine::creation::sync;
+use crate::engine::creation::{make_directory, sync};
 use crate::error::StoreError;
 
 /// The resource limits of the embedded database.
@@ -217,7 +216,7 @@ impl Database {
 
     fn wake(&self) {
         if let Some(thread) = &self.thread {
-            thread.thread().unpark();
+            thread::unpark(thread);
         }
     }
 }
@@ -227,6 +226,6 @@ impl Drop for Database {
         self.shared.requests().stop = true;
         self.wake();
         // Ignore the result of the join, because the worker thread catches its own panics.
-        let _ = self.thread.take().map(JoinHandle::join);
+        let _ = self.thread.take().map(thread::join_in_drop);
     }
 }

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::Term;
 use tokio::sync::Notify;
 

@@ -1,7 +1,7 @@
 //! The task that uploads the groups which this store leads, for as long as the store runs.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -11,6 +11,7 @@ use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
+use pontoon_platform::time::Instant;
 use tokio::sync::watch;
 
 use crate::format::history;
@@ -80,7 +81,7 @@ impl Archivist {
             let bucket = self.attach(&work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
             let trouble = SharedError::default();
-            tokio::select! {
+            pontoon_platform::select! {
                 () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
                 () = self.maintain_catalogues(&bucket, &trouble) => {}
                 () = self.until_emptied(&bucket) => {}

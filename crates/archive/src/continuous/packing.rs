@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use pontoon_bucket::{Bucket, Upload};
+use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::GroupId;
 
 use crate::continuous::source::{PayloadReader, Position, Snapshot, Source, UploadError, engine};
@@ -234,7 +235,7 @@ async fn stream(
     while let Some(bytes) = next {
         sum.add(&bytes);
         upload.write(bytes).await?;
-        let reading = tokio::task::spawn_blocking(move || rest.read().map(|next| (next, rest)));
+        let reading = spawn_blocking(move || rest.read().map(|next| (next, rest)));
         (next, rest) = reading.await.map_err(engine)??;
     }
     Ok(upload.write(sum.finish()).await?)

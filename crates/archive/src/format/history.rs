@@ -184,7 +184,7 @@ async fn create(
     lineages: BTreeSet<String>,
     salt: u64,
 ) -> Result<String, BucketError> {
-    let began = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
+    let began = humantime::format_rfc3339_seconds(pontoon_platform::time::wall_clock()).to_string();
     // The directory name starts with the creation time, so that names sort by time.
     let name = format!("{}-{:08x}", began.replace(':', "-"), (salt ^ now_ms()) & 0xffff_ffff);
     let (cluster, key) = (cluster.to_owned(), bucket.key_id());

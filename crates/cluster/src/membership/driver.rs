@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
@@ -17,6 +17,8 @@ use pontoon_node::meta::{
     GroupRecord, META_GROUP, Observed, Registry, ReplicaRecord, ReplicaState, StoreState, plan_rebuilding,
 };
 use pontoon_node::{ChangeMembersError, DriverStep, LogDigest, Node};
+use pontoon_platform::task::in_order;
+use pontoon_platform::time::{Instant, wall_clock};
 use pontoon_raft_core::status::Status;
 use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId};
 use tokio::sync::{broadcast, watch};
@@ -152,9 +154,9 @@ impl Members {
                 (false, true) => STEER_INTERVAL,
                 (false, false) => IDLE_INTERVAL,
             };
-            tokio::select! {
+            pontoon_platform::select! {
                 () = stop.cancelled() => return,
-                changed = self.registry.changed() => if changed.is_err() { return },
+                changed = in_order(self.registry.changed()) => if changed.is_err() { return },
                 end = ends.recv() => if matches!(end, Err(broadcast::error::RecvError::Closed)) { return },
                 () = tokio::time::sleep(pause) => {}
             }
@@ -402,7 +404,7 @@ impl Members {
 /// The time by this store's clock, in milliseconds since 1970.
 #[must_use]
 pub fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 

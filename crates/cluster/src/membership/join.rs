@@ -22,6 +22,7 @@ use tonic::transport::Endpoint;
 
 use crate::error::{UsageError, one_line};
 use crate::net::address::HostPort;
+use crate::net::rpc;
 use crate::operator_token::OperatorToken;
 
 mod note;
@@ -146,7 +147,7 @@ async fn ask(
     }
     let asked = async {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| e.to_string())?;
-        let channel = pontoon_tls::channel(endpoint.connect_timeout(REQUEST_TIMEOUT), tls.cloned()).await;
+        let channel = rpc::connect(endpoint.connect_timeout(REQUEST_TIMEOUT), tls.cloned()).await;
         let channel = channel.map_err(|e| one_line(&e.into()))?;
         let mut membership = MembershipClient::new(channel);
         membership.join(request).await.map(tonic::Response::into_inner).map_err(|s| s.message().to_owned())

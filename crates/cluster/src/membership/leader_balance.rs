@@ -2,10 +2,10 @@
 //! are tolerated, so that an operator's manual transfer is not undone.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use pontoon_node::Node;
 use pontoon_node::meta::{Registry, StoreRecord};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::net::liveness::{leads, reached};

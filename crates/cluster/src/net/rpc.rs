@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use hyper_util::rt::TokioIo;
+use pontoon_platform::net::TcpStream;
+use pontoon_platform::thread::is_simulated;
 use pontoon_tls::ClientTls;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -17,7 +20,24 @@ pub(crate) fn channel(address: &str, tls: Option<ClientTls>) -> Option<Channel> 
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE);
-    Some(pontoon_tls::lazy_channel(&endpoint, tls))
+    Some(if is_simulated() {
+        simulated_channel(&endpoint)
+    } else {
+        pontoon_tls::lazy_channel(&endpoint, tls)
+    })
+}
+
+/// Connects to a store's peer listener.
+pub(crate) async fn connect(endpoint: Endpoint, tls: Option<ClientTls>) -> Result<Channel, Error> {
+    if is_simulated() { Ok(simulated_channel(&endpoint)) } else { pontoon_tls::channel(endpoint, tls).await }
+}
+
+/// Returns a channel over the simulated network, which has no TLS.
+fn simulated_channel(endpoint: &Endpoint) -> Channel {
+    endpoint.connect_with_connector_lazy(tower::service_fn(|uri: Uri| async move {
+        let address = uri.authority().map_or("", |authority| authority.as_str());
+        TcpStream::connect(address).await.map(TokioIo::new)
+    }))
 }
 
 /// Refuses a call that is meant for another cluster.

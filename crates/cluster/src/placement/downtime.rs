@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pontoon_node::meta::{Registry, StoreRecord};
+use pontoon_platform::time::Instant;
 
 /// The default of `--rebuild-after`: how long a store may be down before its replicas are rebuilt on other
 /// stores.

@@ -2,10 +2,11 @@
 //! prefer another zone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pontoon_node::Node;
 use pontoon_node::meta::{GroupRecord, Registry};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::{GroupId, StoreId};
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -12,6 +12,9 @@ use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::meta_command::{Change, ReportSite};
 use pontoon_node::meta::{GroupRecord, Registry, Site};
+use pontoon_platform::fs;
+use pontoon_platform::task::{in_order, spawn_blocking};
+use pontoon_platform::time::Instant;
 use pontoon_transport::FEATURE_PLACEMENT;
 use tokio::sync::watch;
 
@@ -105,7 +108,7 @@ impl SiteReporter {
                         weighed_at = Instant::now();
                     }
                 }
-                changed = self.registry.changed() => if changed.is_err() { return },
+                changed = in_order(self.registry.changed()) => if changed.is_err() { return },
             }
         }
     }
@@ -113,15 +116,15 @@ impl SiteReporter {
     async fn is_nearly_full(&self) -> bool {
         let reserve = self.node.log().space_reserve_bytes().max(self.engine.disk_usage().reserve_bytes);
         let (parts, was_full) = (["log", "kv"].map(|part| self.data_dir.join(part)), self.site.low_space);
-        let is_full = move |stat: rustix::fs::StatVfs| {
-            let bound = nearly_full_below(stat.f_blocks * stat.f_frsize, reserve);
+        let is_full = move |space: fs::Space| {
+            let bound = nearly_full_below(space.capacity_bytes, reserve);
             // The hysteresis keeps a disk that hovers at the nearly-full threshold from flooding the registry
             // with reports.
             let bound = if was_full { bound + bound / 4 } else { bound };
-            stat.f_blocks > 0 && stat.f_bavail * stat.f_frsize < bound
+            space.capacity_bytes > 0 && space.free_bytes < bound
         };
-        let check = move || parts.iter().any(|part| rustix::fs::statvfs(part).is_ok_and(is_full));
-        tokio::task::spawn_blocking(check).await.unwrap_or(was_full)
+        let check = move || parts.iter().any(|part| fs::space(part).is_ok_and(is_full));
+        spawn_blocking(check).await.unwrap_or(was_full)
     }
 
     /// Returns the weights (size and load) of the heaviest open keyspaces among those that can move to

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -21,6 +21,8 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use pontoon_kv::{Command, Engine, Keyspace, STATE_HASH_VERSION, StateHash, StoreError};
 use pontoon_node::Node;
 use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
+use pontoon_platform::task::in_order;
+use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
@@ -201,10 +203,10 @@ impl ComparerState {
         loop {
             // Record store starts as soon as the registry shows them, so that groups created afterwards can
             // skip the first comparison of their replicas.
-            tokio::select! {
+            pontoon_platform::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep_until(next) => {}
-                Ok(()) = changes.changed() => {
+                Ok(()) = in_order(changes.changed()) => {
                     starts.note(&changes.borrow_and_update());
                     continue;
                 }
@@ -257,7 +259,7 @@ impl ComparerState {
                     continue;
                 }
                 while running.len() >= CONCURRENCY_MAX {
-                    tokio::select! {
+                    pontoon_platform::select! {
                         () = stop.cancelled() => return,
                         done = running.join_next() => schedule.add(note(done, &mut compared, &mut busy)),
                     }

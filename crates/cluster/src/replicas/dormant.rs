@@ -14,6 +14,7 @@ use futures_util::future::{BoxFuture, join_all};
 use pontoon_kv::{Engine, Retention};
 use pontoon_node::meta::{DEFAULT_GROUP, GroupKind, GroupRecord, META_GROUP, Registry};
 use pontoon_node::{Need, Node};
+use pontoon_platform::task::in_order;
 use pontoon_proto::peer::v1::dormant_client::DormantClient;
 use pontoon_proto::peer::v1::dormant_server::Dormant;
 use pontoon_proto::peer::v1::{PositionsReply, PositionsRequest};
@@ -72,7 +73,7 @@ pub async fn awake(node: &Node, directory: &KeyspaceDirectory, group: GroupId) {
         return;
     }
     let led = async {
-        while !directory.is_open(group) && changes.changed().await.is_ok() {}
+        while !directory.is_open(group) && in_order(changes.changed()).await.is_ok() {}
         node.read_barrier(group).await
     };
     let _ = tokio::time::timeout(WAKE_TIMEOUT, led).await;

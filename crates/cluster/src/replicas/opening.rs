@@ -10,6 +10,7 @@ use pontoon_kv::Engine;
 use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
 use pontoon_node::state_machine::{MachineError, StateMachine};
 use pontoon_node::{DriverStep, LogDigest, Node, Opening};
+use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::{GroupId, ReplicaId};
 
 use crate::replicas::directory::Hosted;
@@ -141,8 +142,7 @@ impl Reconciler {
 
     pub(crate) async fn destroy_states(&self, groups: Vec<GroupId>) -> anyhow::Result<()> {
         let engine = self.engine.clone();
-        let destroyed =
-            async { Ok(tokio::task::spawn_blocking(move || engine.destroy_keyspaces(&groups)).await??) };
+        let destroyed = async { Ok(spawn_blocking(move || engine.destroy_keyspaces(&groups)).await??) };
         self.node.failures().around_async(DriverStep::DestroyState, destroyed).await
     }
 
@@ -203,7 +203,7 @@ impl Reconciler {
             }
             self.node.failures().reach(DriverStep::OpenReplica.before());
             let (engine, node, wanted_) = (self.engine.clone(), self.node.clone(), wanted.clone());
-            let opened = tokio::task::spawn_blocking(move || open_replicas(&engine, &node, &wanted_));
+            let opened = spawn_blocking(move || open_replicas(&engine, &node, &wanted_));
             let opened = match opened.await {
                 Ok(opened) => opened,
                 Err(panicked) => return self.open_after_panic(&panicked, wanted).await,

@@ -10,13 +10,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use pontoon_kv::Engine;
 use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, StoreRecord, StoreState, meta_command};
 use pontoon_node::{DriverStep, LogDigest, Need, Node};
+use pontoon_platform::task::{in_order, spawn_blocking};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -97,9 +99,9 @@ impl Reconciler {
             self.replace_bad_states(closed).await;
             let mut retry = (!complete).then(|| tokio::time::Instant::now() + RETRY);
             loop {
-                tokio::select! {
+                pontoon_platform::select! {
                     () = stop.cancelled() => return,
-                    changed = self.registry.changed() => if changed.is_err() { return },
+                    changed = in_order(self.registry.changed()) => if changed.is_err() { return },
                     changed = self.advertised.changed() => {
                         if changed.is_err() {
                             return;
@@ -107,7 +109,7 @@ impl Reconciler {
                         // A peer's address has changed, so dial again.
                         self.followed.stores = None;
                     }
-                    changed = self.stopped.changed() => if changed.is_err() { return },
+                    changed = in_order(self.stopped.changed()) => if changed.is_err() { return },
                     Some(()) = OptionFuture::from(retry.map(tokio::time::sleep_until)) => {}
                     () = self.node.until_woken() => {
                         if !self.follow_woken(&registry).await {
@@ -134,7 +136,7 @@ impl Reconciler {
     async fn while_opening_woken<T>(&mut self, registry: &Registry, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            tokio::select! {
+            pontoon_platform::select! {
                 done = &mut work => return done,
                 () = self.node.until_woken() => {}
             }
@@ -251,7 +253,7 @@ impl Reconciler {
                 .groups()
                 .map(|all| all.into_iter().filter(|group| log.replica(*group).is_none()).collect::<Vec<_>>())
         };
-        let listed = self.while_opening_woken(registry, tokio::task::spawn_blocking(without_log)).await;
+        let listed = self.while_opening_woken(registry, spawn_blocking(without_log)).await;
         let states = match listed {
             Ok(Ok(groups)) => groups,
             Ok(Err(error)) => {
@@ -342,7 +344,7 @@ impl Reconciler {
         let starts: Vec<_> =
             registry.stores.values().map(|s| (StoreId(s.store), s.lineage, s.start)).collect();
         let node = self.node.clone();
-        let learned = tokio::task::spawn_blocking(move || {
+        let learned = spawn_blocking(move || {
             for (store, lineage, start) in starts {
                 node.learn_start(store, lineage, start);
             }

@@ -2,8 +2,9 @@
 //! replica that keeps failing must not keep the store busy.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 
 const BACKOFF_MIN: Duration = Duration::from_secs(1);

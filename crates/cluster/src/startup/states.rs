@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::Node;
 use pontoon_node::meta::META_GROUP;
+use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::{GroupId, Payload};
 use pontoon_storage::LogStore;
 
@@ -113,7 +114,7 @@ pub async fn monitor_engine(engine: Engine, node: Node) {
             continue;
         }
         let (engine_, node_) = (engine.clone(), node.clone());
-        let looked = tokio::task::spawn_blocking(move || {
+        let looked = spawn_blocking(move || {
             if engine_.is_suspect() && only_here(node_.log()).is_ok_and(|only_here| only_here.is_empty()) {
                 engine_.fail("its data may be damaged: the next start verifies it, and fetches it from the other stores if necessary");
             }

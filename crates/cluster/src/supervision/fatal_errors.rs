@@ -10,6 +10,7 @@ use std::time::Duration;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::META_GROUP;
+use pontoon_platform::task::in_order;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -83,10 +84,10 @@ impl Tasks {
 /// its reason.
 pub async fn until_failed(node: &Node, engine: &Engine, tasks: &Tasks) -> String {
     let mut stopped = node.stopped_replicas();
-    tokio::select! {
+    pontoon_platform::select! {
         reason = node.until_failed() => reason.to_string(),
         reason = engine.until_failed() => engine_failed(&reason),
-        _ = stopped.wait_for(|stopped| stopped.contains(&META_GROUP)) => {
+        _ = in_order(stopped.wait_for(|stopped| stopped.contains(&META_GROUP))) => {
             "the registry's state machine has failed".to_owned()
         }
         () = tasks.failed.notified() => "one of its tasks has panicked or ended".to_owned(),

@@ -7,9 +7,10 @@
 //! are varints.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
+
+use pontoon_platform::fs::{self, File};
 
 use super::page::{Child, Link};
 use super::snapshot::Roots;

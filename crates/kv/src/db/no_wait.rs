@@ -5,9 +5,10 @@
 //! keyspaces. Such a read fails here, and the caller repeats it on a thread that may block.
 
 use std::cell::Cell;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
+
+use pontoon_platform::fs::File;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
@@ -41,7 +42,9 @@ pub(crate) fn if_in_memory<T>(read: impl FnOnce() -> T) -> Option<T> {
 /// Fills `buffer` from `file`. Within [`if_in_memory`], fails with `WouldBlock` unless the kernel has the bytes cached.
 pub(super) fn read_exact_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    if MODE.get() != Mode::MayBlock {
+    if MODE.get() != Mode::MayBlock
+        && let Some(file) = pontoon_platform::fs::as_real(file)
+    {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
         match preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
             Ok(len) if len == buffer.len() => return Ok(()),
@@ -67,15 +70,16 @@ mod tests {
     /// A read that ends past the file gets too few bytes, like one whose last part is not cached.
     #[test]
     fn an_incomplete_read_is_left_to_a_thread_that_may_block() {
-        let mut file = tempfile::tempfile().unwrap();
-        file.write_all(b"page").unwrap();
+        let mut real = tempfile::NamedTempFile::new().unwrap();
+        real.write_all(b"page").unwrap();
+        let file = File::open(real.path()).unwrap();
         let read = |len| {
             let mut buffer = vec![0; len];
             read_exact_at(&file, &mut buffer, 0).map(|()| buffer).map_err(|error| error.kind())
         };
         assert_eq!(if_in_memory(|| read(4)), Some(Ok(b"page".to_vec())));
         let is_supported =
-            preadv2(&file, &mut [io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
+            preadv2(&real, &mut [io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT).is_ok();
         assert_eq!(if_in_memory(|| read(5)).is_none(), is_supported);
         assert_eq!(read(5), Err(io::ErrorKind::UnexpectedEof));
     }

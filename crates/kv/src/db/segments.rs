@@ -4,7 +4,6 @@
 //! is one byte, [`PLAIN`] or [`LZ4`], followed by the page or by its length (4 bytes, little-endian) and an LZ4 block.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use pontoon_platform::fs::{self, File};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use rustix::fs::{Advice, fadvise};
@@ -220,8 +220,8 @@ impl<'a> SegmentWriter<'a> {
             let len = self.buffer.len() as u64;
             // Start the kernel's writeback of these bytes now. On dirty pages, `DontNeed` does that without
             // evicting them from the cache. It is only a hint, so errors are ignored.
-            if let Some(len) = NonZeroU64::new(len) {
-                let _ = fadvise(&*file, end - len.get(), Some(len), Advice::DontNeed);
+            if let Some((file, len)) = fs::as_real(file).zip(NonZeroU64::new(len)) {
+                let _ = fadvise(file, end - len.get(), Some(len), Advice::DontNeed);
             }
             self.segments.written_bytes.fetch_add(len, Ordering::Relaxed);
             self.buffer.clear();

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use pontoon_platform::sync::{Condvar, Mutex, MutexGuard};
 use pontoon_storage::SpaceReport;
 
 use super::batch::Batch;
@@ -73,7 +74,7 @@ impl Shared {
             latest: RwLock::new(Arc::new(state)),
             released: Mutex::default(),
             requests: Mutex::default(),
-            checkpointed: Condvar::new(),
+            checkpointed: Condvar::default(),
             checkpoint_bytes: AtomicU64::new(write_buffer_bytes),
             is_worker_idle: AtomicBool::default(),
             is_out_of_space: AtomicBool::default(),

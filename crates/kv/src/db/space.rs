@@ -1,11 +1,11 @@
 //! Tracks the free space of the database's file system. Also manages the ballast file, which reserves space
 //! so that deletions still work on a full disk.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use pontoon_platform::fs::{self, File};
 use pontoon_storage::{Space, SpaceReport};
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, fallocate};
 
 /// The name of the ballast file, which reserves disk space and is deleted when the disk is full. Deleting
 /// data needs a checkpoint, and a checkpoint needs free space.
@@ -78,9 +78,8 @@ impl FreeSpace {
     /// deletions on a full disk. A file system that does not report its free space counts as having enough
     /// until a write fails.
     pub(super) fn check(&mut self, is_out_of_space: bool, report: Option<&SpaceReport>) {
-        if let Ok(disk) = statvfs(&self.dir) {
-            self.free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-            self.capacity_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        if let Ok(disk) = fs::space(&self.dir) {
+            (self.free_bytes, self.capacity_bytes) = (disk.free_bytes, disk.capacity_bytes);
         }
         self.level = level(self.level, if is_out_of_space { 0 } else { self.free_bytes }, self.reserve_bytes);
         if let Some(report) = report {
@@ -95,8 +94,8 @@ impl FreeSpace {
             }
             (Space::Enough, Some(false)) => {
                 let Ok(file) = File::create(&path) else { return };
-                self.has_ballast =
-                    fallocate(file, FallocateFlags::empty(), 0, BALLAST_BYTES).ok().map(|()| true);
+                let allocate = |file| fallocate(file, FallocateFlags::empty(), 0, BALLAST_BYTES).ok();
+                self.has_ballast = fs::as_real(&file).and_then(allocate).map(|()| true);
                 if self.has_ballast.is_none() {
                     let _ = fs::remove_file(path);
                 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::mpsc;
+use std::{fs, thread};
 
 use super::page::Link;
 use super::*;

@@ -1,15 +1,16 @@
 //! The thread that writes checkpoints, cleans segments and deletes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_platform::hash::RandomState;
+use pontoon_platform::time::Instant;
+use pontoon_platform::{fs, thread};
 use pontoon_storage::Space;
 
 use super::checkpoint::Checkpoint;
@@ -117,8 +118,10 @@ impl Worker {
     }
 
     pub(super) fn run(mut self) {
-        // If the checkpoint thread's priority cannot be lowered, it runs at the normal one.
-        let _ = rustix::process::setpriority_process(None, NICE);
+        if !thread::is_simulated() {
+            // If the checkpoint thread's priority cannot be lowered, it runs at the normal one.
+            let _ = rustix::process::setpriority_process(None, NICE);
+        }
         while !self.shared.requests().stop {
             let pause = self.guarded(Self::step).unwrap_or(IDLE_POLL);
             thread::park_timeout(pause);

@@ -4,9 +4,12 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use pontoon_platform::sync::{Condvar, Mutex};
+use pontoon_platform::thread::{self, JoinHandle};
+use pontoon_platform::time::Instant;
 
 use crate::db::{Batch, Table};
 use crate::engine::tables::{EngineOptions, Tables};
@@ -127,7 +130,7 @@ impl Background {
             step: options.background_step_records.max(1),
             pause: Duration::from_millis(options.background_pause_ms),
         };
-        let thread = std::thread::Builder::new().name("kv-background".into()).spawn(move || worker.run());
+        let thread = thread::Builder::new().name("kv-background".into()).spawn(move || worker.run());
         let thread = match thread {
             Ok(thread) => Some(thread),
             Err(e) => {
@@ -150,7 +153,7 @@ impl Drop for Background {
         self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).stop = true;
         self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
+            && thread::join_in_drop(thread).is_err()
         {
             tracing::error!("the background thread of the key-value engine panicked");
         }

@@ -4,11 +4,11 @@
 //! creation. If a start finds it, all other files are removed, which is safe because the database has not been used
 //! yet.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use pontoon_storage::disk::make_directory;
+use pontoon_platform::fs::{self, File};
+use pontoon_platform::thread;
 
 /// The marker file that exists while the engine's directory is being created.
 const MARK: &str = "CREATING";
@@ -31,7 +31,7 @@ impl Creation {
     pub(crate) fn begin(dir: &Path) -> io::Result<Option<Self>> {
         make_directory(dir)?;
         let mark = dir.join(MARK);
-        let is_half_made = mark.try_exists()?;
+        let is_half_made = fs::exists(&mark)?;
         let mut is_empty = true;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -65,6 +65,14 @@ impl Creation {
     }
 }
 
+/// Creates a directory durably, unless it exists.
+pub(crate) fn make_directory(dir: &Path) -> io::Result<()> {
+    if !thread::is_simulated() {
+        return pontoon_storage::disk::make_directory(dir);
+    }
+    if fs::exists(dir)? { Ok(()) } else { fs::create_dir(dir) }
+}
+
 pub(crate) fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -84,14 +92,14 @@ mod tests {
         };
         let creation = Creation::begin(&dir).unwrap().expect("there was nothing");
         fs::create_dir(dir.join("keyspaces")).unwrap();
-        fs::write(dir.join("keyspaces/1"), "half").unwrap();
-        fs::write(dir.join("0.jnl"), "half").unwrap();
+        std::fs::write(dir.join("keyspaces/1"), "half").unwrap();
+        std::fs::write(dir.join("0.jnl"), "half").unwrap();
         fs::create_dir(dir.join("lost+found")).unwrap();
         // Simulate a crash during the creation.
         drop(creation);
         let creation = Creation::begin(&dir).unwrap().expect("it is half made");
         assert_eq!(names(), [MARK, "lost+found"]);
-        fs::write(dir.join("0.jnl"), "whole").unwrap();
+        std::fs::write(dir.join("0.jnl"), "whole").unwrap();
         creation.done().unwrap();
         assert!(Creation::begin(&dir).unwrap().is_none());
         assert_eq!(names(), ["0.jnl", "lost+found"]);

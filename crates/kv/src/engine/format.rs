@@ -5,9 +5,11 @@
 //! the state in the fjall database, read only fjall's marker file `version`. The current format therefore
 //! writes a value there that fjall rejects.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::TryLockError;
 use std::io::{self, Write as _};
 use std::path::Path;
+
+use pontoon_platform::fs::{self, File};
 
 use crate::engine::creation::sync;
 use crate::error::StoreError;
@@ -81,7 +83,7 @@ fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
 
 /// Locks the directory against other processes, until the result is dropped.
 pub(crate) fn lock(dir: &Path) -> Result<File, StoreError> {
-    let file = File::options().write(true).create(true).truncate(false).open(dir.join("lock"))?;
+    let file = fs::open_or_create(&dir.join("lock"))?;
     // Retry briefly. A child process holds copies of all file descriptors between fork and exec, which can keep
     // a released lock held for a moment.
     for _ in 0..50 {
@@ -107,12 +109,12 @@ mod tests {
         for at in 0..intact.len() - 1 {
             let mut flipped = intact.clone();
             flipped[at] ^= 4;
-            fs::write(dir.path().join(MARKER), flipped).unwrap();
+            std::fs::write(dir.path().join(MARKER), flipped).unwrap();
             assert!(read(dir.path()).unwrap_err().is_damage(), "byte {at}");
         }
         let newer = "pontoon tables 3\nwhatever";
         let sum = crc32c::crc32c(newer.as_bytes());
-        fs::write(dir.path().join(MARKER), format!("{newer}\n{sum:08x}\n")).unwrap();
+        std::fs::write(dir.path().join(MARKER), format!("{newer}\n{sum:08x}\n")).unwrap();
         let error = read(dir.path()).unwrap_err();
         assert!(!error.is_damage() && error.to_string().contains("a newer version"), "{error}");
     }

@@ -1,7 +1,9 @@
 //! Group commit: the keyspaces that an apply worker processes together share one write batch, and so one copy
 //! of each page that they touch.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock, PoisonError};
+
+use pontoon_platform::sync::Mutex;
 
 use crate::db::Batch;
 use crate::error::StoreError;

@@ -115,7 +115,7 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
 /// Deletes fjall's files from a directory whose migration is committed, if they are still there.
 pub(crate) fn remove_old_files(dir: &Path) -> io::Result<()> {
     let tables = dir.join(inventory::TABLES_DIRECTORY);
-    if !tables.try_exists()? {
+    if !pontoon_platform::fs::exists(&tables)? {
         return Ok(());
     }
     // Make the new format marker durable before deleting the old files. The process that wrote it may have

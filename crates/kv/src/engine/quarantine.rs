@@ -8,13 +8,12 @@
 //! Some damage shows only at run time, when a page is read for the first time in weeks. The engine cannot be repaired
 //! then, so it leaves a marker file, and the next start verifies all pages.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use pontoon_storage::disk::make_directory;
+use pontoon_platform::fs::{self, File};
 
-use crate::engine::creation::{DAMAGED, sync};
+use crate::engine::creation::{DAMAGED, make_directory, sync};
 use crate::error::StoreError;
 
 /// The marker file that makes the store verify all database pages at its next start.
@@ -39,9 +38,9 @@ pub(crate) fn move_files(dir: &Path) -> io::Result<()> {
     names.sort_by_key(|name| name != FIRST);
     for name in names.iter().filter(|name| *name != DAMAGED && *name != "lost+found") {
         let (from, to) = (dir.join(name), quarantine_dir.join(name));
-        if !to.try_exists()? {
+        if !fs::exists(&to)? {
             fs::rename(from, to)?;
-        } else if from.is_dir() {
+        } else if is_dir(&from) {
             fs::remove_dir_all(from)?;
         } else {
             fs::remove_file(from)?;
@@ -56,7 +55,11 @@ pub(crate) fn move_files(dir: &Path) -> io::Result<()> {
 
 /// Whether quarantined files exist.
 pub(crate) fn is_kept(dir: &Path) -> bool {
-    dir.join(DAMAGED).is_dir()
+    is_dir(&dir.join(DAMAGED))
+}
+
+fn is_dir(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.is_dir())
 }
 
 /// Deletes the quarantined files.
@@ -116,6 +119,8 @@ pub(crate) fn clear_marker(dir: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

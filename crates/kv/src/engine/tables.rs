@@ -2,12 +2,12 @@
 //!
 //! Applying a command syncs nothing: the Raft log is durable, and what a crash takes from the database is applied again.
 
-use std::fs::File;
 use std::path::Path;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
+use pontoon_platform::fs::File;
 use pontoon_raft_core::types::GroupId;
 
 use crate::check::Limits;

@@ -5,7 +5,9 @@
 //! interval. Followers take samples too, so a new leader continues where the old one stopped.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::time::Instant;
 
 /// The interval of compactions by revision.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);

@@ -1,10 +1,11 @@
 //! The task that revokes expired leases, for all keyspaces of a store.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream;
+use pontoon_platform::time::Instant;
 use tokio::time::MissedTickBehavior;
 
 use crate::command::{Command, with_author};

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 use tokio::time::MissedTickBehavior;
 

@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_node::state_machine::{
     Admitted, Committed as Entry, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
 };
+use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{
     AlarmResponse, AlarmType, AuthDisableResponse, CompactionRequest, CompactionResponse, LeaseGrantRequest,
     LeaseGrantResponse, LeaseRevokeResponse, PutResponse,

@@ -14,6 +14,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use pontoon_platform::task::in_order;
+use pontoon_platform::thread;
+
 use crate::db::{Batch, Snapshot, Table};
 use crate::engine::background::Job;
 use crate::engine::tables::Tables;
@@ -107,7 +110,7 @@ impl CompactionProgress {
         self.awaited.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.awaited);
         // The wait cannot fail, because `self` holds the watch channel's sender.
-        let _ = self.done.subscribe().wait_for(|done| *done >= revision).await;
+        let _ = in_order(self.done.subscribe().wait_for(|done| *done >= revision)).await;
     }
 }
 
@@ -159,7 +162,7 @@ impl Job for Removal {
         let more = remove_some(tables, &self.physical, unread, records_max)?;
         let waits_for_hub = !more && unread < self.revision;
         if waits_for_hub {
-            std::thread::sleep(HUB_WAIT);
+            thread::sleep(HUB_WAIT);
         }
         Ok(more || waits_for_hub)
     }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use pontoon_platform::task::spawn_blocking;
 use pontoon_raft_core::types::LogIndex;
 use tokio::sync::oneshot;
 
@@ -42,7 +43,7 @@ impl Drop for CancelOnDrop {
 pub(crate) async fn hash_slowly(frozen: OwnedSnapshot) -> Result<StateHash, StoreError> {
     let given_up = CancelOnDrop(Arc::default());
     let theirs = Arc::clone(&given_up.0);
-    let hashed = tokio::task::spawn_blocking(move || {
+    let hashed = spawn_blocking(move || {
         let OwnedSnapshot { tables, snapshot, slot, meta } = frozen;
         let read_snapshot = ReadSnapshot { tables: &tables, snapshot, slot, meta };
         hash::in_common(&read_snapshot, &mut Throttle::slow(&theirs))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use pontoon_platform::task::in_order;
 use pontoon_proto::mvccpb::Event;
 use pontoon_proto::mvccpb::event::EventType;
 
@@ -174,10 +175,10 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
     let unread = &keyspace.physical.unread;
     while let Some((from, with_prev)) = keyspace.hub.wanted(unread) {
         if *revision.borrow_and_update() < from {
-            tokio::select! {
-                Ok(()) = revision.changed() => continue,
+            pontoon_platform::select! {
+                Ok(()) = in_order(revision.changed()) => continue,
                 () = keyspace.hub.emptied.notified() => continue,
-                () = async { drop(ended.wait_for(|ended| *ended).await) } => {}
+                () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => {}
             }
             return unread.store(i64::MAX, Ordering::Release);
         }

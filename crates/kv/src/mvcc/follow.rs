@@ -5,9 +5,10 @@
 //! predecessor is rejected.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_platform::time::Instant;
 use pontoon_proto::v1::{Change, FollowRequest, FollowedLease, Place};
 use prost::Message as _;
 

@@ -4,7 +4,10 @@
 //! subtracted, so the result does not depend on the progress of the background removal.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::thread;
+use pontoon_platform::time::Instant;
 
 use crate::db::Table;
 use crate::error::StoreError;
@@ -57,7 +60,7 @@ impl<'a> Throttle<'a> {
         }
         let worked = self.began.elapsed();
         if worked >= WORK_SLICE {
-            std::thread::sleep((worked * self.sleep_ratio).min(SLEEP_MAX));
+            thread::sleep((worked * self.sleep_ratio).min(SLEEP_MAX));
             self.began = Instant::now();
         }
         Ok(())

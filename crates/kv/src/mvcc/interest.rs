@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use pontoon_platform::hash::RandomState;
 
 use super::records::KeyRange;
 
@@ -10,7 +11,7 @@ use super::records::KeyRange;
 /// watchers.
 #[derive(Debug)]
 pub(crate) struct Interests<T> {
-    ones: HashMap<Bytes, Vec<T>>,
+    ones: HashMap<Bytes, Vec<T>, RandomState>,
     /// The watched ranges. While `settled` is true, they are sorted by start and end, and free of duplicates.
     ranges: Vec<Range<T>>,
     /// The interval tree over `ranges`, which form an implicit balanced tree. For each position, this holds the
@@ -46,7 +47,7 @@ impl End {
 
 impl<T> Default for Interests<T> {
     fn default() -> Self {
-        Self { ones: HashMap::new(), ranges: Vec::new(), farthest: Vec::new(), settled: true, empty: 0 }
+        Self { ones: HashMap::default(), ranges: Vec::new(), farthest: Vec::new(), settled: true, empty: 0 }
     }
 }
 

@@ -6,10 +6,11 @@ mod recent;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
+use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{
     AlarmMember, AlarmType, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };

@@ -2,9 +2,9 @@
 //! index.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
+use pontoon_platform::time::Instant;
 use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 

@@ -7,10 +7,11 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
+use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::lease_server::Lease;
 use pontoon_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -61,8 +62,7 @@ fn renewal_max(ttl_seconds: i64, election_timeout: Duration) -> Duration {
 }
 
 pub(super) fn random_id() -> Result<i64, Status> {
-    let mut bytes = [0; 8];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).map_err(|e| {
+    let bytes = pontoon_platform::random::bytes().map_err(|e| {
         Status::internal(format!("pontoon: the system's random number generator failed: {e}"))
     })?;
     Ok((i64::from_le_bytes(bytes) & i64::MAX).max(1))
@@ -262,7 +262,7 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         let state = Some((self.clone(), keyspace, shown, renewals, request.into_inner()));
         let answers = stream::unfold(state, move |state| async move {
             let (services, keyspace, shown, mut renewals, mut requests) = state?;
-            let answer = tokio::select! {
+            let answer = pontoon_platform::select! {
                 request = requests.message() => match request {
                     Ok(Some(request)) => {
                         services.renew(&keyspace.keyspace, &shown, request.id, &mut renewals).await

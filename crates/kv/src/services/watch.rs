@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use pontoon_platform::task::in_order;
 use pontoon_proto::etcdserverpb::watch_create_request::FilterType;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::watch_server::Watch;
@@ -138,7 +139,7 @@ impl<C: Consensus> Stream<C> {
                     Err(status) => self.end(status).await,
                 },
                 () = responses.closed() => break,
-                () = async { drop(ended.wait_for(|ended| *ended).await) } => {
+                () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => {
                     self.end(Status::unavailable("pontoon: this store no longer serves the keyspace; watch at another store"))
                         .await
                 }
@@ -382,10 +383,10 @@ impl<C: Consensus> Stream<C> {
             };
             meter = match blocking(&self.keyspace, read).await? {
                 Ok((page, meter)) => return Ok(Some((page, PageCharge::new(meter, &self.abort)))),
-                Err(wanted) => tokio::select! {
+                Err(wanted) => pontoon_platform::select! {
                     meter = self.mailbox.memory.meter_with(wanted) => meter,
                     () = self.responses.closed() => return Ok(None),
-                    () = async { drop(ended.wait_for(|ended| *ended).await) } => return Ok(None),
+                    () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => return Ok(None),
                 },
             };
         }

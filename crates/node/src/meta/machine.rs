@@ -4,12 +4,12 @@
 //! written after tens of thousands of changes, or when access control changes. It is written to two files: a store needs the
 //! registry to find its peers, so one bad disk block must not lose it.
 
-use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use pontoon_platform::fs::{self, File};
 use pontoon_raft_core::types::LogIndex;
 use prost::Message as _;
 use tokio::sync::watch;
@@ -84,7 +84,7 @@ impl RegistryMachine {
         }
         let quarantine = || {
             for name in FILES {
-                if directory.join(name).try_exists()? {
+                if fs::exists(directory.join(name))? {
                     fs::rename(directory.join(name), directory.join(format!("{name}.damaged")))?;
                 }
             }
@@ -367,12 +367,12 @@ mod tests {
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 0x10;
-            fs::write(&path, &bad).expect("writes");
-            fs::write(&copy, &good).expect("writes");
+            std::fs::write(&path, &bad).expect("writes");
+            std::fs::write(&copy, &good).expect("writes");
             let (opened, _) =
                 RegistryMachine::open(directory.path(), Registry::default()).expect("one is whole");
             assert_eq!(opened.registry, machine.registry);
-            fs::write(&copy, &bad).expect("writes");
+            std::fs::write(&copy, &bad).expect("writes");
             let error =
                 RegistryMachine::open(directory.path(), bootstrap()).expect_err("damaged").to_string();
             assert!(error.contains("registry"), "{error}");

@@ -5,10 +5,11 @@
 //! is unreachable.
 
 use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::meta::{META_GROUP, Registry};
+use pontoon_platform::time::Instant;
 use tokio::sync::mpsc;
 
 use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedError};

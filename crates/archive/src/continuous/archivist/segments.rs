@@ -2,7 +2,9 @@
 //! sequence of batches that share one index, which is written after the segment's last upload has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::time::Instant;
 
 use crate::format::segment::Segment;
 use crate::now_ms;

@@ -6,12 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pontoon_bucket::Bucket;
 use pontoon_measure::works::Work;
 use pontoon_node::ChangedGroups;
 use pontoon_node::meta::META_GROUP;
+use pontoon_platform::task::spawn_blocking_in;
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -149,7 +151,7 @@ impl<'a> Uploader<'a> {
         let mut has_polled = true;
         loop {
             let is_waiting = !has_polled && self.batch_since.is_none();
-            tokio::select! {
+            pontoon_platform::select! {
                 _ = ticks.tick() => {}
                 () = tokio::time::sleep_until(self.next_batch.into()), if is_waiting => {}
                 Some(done) = self.jobs.join_next() => {
@@ -274,7 +276,9 @@ impl<'a> Uploader<'a> {
         }
         let (began, slots, observed_ms) = (Instant::now(), self.slots, self.observed_ms);
         (self.batch_since, self.next_batch) = (Some(began), began + self.interval);
-        self.jobs.spawn_blocking(move || Done::Packed(began, Box::new(pack(tasks, slots, observed_ms))));
+        spawn_blocking_in(&mut self.jobs, move || {
+            Done::Packed(began, Box::new(pack(tasks, slots, observed_ms)))
+        });
         true
     }
 

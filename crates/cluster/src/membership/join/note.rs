@@ -1,10 +1,10 @@
 //! The `JOIN` file in the data directory of a store that is not a member yet: its requested identity, the stores to ask, and the
 //! cluster's response.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use pontoon_platform::fs::{self, File};
 use serde::{Deserialize, Serialize};
 
 use crate::error::UsageError;
@@ -77,7 +77,7 @@ impl JoinNote {
 
     /// Returns whether `dir` contains a `JOIN` file.
     pub fn is_in(dir: &Path) -> bool {
-        dir.join(FILE).exists()
+        fs::exists(dir.join(FILE)).unwrap_or(false)
     }
 
     /// Reads the `JOIN` file in `dir`, if there is one.
@@ -156,7 +156,7 @@ mod tests {
         });
         note.save(dir.path()).expect("writes");
         assert_eq!(JoinNote::load(dir.path()).expect("reads"), Some(note));
-        fs::write(dir.path().join(FILE), "{\"version\": 1").expect("writes");
+        std::fs::write(dir.path().join(FILE), "{\"version\": 1").expect("writes");
         let error = JoinNote::load(dir.path()).expect_err("cut off").to_string();
         assert!(error.contains("JOIN") && error.contains("join with a new one"), "{error}");
         JoinNote::remove(dir.path()).expect("removes");

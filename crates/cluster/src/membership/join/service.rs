@@ -8,13 +8,14 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use pontoon_node::Node;
 use pontoon_node::meta::{
     META_GROUP, MetaCommand, MetaReply, Registry, StoreRecord, StoreState, UseJoinToken, meta_command,
 };
+use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_tls::{ConnectionInfo, ServerTls};

@@ -1,8 +1,8 @@
 //! Schedules the groups to check for a due comparison. Groups that are not scheduled cost nothing.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
+use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
@@ -391,7 +392,7 @@ impl Keyspace {
         if self.allowance.is_low_priority.load(Ordering::Relaxed) || self.pace().is_some() {
             self.tables.low_priority.run(read);
         } else {
-            tokio::task::spawn_blocking(read);
+            spawn_blocking(read);
         }
     }
 

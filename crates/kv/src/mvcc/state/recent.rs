@@ -1,6 +1,8 @@
 //! Tracks which revisions are recent, in constant memory: the revisions at which the last two 30-second epochs began.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use pontoon_platform::time::Instant;
 
 const EPOCH_SECONDS: u64 = 30;
 /// The shortest time window over which write rates are computed. A few writes just after the replica was opened

@@ -2,12 +2,13 @@
 //! indexes, checks the bucket, prunes, and opens the dormant (unloaded) groups that need an upload.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pontoon_bucket::BucketError;
 use pontoon_kv::archive::Moment;
 use pontoon_node::Need;
 use pontoon_node::meta::META_GROUP;
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 
 use super::{Group, RETRY_DELAY, Uploader};
