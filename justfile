@@ -162,6 +162,10 @@ soak seconds="600" first=`date +%j0000000`:
 soak-nodes seconds="600" first=`date +%j0000000` *flags:
     cargo run --release --locked -p pontoon-node-sim -- --first {{first}} --seconds {{seconds}} {{flags}}
 
+# The same for whole stores: keyspaces, the registry, replica placement and continuous backup.
+soak-stores seconds="600" first=`date +%j0000000` *flags:
+    cargo run --release --locked -p pontoon-store-sim -- --first {{first}} --seconds {{seconds}} {{flags}}
+
 # Flow control: 2,000 seeds of 100,000 events, every invariant after each event. Minutes.
 soak-flow seeds="2000" events="100000" first="1":
     PONTOON_FLOW_FIRST={{first}} PONTOON_FLOW_SEEDS={{seeds}} PONTOON_FLOW_EVENTS={{events}} \

@@ -1,0 +1,55 @@
+//! Deterministic simulation of whole stores.
+//!
+//! A run executes the production code of `pontoon-kv` (services, state machine and engine), the registry,
+//! `pontoon-cluster` and continuous backup, on the simulated clock, network and disks of `pontoon-node-sim`. One seed
+//! determines the configuration, the workload, the faults and the thread schedule.
+//!
+//! Clients write, read, compact, watch and hold leases. An operator creates, moves and deletes keyspaces, and adds and
+//! removes stores. The faults are those of `pontoon-node-sim`, and outages of the bucket.
+//!
+//! # Properties
+//! One watcher per keyspace records its history. A sequential model checks that history, and every response against it.
+//! - Each revision is the effect of one submitted write, or the end of a lease. No acknowledged write is lost, no
+//!   rejected write is executed, and no write is executed twice.
+//! - Writes, transactions and reads are linearizable. Serializable reads and paged lists see one revision.
+//! - Watch events are ordered, unique, complete and atomic, also after resumption. Filters, `prev_kv`, progress
+//!   notifications and cancellations by compaction are correct.
+//! - No lease expires before its TTL has passed since its last renewal.
+//! - Replicas have the same hash at the same revision.
+//! - A keyspace that is restored from the bucket equals the history at its revision.
+//! - Nothing panics, and no store or state machine fails unless a fault causes that.
+//!
+//! After the faults end:
+//! - Every change of the registry completes, and the Raft configurations, logs and states match the registry.
+//! - Every replica serves writes and reads, abandoned leases expire, and the backup reaches the last revision.
+//! - With more than three stores, one is destroyed. Its replicas must be rebuilt, and the checks must pass again.
+//!
+//! # Limits
+//! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway, the admin API,
+//! authentication and rate limits do not run. The operator proposes registry changes directly. `store.rs` composes a
+//! store as `pontoon-server` does, and must follow changes there. The engine's files are never damaged, and its cache
+//! never evicts. A restore is assembled and parsed, but not loaded into a cluster.
+
+mod backup;
+mod bucket;
+mod clients;
+mod cluster;
+mod files;
+mod history;
+mod host;
+mod ledger;
+mod liveness;
+mod nemesis;
+mod operator;
+mod outcome;
+mod placement;
+mod process;
+mod profile;
+mod simulation;
+mod site;
+mod startup;
+mod store;
+mod tenant;
+
+pub use outcome::{Failure, Report};
+pub use simulation::Simulation;

@@ -1,0 +1,164 @@
+//! Injects random faults. They overlap, and any number of stores can be down at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_node::StoreId;
+use pontoon_node::meta::META_GROUP;
+use pontoon_node_sim::Fault;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{Cluster, Exit};
+
+/// The only store that discards states, so that each state survives on the other replicas.
+const STATE_LOSS_STORE: StoreId = StoreId(2);
+
+/// Injects faults until `stop` is cancelled, and returns when all of them have ended.
+pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
+    let (world, profile) = (cluster.world(), &cluster.site.profile);
+    let mut active = JoinSet::new();
+    if profile.has_bucket_outages {
+        active.spawn(bucket_outages(Arc::clone(&cluster), stop.clone()));
+    }
+    while timeout(world.millis(0, profile.runtime.fault_interval_ms_max), stop.cancelled()).await.is_err() {
+        // Membership changes are the operator's job.
+        let kinds = profile.runtime.faults.iter().copied().filter(|fault| *fault != Fault::MembershipChange);
+        if let Some((fault, store)) = world.pick(kinds).zip(world.pick(cluster.stores())) {
+            active.spawn(inject(Arc::clone(&cluster), fault, store));
+        }
+    }
+    while active.join_next().await.is_some() {}
+}
+
+async fn bucket_outages(cluster: Arc<Cluster>, stop: CancellationToken) {
+    let world = cluster.world();
+    while timeout(world.millis(0, 10_000), stop.cancelled()).await.is_err() {
+        let permille = world.pick([100, 400, 1_000]).unwrap_or_default();
+        world.event("bucket outage", format_args!("{permille} of 1000 messages fail"));
+        cluster.site.objects.set_failure_permille(permille);
+        sleep(world.millis(0, 8_000)).await;
+        cluster.site.objects.set_failure_permille(0);
+    }
+}
+
+/// Injects one fault at `store`, and ends it after a random time.
+async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
+    let (world, network, drive) = (cluster.world(), &cluster.site.network, &cluster.site.drives[&store]);
+    // Some faults end before an election timeout, and some outlast a request's timeout and a lease's TTL.
+    let duration = world.millis(0, world.pick([300, 3_000, 10_000]).unwrap_or_default());
+    world.event(fault.name(), format_args!("store {store} for {duration:?}"));
+    match fault {
+        Fault::Kill => crash(&cluster, store, Exit::Process, duration).await,
+        Fault::PowerCut => {
+            wait_for_sync(&cluster, store).await;
+            crash(&cluster, store, Exit::PowerCut, duration).await;
+        }
+        Fault::ClusterPowerCut => {
+            wait_for_sync(&cluster, store).await;
+            let mut stores = cluster.stores();
+            stores.iter().for_each(|store| cluster.end(*store, Exit::PowerCut));
+            stores.sort_by_key(|other| *other < store);
+            for store in &stores {
+                sleep(duration / stores.len() as u32).await;
+                cluster.start(*store);
+            }
+        }
+        Fault::Restart | Fault::DiskError => {
+            let Some(process) = cluster.process(store) else { return };
+            if fault == Fault::Restart {
+                process.stop();
+                process.stopped().await;
+            } else {
+                process.expect_failure();
+                drive.fail_log_syncs(true);
+                let _ = timeout(duration, process.stopped()).await;
+            }
+            if process.life.is_alive() {
+                crash(&cluster, store, Exit::Process, duration).await;
+            }
+        }
+        Fault::Partition | Fault::OneWayPartition | Fault::SlowLink => {
+            degrade_links(&cluster, fault, store);
+            sleep(duration).await;
+            network.heal();
+        }
+        Fault::ConnectionReset => {
+            for _ in 0..5 {
+                network.reset_connections(store);
+                sleep(duration / 5).await;
+            }
+        }
+        Fault::DiskStall => {
+            drive.stall(duration);
+            sleep(duration).await;
+        }
+        Fault::DiskFull => {
+            let reserve = cluster.site.profile.runtime.log.space_reserve_bytes;
+            drive.set_free_bytes(Some(world.random(|rng| rng.between(reserve / 8, reserve))));
+            sleep(duration).await;
+            drive.set_free_bytes(None);
+        }
+        // The node may refuse the next two requests, which is not an error.
+        Fault::LeaderTransfer => {
+            for (_, services) in cluster.serving() {
+                for group in services.node.groups().into_iter().filter(|group| services.node.leads(*group)) {
+                    let _ = services.node.try_transfer_leadership(group, Some(store)).await;
+                }
+            }
+        }
+        Fault::StateLoss => {
+            let Some(services) = cluster.process(STATE_LOSS_STORE).and_then(|it| it.services()) else {
+                return;
+            };
+            let keyspaces = services.node.groups().into_iter().filter(|group| *group != META_GROUP);
+            if let Some(group) = world.pick(keyspaces) {
+                let _ = services.node.try_replace_state(group, "injected").await;
+            }
+        }
+        _ => unreachable!("{fault:?} is not implemented for whole stores"),
+    }
+}
+
+async fn crash(cluster: &Cluster, store: StoreId, exit: Exit, downtime: Duration) {
+    cluster.end(store, exit);
+    sleep(downtime).await;
+    cluster.start(store);
+}
+
+/// Waits briefly for a sync in flight on the store, so that a power cut tears a write.
+async fn wait_for_sync(cluster: &Cluster, store: StoreId) {
+    for _ in 0..cluster.world().random(|rng| rng.below(500)) {
+        if cluster.site.drives[&store].is_syncing() {
+            return;
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Degrades the links between `store` and one or all other stores.
+fn degrade_links(cluster: &Cluster, fault: Fault, store: StoreId) {
+    let world = cluster.world();
+    let mut peers = cluster.stores();
+    peers.retain(|peer| *peer != store);
+    if world.chance(400) {
+        peers = world.pick(peers).into_iter().collect();
+    }
+    let is_outbound = world.chance(500);
+    for peer in peers {
+        let mut links = vec![(store, peer), (peer, store)];
+        if fault == Fault::OneWayPartition {
+            links.remove(usize::from(is_outbound));
+        }
+        for (from, to) in links {
+            cluster.site.network.degrade(from, to, |link| match fault {
+                Fault::SlowLink => {
+                    link.latency_ms_max = world.random(|rng| rng.between(20, 800));
+                    link.bytes_per_ms = world.random(|rng| rng.between(20, 2_000));
+                }
+                _ => link.blocked = true,
+            });
+        }
+    }
+}

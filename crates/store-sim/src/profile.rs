@@ -1,0 +1,55 @@
+//! The settings that a run derives from its seed.
+
+use std::time::Duration;
+
+use pontoon_kv::{EngineOptions, Limits};
+use pontoon_node_sim::profile::{Profile as RuntimeProfile, one_of};
+use pontoon_node_sim::{Fault, Rng};
+
+/// The number of stores that can join during a run.
+pub(crate) const SPARE_STORES: u64 = 2;
+
+#[derive(Debug)]
+pub(crate) struct Profile {
+    /// The settings of the node, the log, the network and the faults.
+    pub(crate) runtime: RuntimeProfile,
+    /// The number of stores that bootstrap the cluster.
+    pub(crate) founders: u64,
+    /// The number of keyspaces that the operator creates at the start, besides `default`.
+    pub(crate) keyspaces: usize,
+    pub(crate) engine: EngineOptions,
+    pub(crate) limits: Limits,
+    /// The number of keyspaces above which a store leaves idle ones dormant after a start.
+    pub(crate) dormant_above: usize,
+    pub(crate) rebuild_after: Duration,
+    pub(crate) backup_interval: Duration,
+    pub(crate) backup_keep: Duration,
+    pub(crate) has_bucket_outages: bool,
+}
+
+impl Profile {
+    pub(crate) fn new(rng: &mut Rng) -> Self {
+        let founders = one_of(rng, [3, 3, 4, 5]);
+        Self {
+            runtime: RuntimeProfile::new(rng, founders, 0, Fault::ALL),
+            founders,
+            keyspaces: one_of(rng, [0, 1, 2]),
+            // The cache keeps its default size and never evicts, because its hash keys are not seeded.
+            engine: EngineOptions {
+                write_buffer_bytes: 1 << 20,
+                background_step_records: one_of(rng, [1, 8, 512]),
+                background_pause_ms: one_of(rng, [2, 50]),
+                ..EngineOptions::default()
+            },
+            limits: Limits {
+                watch_progress_interval: Duration::from_millis(one_of(rng, [300, 2_000])),
+                ..Limits::default()
+            },
+            dormant_above: one_of(rng, [0, usize::MAX]),
+            rebuild_after: Duration::from_secs(one_of(rng, [3, 15])),
+            backup_interval: Duration::from_millis(one_of(rng, [200, 1_000, 3_000])),
+            backup_keep: Duration::from_secs(one_of(rng, [8, 7 * 24 * 3600])),
+            has_bucket_outages: rng.chance(700),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The simulation state that survives the crashes and restarts of the stores' processes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use pontoon_node::StoreId;
+use pontoon_node_sim::Rng;
+use pontoon_node_sim::disk::Drive;
+use pontoon_node_sim::network::Network;
+use pontoon_node_sim::world::World;
+
+use crate::bucket::ObjectService;
+use crate::files::Files;
+use crate::profile::{Profile, SPARE_STORES};
+
+pub(crate) const CLUSTER_ID: u64 = 1;
+
+pub(crate) struct Site {
+    pub(crate) world: Arc<World>,
+    pub(crate) profile: Profile,
+    pub(crate) network: Arc<Network>,
+    /// The drives of the founders and of the stores that may join.
+    pub(crate) drives: BTreeMap<StoreId, Arc<Drive>>,
+    pub(crate) files: Files,
+    pub(crate) objects: Arc<ObjectService>,
+    /// The stores that should be running: those that were started, and neither removed nor destroyed.
+    pub(crate) stores: Mutex<BTreeSet<StoreId>>,
+    /// The stores whose removal was requested, so that the cluster may fence them.
+    pub(crate) leaving: Mutex<BTreeSet<StoreId>>,
+}
+
+impl Site {
+    pub(crate) fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let profile = Profile::new(&mut rng);
+        let world = Arc::new(World::new(rng));
+        let drive = |store| (StoreId(store), Drive::new(Arc::clone(&world), profile.runtime.sync_ms_max));
+        Self {
+            network: Network::new(Arc::clone(&world), profile.runtime.latency_ms_max),
+            drives: (1..=profile.founders + SPARE_STORES).map(drive).collect(),
+            files: Files::default(),
+            objects: ObjectService::new(Arc::clone(&world)),
+            stores: Mutex::new((1..=profile.founders).map(StoreId).collect()),
+            leaving: Mutex::default(),
+            world,
+            profile,
+        }
+    }
+}
+
+pub(crate) fn store_name(store: StoreId) -> String {
+    format!("store-{}", store.0)
+}
+
+/// Returns the store's peer address in the registry. No store dials it: each process has its own addresses for its
+/// peers, as with `--dial`.
+pub(crate) fn peer_address(store: StoreId) -> String {
+    format!("store-{}.invalid:2380", store.0)
+}
+
+pub(crate) fn client_address(store: StoreId) -> String {
+    format!("store-{}.invalid:2379", store.0)
+}

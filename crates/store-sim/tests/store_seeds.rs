@@ -1,0 +1,27 @@
+//! A few seeds of the simulation, and its determinism.
+
+use std::process::Command;
+
+use pontoon_store_sim::{Report, Simulation};
+
+/// The simulated seconds of faults in each run.
+const SECONDS: u64 = 10;
+
+fn run(seed: u64) -> Report {
+    Simulation::new(seed).seconds(SECONDS).run().unwrap_or_else(|failure| panic!("{failure}"))
+}
+
+#[test]
+fn a_seed_gives_the_same_trace_in_this_process_and_in_another() {
+    let [first, other, again] = [1, 2, 1].map(run);
+    assert_eq!(first, again);
+    assert_ne!(first.digest, other.digest);
+    for event in ["write acknowledged", "read", "watch opened", "hashes match", "restore"] {
+        assert!(first.events.contains_key(event), "the seed does not cover {event:?}");
+    }
+
+    let arguments = ["--first", "2", "--seeds", "1", "--digests", "--duration", &SECONDS.to_string()];
+    let output = Command::new(env!("CARGO_BIN_EXE_pontoon-store-sim")).args(arguments).output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    assert!(output.contains(&format!("digest of seed 2: {:016x}", other.digest)), "{other:?}\n{output}");
+}
