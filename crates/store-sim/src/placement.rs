@@ -71,8 +71,7 @@ async fn check_store(registry: &Registry, services: &Services) -> anyhow::Result
         let status = node.group_status(id).await.with_context(|| format!("group {id} is not open"))?;
         let configuration = status.core.configuration;
         let voters: BTreeSet<_> = group.voters().map(ReplicaRecord::id).collect();
-        let matches = configuration.voters == voters
-            && configuration.members().len() == group.replicas.len();
+        let matches = configuration.voters == voters && configuration.members().len() == group.replicas.len();
         ensure!(matches, "group {id} has {configuration:?}, but the registry has {:?}", group.replicas);
     }
     Ok(())
