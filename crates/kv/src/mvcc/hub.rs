@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
@@ -100,6 +100,8 @@ pub(crate) struct SyncedWatcher {
 /// The queue of new events for the watchers of one watch stream. The hub fills it, and the stream drains it.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
+    /// Orders the deliveries to different streams. Unlike an address, it keeps that order reproducible.
+    id: u64,
     held: Mutex<Held>,
     /// Notified when the mailbox has new content.
     pub(crate) notify: Notify,
@@ -134,7 +136,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Mailbox {
     pub(crate) fn new(memory: StreamMemory) -> Self {
-        Self { held: Mutex::default(), notify: Notify::new(), memory }
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self { id, held: Mutex::default(), notify: Notify::new(), memory }
     }
 
     /// Removes and returns everything that is queued for the watch stream.
@@ -271,7 +275,7 @@ impl Hub {
             state.drop_watchers(from);
             return;
         }
-        let mut shares: BTreeMap<(usize, u64), Share> = BTreeMap::new();
+        let mut shares: BTreeMap<(u64, u64), Share> = BTreeMap::new();
         let mut bytes = 0;
         for event in &page.events {
             let Some(kv) = &event.kv else { continue };
@@ -280,7 +284,7 @@ impl Hub {
                     return;
                 }
                 let Some(event) = follower.interest.share(event) else { return };
-                let share = shares.entry((Arc::as_ptr(&follower.mailbox) as usize, follower.serial));
+                let share = shares.entry((follower.mailbox.id, follower.serial));
                 let share = share.or_insert_with(|| Share::of(follower));
                 bytes += Page::memory(&event);
                 share.is_whole &= bytes <= SHARES_BYTES_MAX;
