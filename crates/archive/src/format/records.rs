@@ -55,7 +55,8 @@ impl PieceRecord {
         Some(Piece {
             at: Moment { term: self.term, index: self.index },
             revision: self.revision.try_into().ok()?,
-            compact_revision: Some(self.compact_revision).filter(|revision| *revision >= -1)?,
+            compact_revision: Some(self.compact_revision)
+                .filter(|revision| (-1..i64::MAX).contains(revision))?,
             at_ms: self.at_ms,
             after: Moment { term: self.after_term, index: self.after_index },
             kind: *[Kind::Changes, Kind::Complete, Kind::Whole].get(self.kind as usize)?,
