@@ -94,7 +94,12 @@ impl GuardLayer {
             first_wait: OnceLock::new(),
             accesses: Mutex::default(),
         };
-        Self { shared: Arc::new(shared), has_admin: true, changes: None }
+        let shared = Arc::new(shared);
+        // Catch up now, because the registry may have lost its quorum by the time of the first request.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(retry_catch_up(Arc::downgrade(&shared)));
+        }
+        Self { shared, has_admin: true, changes: None }
     }
 
     /// Makes a TLS listener also trust the client certificates and CAs that keyspaces accept.

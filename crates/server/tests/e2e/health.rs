@@ -99,3 +99,22 @@ async fn a_corruption_alarm_fails_its_own_check_and_leaves_the_store_ready() {
     assert_eq!(page(&cluster.endpoint(0), "/readyz/data_corruption"), Ok((503, failed)));
     assert_eq!(page(&cluster.endpoint(0), "/readyz"), Ok((200, "ok\n".to_owned())));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ready_store_serves_serializable_reads_if_it_loses_its_peers_before_the_first_request() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.put(2, "k", "v").await;
+    cluster.kill(2);
+    cluster.spawn(2);
+    // Probe several times, because the access check catches up with the registry independently of the probe.
+    for _ in 0..10 {
+        retry("readiness", || async {
+            let (code, body) = cluster.admin(2).page("/readyz")?;
+            if code == 200 { Ok(()) } else { Err(body) }
+        })
+        .await;
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    (0..2).for_each(|i| cluster.kill(i));
+    assert_eq!(cluster.range(2, "k", true).await.kvs.len(), 1);
+}
