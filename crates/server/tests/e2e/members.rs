@@ -223,6 +223,31 @@ async fn the_leader_and_a_follower_leave_and_never_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_dies_while_a_replica_catches_up_on_it_can_be_kicked() {
+    let mut cluster = Cluster::start(3, &["--enable-failure-injection"]);
+    // With a single replica, the leader cannot change. A new leader would forget the pending catch-up.
+    json(&cluster, 0, &["keyspace", "create", "one", "--replicas", "1"]);
+    let one = json(&cluster, 0, &["keyspace", "describe", "one"])["replicas"][0].clone();
+    let holder = (0..3).find(|i| json(&cluster, *i, &["sid"])["store"] == one).expect("one of them");
+    let target = (holder + 1) % 3;
+    let name = cluster.stores[target].name.clone();
+    assert!(run_at(&cluster, target, &["failure-test", "stop-raft-rpc"]).status.success());
+    until("the new replica is catching up", || {
+        // The move cannot finish, so the command times out.
+        let mut command = cluster.command();
+        command.args(["keyspace", "move", "one", "--to", &name, "--timeout=1s"]);
+        let mut moving = command.args(["--endpoints", &cluster.endpoint(holder)]).spawn().expect("runs");
+        std::thread::sleep(Duration::from_secs(1));
+        let _ = (moving.kill(), moving.wait());
+        json(&cluster, holder, &["status", "--group", "one"]).to_string().contains("catch-up")
+    })
+    .await;
+    cluster.kill(target);
+    assert_eq!(json(&cluster, holder, &["kick", &name, "--wait", "60s"])["state"], "kicked");
+    assert_eq!(json(&cluster, holder, &["keyspace", "describe", "one"])["replicas"], Value::Array(vec![one]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dead_store_is_kicked_and_replaced_by_a_new_directory() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     // When its only store dies, this keyspace has no quorum, so its replica cannot be removed.
