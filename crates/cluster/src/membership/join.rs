@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_node::meta::{Registry, RegistryMachine, StoreRecord};
 use pontoon_node::state_machine::StateMachine as _;
+use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::v1::membership_client::MembershipClient;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_raft_core::types::StoreId;
@@ -108,7 +109,8 @@ async fn ask_all(
                 }
                 JoinOutcome::Retry | JoinOutcome::Unspecified => {
                     if learned {
-                        note.save(dir)?;
+                        let (note, dir) = (note.clone(), dir.to_owned());
+                        spawn_blocking(move || note.save(&dir)).await??;
                     }
                     why.push(format!("{address}: {}", reply.reason));
                 }
