@@ -231,7 +231,7 @@ mod tests {
         leases.granted(7, 10, t);
         leases.granted(8, 5, t);
         assert_eq!(leases.time_to_live(7, t + seconds(4)), Some((10, seconds(6))));
-        assert_eq!(leases.take_expired(t + seconds(5) - Duration::from_nanos(1), 9), [0; 0]);
+        assert_eq!(leases.take_expired(t + seconds(4) + Duration::from_nanos(999_999_999), 9), [0; 0]);
         assert_eq!(leases.renew(8, t + seconds(4)), Renewal::Renewed(5));
         assert_eq!(leases.take_expired(t + seconds(8), 9), [0; 0]);
         assert_eq!(leases.take_expired(t + seconds(10), 9), [8, 7]);

@@ -205,7 +205,7 @@ impl DiskFile for File {
 
     fn write_some_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
         self.access.check()?;
-        self.access.drive.world.hash(bytes);
+        self.access.drive.world.add_to_digest(bytes);
         self.memory.write_some_at(offset, bytes)
     }
 

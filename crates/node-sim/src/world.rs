@@ -23,6 +23,12 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Clone, Debug)]
 pub struct Life(Arc<AtomicBool>);
 
+impl Default for Life {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Life {
     pub fn new() -> Self {
         Self(Arc::new(AtomicBool::new(true)))
@@ -94,7 +100,7 @@ impl World {
     }
 
     /// Adds `bytes` and the current time to the trace's hash.
-    pub fn hash(&self, bytes: &[u8]) {
+    pub fn add_to_digest(&self, bytes: &[u8]) {
         let mut digest = lock(&self.digest);
         *digest = xxh3_64_with_seed(bytes, digest.wrapping_add(self.now().as_millis() as u64));
     }
@@ -103,7 +109,7 @@ impl World {
     pub fn event(&self, kind: &'static str, detail: fmt::Arguments<'_>) {
         let line = format!("{kind}: {detail}");
         tracing::info!(target: "sim", "{line}");
-        self.hash(line.as_bytes());
+        self.add_to_digest(line.as_bytes());
         *lock(&self.counts).entry(kind).or_default() += 1;
     }
 

@@ -100,7 +100,7 @@ impl ObjectStore for Client {
             return Err(error);
         }
         world.event("upload", format_args!("{location}"));
-        payload.iter().for_each(|bytes| world.hash(bytes));
+        payload.iter().for_each(|bytes| world.add_to_digest(bytes));
         let stored = self.service.objects.put_opts(location, payload, options).await;
         self.transmit().await?;
         stored

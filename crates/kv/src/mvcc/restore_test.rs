@@ -394,7 +394,8 @@ fn an_import_applies_each_live_change_of_its_source_once() {
     assert_eq!((new.revision(), new.hash_kv(0).unwrap()), (24, old.hash_kv(0).unwrap()));
     assert_eq!(everything(&copy, 0), everything(&source, 0));
     assert_eq!(new.leases().ids(), [8, 9]);
-    let left = |id| new.leases().time_to_live(id, pontoon_platform::time::Instant::now()).unwrap().1.as_secs();
+    let left =
+        |id| new.leases().time_to_live(id, pontoon_platform::time::Instant::now()).unwrap().1.as_secs();
     assert!(left(8) <= 100, "{} of 600 seconds", left(8));
     assert_eq!(new.keys_of_lease(8, &mut new.answers().meter()).unwrap(), ["k1"]);
     assert_eq!(apply(&mut copy, &put("k1", "mine", 0)).unwrap().header.unwrap().revision, 25);

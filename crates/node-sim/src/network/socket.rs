@@ -92,7 +92,7 @@ impl AsyncWrite for Socket {
         if world.chance(20) {
             len = world.random(|rng| rng.between(1, len as u64)) as usize;
         }
-        world.hash(&buf[..len]);
+        world.add_to_digest(&buf[..len]);
         if let Some(wiretap) = &mut state.wiretap {
             wiretap.inspect(self.connection, &buf[..len]);
         }

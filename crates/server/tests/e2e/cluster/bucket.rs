@@ -79,7 +79,7 @@ impl Contents {
             ("GET", None) => return self.objects.get(&key).cloned().ok_or(StatusCode::NOT_FOUND),
             ("PUT", None) => _ = self.objects.insert(key, body),
             ("POST", None) if query.contains_key("delete") => {
-                xml = self.delete(&String::from_utf8_lossy(&body))
+                xml = self.delete(&String::from_utf8_lossy(&body));
             }
             ("POST", None) if query.contains_key("uploads") => {
                 xml = format!("<Result><UploadId>{}</UploadId></Result>", self.uploads.len());
