@@ -114,3 +114,43 @@ async fn a_cluster_entirely_in_doubt_recovers_when_all_stores_are_up() {
     }
     cluster.stop().await;
 }
+
+/// The leader has lost its state, one follower needs a snapshot, and the other is in doubt. Nothing commits until the leader steps
+/// down. The simulation found this.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_without_its_state_yields_to_a_replica_in_doubt() {
+    let mut cluster = Cluster::start_with(3, |config| {
+        (config.compact_after_entries, config.keep_bytes, config.keep_bytes_for_slow_follower) = (5, 0, 0);
+    })
+    .await;
+    let in_doubt = cluster.leader().await;
+    let (stateless, lagging) = ((in_doubt + 1) % 3, (in_doubt + 2) % 3);
+    let lagging_disk = cluster.kill(lagging).await;
+    // A log is compacted only if that frees a MiB.
+    let padding = "x".repeat(60_000);
+    for n in 0..20 {
+        cluster.propose(in_doubt, &format!("command {n}: {padding}")).await;
+    }
+    // The tests' state machine is in memory, so only a replica that has installed a snapshot compacts its log.
+    let node = cluster.stores[stateless].node.clone();
+    node.replace_state(GROUP, "a test").await.expect("there are others");
+    until("compaction", || async {
+        cluster.propose(in_doubt, "more").await;
+        let first = node.log().group(GROUP).expect("it is open").first_index;
+        (node.lost_states().is_empty() && first > LogIndex(15)).then_some(())
+    })
+    .await;
+
+    let damaged_disk = cluster.kill(in_doubt).await;
+    damage_last_record(&damaged_disk);
+    node.replace_state(GROUP, "a test").await.expect("there are others");
+    cluster.restart(lagging, lagging_disk).await;
+    until("the replica without state leads", || async { node.leads(GROUP).then_some(()) }).await;
+    cluster.restart(in_doubt, damaged_disk).await;
+    assert!(cluster.stores[in_doubt].node.in_doubt());
+
+    cluster.propose(in_doubt, "after").await;
+    cluster.agreed(stateless, in_doubt, "after").await;
+    cluster.agreed(lagging, in_doubt, "after").await;
+    cluster.stop().await;
+}
