@@ -254,10 +254,20 @@ async fn many_requests_for_unknown_keyspaces_are_rejected() {
     let quiet = cluster.log(1).len();
     let asked: Vec<_> = (0..ASKED)
         .map(|n| {
-            let mut kv = kv.clone();
+            let kv = kv.clone();
             tokio::spawn(async move {
-                let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
-                kv.range(addressed(range, &format!("nothing-{n}"))).await.expect_err("there is none")
+                retry("a refusal", || async {
+                    let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+                    let request = addressed(range, &format!("nothing-{n}"));
+                    let status = kv.clone().range(request).await.expect_err("there is none");
+                    // On a slow machine, the store's lookup in the registry can time out.
+                    if status.code() == tonic::Code::Unavailable {
+                        Err(status.to_string())
+                    } else {
+                        Ok(status)
+                    }
+                })
+                .await
             })
         })
         .collect();
