@@ -157,7 +157,7 @@ async fn prepare(
         .context("the backup needs an S3 server: run `pip install nanio`")?;
     let bucket_proxy = bucket.proxy().await;
     let launcher = Launcher { dir: dir.to_owned(), bucket_credentials: bucket.environment() };
-    let built = std::env::current_exe()?.with_file_name("pontoon");
+    let built = Binary::built_path()?;
     let path = arguments.pontoon.clone().unwrap_or_else(|| built.clone());
     let binary = Binary::inspect(&path, &launcher).await?;
     let first = Binary::inspect(arguments.from.as_ref().unwrap_or(&path), &launcher).await?;

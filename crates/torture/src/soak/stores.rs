@@ -24,29 +24,38 @@ const ZONES: [&str; STORES] = ["zone-a", "zone-b", "zone-c", "zone-a", "zone-b"]
 #[derive(Clone, Debug)]
 pub(super) struct Binary {
     pub(super) path: PathBuf,
-    /// The output of `pontoon serve --help`.
-    serve_help: String,
+    /// The output of `pontoon serve --help`. `None` for the binary built with this test: it gets every setting, so a
+    /// setting that it rejects fails the run.
+    serve_help: Option<String>,
 }
 
 impl Binary {
+    /// The path of the binary that was built with this test.
+    pub(super) fn built_path() -> std::io::Result<PathBuf> {
+        Ok(std::env::current_exe()?.with_file_name("pontoon"))
+    }
+
     pub(super) async fn inspect(path: &Path, launcher: &Launcher) -> anyhow::Result<Self> {
         let path =
             path.canonicalize().with_context(|| format!("cannot find the binary {}", path.display()))?;
-        let serve_help = launcher.output(&path, "serve --help").await?;
+        let is_built = Self::built_path()?.canonicalize().is_ok_and(|built| built == path);
+        let serve_help = if is_built { None } else { Some(launcher.output(&path, "serve --help").await?) };
         Ok(Self { path, serve_help })
     }
 
     /// Whether `pontoon serve` accepts a flag, given as `--name` or `--name=value`. An old release lacks some of the profile's.
     pub(super) fn accepts(&self, flag: &str) -> bool {
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
-        self.serve_help.split(|c: char| !c.is_alphanumeric() && c != '-').any(|word| word == name)
+        self.serve_help.as_ref().is_none_or(|help| {
+            help.split(|c: char| !c.is_alphanumeric() && c != '-').any(|word| word == name)
+        })
     }
 
     /// Removes the settings that this binary lacks from a configuration file that `pontoon init` wrote.
     fn supported_settings(&self, config: &str) -> String {
         let is_supported = |line: &&str| {
             line.split_once(" = ")
-                .is_some_and(|(key, _)| self.accepts(&format!("--{}", key.replace('_', "-"))))
+                .is_none_or(|(key, _)| self.accepts(&format!("--{}", key.replace('_', "-"))))
         };
         config.lines().filter(is_supported).collect::<Vec<_>>().join("\n")
     }
