@@ -5,13 +5,15 @@ use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Open, retry};
+use crate::cluster::{Cluster, retry};
 use crate::healing::metric;
-use crate::health::page;
 use crate::keyspaces::{addressed, pontoon_at};
 use crate::placement::{json, put};
+use crate::space::noise;
 
 const KEYSPACES: usize = 12;
+/// The registry, `default` and the audit log.
+const SYSTEM_GROUPS: usize = 3;
 const ALL: [usize; 3] = [0, 1, 2];
 
 async fn get(cluster: &Cluster, i: usize, keyspace: &str, serializable: bool) -> Option<String> {
@@ -24,16 +26,34 @@ async fn get(cluster: &Cluster, i: usize, keyspace: &str, serializable: bool) ->
 
 /// Starts a cluster with keyspaces `t0` and up. Each has a key with the keyspace's name as its value, on all stores.
 async fn filled() -> Cluster {
-    let cluster = Cluster::start_open(Open::Unported, 3, &["--dormant-above", "5"]);
+    let cluster = Cluster::start(3, &["--dormant-above", "5"]);
     cluster.leader(&ALL).await;
-    for name in (0..KEYSPACES).map(|n| format!("t{n}")) {
-        json(&cluster, &["keyspace", "create", &name]);
-        put(&cluster, 0, &name, &name).await;
-        for i in ALL {
-            get(&cluster, i, &name, false).await;
-        }
+    let names: Vec<_> = (0..KEYSPACES).map(|n| format!("t{n}")).collect();
+    for name in &names {
+        json(&cluster, &["keyspace", "create", name]);
+        put(&cluster, 0, name, name).await;
+    }
+    for name in &names {
+        until_idle(&cluster, &ALL, name).await;
     }
     cluster
+}
+
+/// Waits until a keyspace is compacted and backed up. A store that starts would otherwise open it for that work.
+async fn until_idle(cluster: &Cluster, stores: &[usize], keyspace: &str) {
+    retry("the compaction", || async {
+        let described = json(cluster, &["keyspace", "describe", keyspace]);
+        if described["compact_revision"] == described["revision"] {
+            Ok(())
+        } else {
+            Err(described.to_string())
+        }
+    })
+    .await;
+    for i in stores {
+        cluster.catch_up(*i, keyspace).await;
+    }
+    until_metric(cluster, stores, "pontoon_backup_behind_seconds", 0).await;
 }
 
 /// Kills the stores once their applied state is on disk. They are not stopped gracefully, because that would
@@ -74,16 +94,21 @@ fn summary(cluster: &Cluster, i: usize, name: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dormant_keyspace_is_opened_only_on_demand() {
+    const LARGE_BYTES: usize = 200_000;
     let mut cluster = filled().await;
+    // `t11` stays dormant. It outweighs the audit log, whose size changes with each operator access.
+    put(&cluster, 0, "t11", &noise(LARGE_BYTES)).await;
+    until_idle(&cluster, &ALL, "t11").await;
     kill(&mut cluster, &ALL).await;
     cluster.restart_all();
     cluster.leader(&ALL).await;
     until_metric(&cluster, &ALL, "pontoon_groups_without_leader", 0).await;
     json(&cluster, &["status"]);
     cluster.range(0, "filler/", false).await;
-    let bytes = metric(&cluster, 0, "pontoon_keyspace_bytes");
     assert_eq!(summary(&cluster, 0, "t0")["name"], "t0");
     until_dormant(&cluster, &ALL, KEYSPACES).await;
+    let bytes = metric(&cluster, 0, "pontoon_keyspace_bytes").expect("the metric") as usize;
+    assert_eq!(bytes / LARGE_BYTES, 1, "{bytes} bytes: a dormant keyspace counts once");
 
     assert_eq!(get(&cluster, 0, "t0", false).await.as_deref(), Some("t0"));
     assert_eq!(get(&cluster, 1, "t1", true).await.as_deref(), Some("t1"));
@@ -95,7 +120,6 @@ async fn a_dormant_keyspace_is_opened_only_on_demand() {
     })
     .await;
     until_dormant(&cluster, &ALL, KEYSPACES - 4).await;
-    assert_eq!(metric(&cluster, 0, "pontoon_keyspace_bytes"), bytes, "dormant ones were counted");
 
     json(&cluster, &["keyspace", "delete", "t4", "--yes", "--grace", "0"]);
     until_dormant(&cluster, &ALL, KEYSPACES - 5).await;
@@ -103,9 +127,8 @@ async fn a_dormant_keyspace_is_opened_only_on_demand() {
     put(&cluster, 1, "t5", "by two").await;
     assert_eq!(get(&cluster, 0, "t5", false).await.as_deref(), Some("by two"));
     cluster.kill(1);
-    // With two of three stores down, no group has a leader. The count is the created keyspaces minus the
-    // deleted one, plus `default` and the group of the cluster's metadata.
-    until_metric(&cluster, &[0], "pontoon_groups_without_leader", KEYSPACES + 1).await;
+    // With two of three stores down, no group has a leader.
+    until_metric(&cluster, &[0], "pontoon_groups_without_leader", KEYSPACES - 1 + SYSTEM_GROUPS).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,9 +138,7 @@ async fn a_keyspace_with_a_lease_is_opened_without_being_asked() {
     LeaseClient::new(cluster.channel(0).await).lease_grant(grant).await.expect("granted");
     let leased = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
     cluster.kv(0).await.put(addressed(leased, "t0")).await.expect("put");
-    for i in ALL {
-        get(&cluster, i, "t0", false).await;
-    }
+    until_idle(&cluster, &ALL, "t0").await;
     kill(&mut cluster, &ALL).await;
     cluster.restart_all();
     until_dormant(&cluster, &ALL, KEYSPACES - 1).await;
@@ -139,7 +160,7 @@ async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant()
     };
     start_two(&mut cluster);
     put(&cluster, 0, "t0", "missed").await;
-    get(&cluster, 1, "t0", false).await;
+    until_idle(&cluster, &[0, 1], "t0").await;
     kill(&mut cluster, &[0, 1]).await;
     start_two(&mut cluster);
     until_dormant(&cluster, &[0, 1], KEYSPACES).await;
@@ -166,8 +187,7 @@ async fn a_store_is_ready_only_when_its_dormant_replicas_have_caught_up() {
     put(&cluster, 0, "t0", "last").await;
     cluster.spawn(2);
     retry("readiness", || async {
-        page(&cluster.endpoint(2), "/readyz")
-            .and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
+        cluster.admin(2).page("/readyz").and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
     })
     .await;
     (0..2).for_each(|i| cluster.kill(i));
@@ -186,7 +206,7 @@ async fn dormant_keyspaces_move_when_a_store_is_replaced() {
     cluster.wait_ready(3);
     cluster.kill(2);
     json(&cluster, &["kick", "n3"]);
-    until_metric(&cluster, &[3], "pontoon_groups", KEYSPACES + 2).await;
+    until_metric(&cluster, &[3], "pontoon_groups", KEYSPACES + SYSTEM_GROUPS).await;
     for name in (0..KEYSPACES).map(|n| format!("t{n}")) {
         assert_eq!(get(&cluster, 3, &name, false).await, Some(name));
     }

@@ -14,7 +14,7 @@ use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, retry};
 use crate::failures::ALLOWED;
 use crate::keyspaces;
 use crate::saved::kill_a_restore;
@@ -107,15 +107,7 @@ impl Stage {
     const FLAGS: &[&str] = &["--election-timeout", "500ms", ALLOWED[0]];
 
     fn new(n: usize) -> Self {
-        Self::of(Cluster::new(n, Self::FLAGS).in_separate_zones().started())
-    }
-
-    fn open(n: usize) -> Self {
-        Self::of(Cluster::start_open(Open::Unported, n, Self::FLAGS))
-    }
-
-    fn of(cluster: Cluster) -> Self {
-        let n = cluster.stores.len();
+        let cluster = Cluster::new(n, Self::FLAGS).in_separate_zones().started();
         Self { cluster, point: None, wanted: (0..n).collect(), going: None, deaths: 0 }
     }
 
@@ -305,7 +297,7 @@ fn nothing_left(dir: &Path, groups: &[u64]) {
 /// Crashes stores during membership changes. Joins and removals alternate, so that each round restores the
 /// cluster's size. The rounds are split into `of` parts, and this call runs part number `share`.
 async fn rounds_of_membership(share: usize, of: usize) {
-    let mut stage = Stage::open(3);
+    let mut stage = Stage::new(3);
     stage.cluster.put(0, "w/first", "1").await;
     let joins = points(Play::Join);
     let goes: Vec<_> = points(Play::Leave).into_iter().chain(points(Play::Kick)).collect();
@@ -323,7 +315,7 @@ async fn rounds_of_membership(share: usize, of: usize) {
         let found = stage.cluster.range(0, &format!("w/{round}"), false).await;
         assert_eq!(found.kvs.len(), 1, "{join}, {go}");
     }
-    stage.end(&[0, 1]).await;
+    stage.end(&[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -433,22 +425,22 @@ async fn delete_and_undelete_survive_a_crash_at_each_step() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_member_calls_survive_a_crash_at_each_step() {
-    let mut stage = Stage::open(3);
+    let mut stage = Stage::new(3);
     for point in points(Play::Reserve) {
         let i = stage.cluster.stores.len();
         stage.cluster.add(i);
         let (name, peer) = (stage.cluster.stores[i].name.clone(), stage.cluster.stores[i].peer);
-        let url = format!("http://127.0.0.1:{peer}");
+        let url = format!("https://127.0.0.1:{peer}");
         // Stores crash and restart during the membership calls below, so each call is repeated until the member
         // list shows its effect.
         stage.arm(point).await;
         let mut id = 0;
-        let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:9".to_owned()], is_learner: true };
+        let add = MemberAddRequest { peer_ur_ls: vec!["https://127.0.0.1:9".to_owned()], is_learner: true };
         stage
             .call(
                 async |mut client: ClusterClient<_>| client.member_add(add.clone()).await.map(drop),
                 |found| {
-                    let place = found.iter().find(|m| m.peer_ur_ls == ["http://127.0.0.1:9"]);
+                    let place = found.iter().find(|m| m.peer_ur_ls == ["https://127.0.0.1:9"]);
                     id = place.map_or(0, |m| m.id);
                     id != 0
                 },
@@ -482,7 +474,7 @@ async fn etcd_member_calls_survive_a_crash_at_each_step() {
         stage.disarm().await;
         stage.go(i, &["kick", &name, "--detach"], 2, DriverStep::KickStore.after()).await;
     }
-    stage.end(&[0, 1]).await;
+    stage.end(&[0, 1, 2]).await;
 }
 
 impl Stage {
@@ -623,7 +615,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_dies_at_each_step_is_done_by_the_next_one() {
-    let cluster = Cluster::start_open(Open::Unported, 3, &[]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     let value = "x".repeat(500_000);
     for n in 0..100 {
         cluster.put(n % 3, &format!("k{n}"), &format!("{n} {value}")).await;

@@ -6,7 +6,7 @@ use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::archive::{Stage, catalogued, hash, of, shipped};
-use crate::cluster::{Cluster, Open, free_ports, retry};
+use crate::cluster::{Cluster, free_ports, retry};
 use crate::health::page;
 
 fn serve(directory: &tempfile::TempDir, flags: &str) -> Command {
@@ -147,12 +147,13 @@ fn the_manual_lists_every_translated_flag() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_with_different_request_limits_apply_the_same_writes() {
-    let mut cluster = Cluster::new_open(Open::Unported, 3, &[]);
+    let mut cluster = Cluster::new(3, &[]);
     cluster.spawn(1);
     cluster.spawn(2);
     cluster.extra_mut().extend(["--max-request-bytes=15728640", "--max-txn-ops=5000"].map(str::to_owned));
     cluster.spawn(0);
     (0..3).for_each(|store| cluster.wait_ready(store));
+    cluster.provision();
     cluster.put(0, "ready", "v").await;
     let put = |key: String, bytes| PutRequest {
         key: key.into(),

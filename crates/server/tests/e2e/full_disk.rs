@@ -7,7 +7,7 @@ use std::path::Path;
 use pontoon_proto::etcdserverpb::PutRequest;
 use tonic::Code;
 
-use crate::cluster::{Cluster, Open, retry};
+use crate::cluster::{Cluster, retry};
 
 fn free(path: &Path) -> u64 {
     let stat = rustix::fs::statvfs(path).expect("a file system");
@@ -19,7 +19,7 @@ fn free(path: &Path) -> u64 {
 #[ignore = "needs PONTOON_SMALL_DISK, a small file system, as the directory for temporary files"]
 async fn writes_are_rejected_before_a_real_disk_is_full_and_resume_afterwards() {
     let mounted = std::env::var("PONTOON_SMALL_DISK").expect("PONTOON_SMALL_DISK is not set");
-    let cluster = Cluster::start_open(Open::Unported, 3, &[]);
+    let cluster = Cluster::start(3, &[]);
     assert!(cluster.data_dir(0).starts_with(&mounted), "temporary files do not go to {mounted}");
     cluster.put(0, "before", "value").await;
 

@@ -11,7 +11,7 @@ use pontoon_proto::v1::{AppendLogRequest, ReadLogRequest};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::cluster::{Cluster, Open, retry};
+use crate::cluster::{Cluster, retry};
 use crate::keyspaces::pontoon;
 
 /// Runs a command and returns its JSON output.
@@ -214,7 +214,7 @@ fn sid(cluster: &Cluster, i: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_on_one_store_is_served_by_all_and_comes_to_a_store_that_joins_by_snapshot() {
-    let mut cluster = Cluster::start_open(Open::Unported, 1, &[]);
+    let mut cluster = Cluster::start(1, &[]);
     cluster.leader(&[0]).await;
     json(&cluster, &["log", "create", "small"]);
     let big = "x".repeat(100_000);

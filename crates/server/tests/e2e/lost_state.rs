@@ -8,7 +8,7 @@ use std::time::Instant;
 use pontoon_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use tonic::Request;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, retry};
 use crate::keyspaces::pontoon;
 
 /// Enough values to trigger log compaction, so that the store needs a snapshot.
@@ -83,7 +83,7 @@ const DAMAGES: [(&str, Damage); 5] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_state_is_fetched_from_the_other_stores() {
-    let mut cluster = Cluster::start_open(Open::Unported, 3, &[]);
+    let mut cluster = Cluster::start(3, &[]);
     for (round, (what, damage)) in DAMAGES.into_iter().enumerate() {
         fill(&cluster, round).await;
         let victim = round % 3;
@@ -115,7 +115,7 @@ fn in_other<T>(message: T) -> Request<T> {
 /// The corrupt blocks are not read at startup, so the store detects them only later.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
-    let cluster = Cluster::start_open(Open::Unported, 3, &[KEEP_HISTORY]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "other"]);
     assert_eq!(code, Some(0), "{out}{err}");

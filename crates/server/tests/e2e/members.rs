@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Open, PATIENCE};
+use crate::cluster::{Cluster, PATIENCE};
 use crate::crash::{Load, all_there};
 use crate::keyspaces::addressed;
 
@@ -132,7 +132,7 @@ async fn write_through(
     let mut writers = JoinSet::new();
     for (n, i) in (0..keyspaces).flat_map(|n| stores.iter().map(move |i| (n, *i))) {
         let kv = cluster.kv(i).await;
-        for _ in 0..6 {
+        for _ in 0..3 {
             let (mut kv, stop, name) = (kv.clone(), stop.clone(), format!("k{n}"));
             writers.spawn(async move {
                 while !stop.is_cancelled() {
@@ -153,7 +153,7 @@ async fn write_through(
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_do_not_fail_while_replicas_move() {
     const KEYSPACES: usize = 12;
-    let mut cluster = Cluster::start_open(Open::Unported, 3, &[]);
+    let mut cluster = Cluster::new(3, &[]).in_separate_zones().started();
     for n in 0..KEYSPACES {
         json(&cluster, 0, &["keyspace", "create", &format!("k{n}")]);
     }

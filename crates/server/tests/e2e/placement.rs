@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Open, retry};
+use crate::cluster::{Cluster, retry};
 use crate::keyspaces::{addressed, pontoon, pontoon_at};
 
 pub(crate) fn json(cluster: &Cluster, args: &[&str]) -> Value {
@@ -25,7 +25,7 @@ pub(crate) async fn put(cluster: &Cluster, i: usize, keyspace: &str, value: &str
 #[tokio::test(flavor = "multi_thread")]
 async fn six_stores_share_keyspaces_of_three_replicas_and_one_moves_by_hand() {
     const KEYSPACES: usize = 40;
-    let cluster = Cluster::start_open(Open::Unported, 6, &[]);
+    let cluster = Cluster::new(6, &[]).in_separate_zones().started();
     cluster.leader(&[0, 1, 2, 3, 4, 5]).await;
     let directory = tempfile::tempdir().expect("a directory");
     let list = directory.path().join("names");

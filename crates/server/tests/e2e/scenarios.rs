@@ -296,7 +296,7 @@ async fn disruptive_server_that_slept() {
 /// campaign again.
 #[tokio::test(flavor = "multi_thread")]
 async fn take_leadership_succeeds_under_write_load() {
-    let cluster = Cluster::start_open(Open::Unported, 3, &[]);
+    let cluster = Cluster::start(3, &[]);
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..8 {
         let mut kv = KvClient::new(cluster.channel(writer % 3).await);
@@ -365,7 +365,7 @@ async fn disruptive_server_with_the_old_term_and_outdated_log() {
 /// Leaders keep transferring leadership while stores join, so most joins start under one leader and finish under another.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_change_before_replication_while_joining() {
-    let mut cluster = Cluster::start_open(Open::Unported, 1, ALLOWED);
+    let mut cluster = Cluster::new(1, ALLOWED).in_separate_zones().started();
     cluster.put(0, "w/x", "1").await;
     for i in 1..5 {
         let term = |cluster: &Cluster| statuses(cluster, &[0])[0]["term"].as_u64().expect("a number");
@@ -394,12 +394,10 @@ async fn leadership_change_before_replication_while_joining() {
     cluster.kill_and_check();
 }
 
-const TORTURE_FLAGS: &[&str] = &["--election-timeout", "500ms"];
-
 /// ovsdb's 3- and 5-server torture test: kills and restarts the leader and followers, then removes the same
 /// stores and adds them again.
-async fn torture(mut cluster: Cluster) {
-    let n = cluster.stores.len();
+async fn torture(n: usize) {
+    let mut cluster = Cluster::new(n, &["--election-timeout", "500ms"]).in_separate_zones().started();
     let mut there: Vec<_> = (0..n).collect();
     let load = Load::start(&cluster, 10).await;
     load.progress(50).await;
@@ -443,17 +441,17 @@ async fn torture(mut cluster: Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_server_torture_test() {
-    torture(Cluster::start_open(Open::Unported, 3, TORTURE_FLAGS)).await;
+    torture(3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn five_server_torture_test() {
-    torture(Cluster::start_open(Open::Unported, 5, TORTURE_FLAGS)).await;
+    torture(5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_change_after_replication_while_joining() {
-    let mut cluster = Cluster::start_open(Open::Unported, 1, ALLOWED);
+    let mut cluster = Cluster::new(1, ALLOWED).in_separate_zones().started();
     cluster.put(0, "w/x", "1").await;
     for i in 1..5 {
         for member in 0..i {
@@ -545,7 +543,7 @@ async fn leader_disconnect_from_cluster_check_flapping() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn install_snapshot_rpc() {
-    let mut cluster = Cluster::start_open(Open::Unported, 3, &[]);
+    let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let follower = (leader + 1) % 3;
     let value = "x".repeat(500_000);

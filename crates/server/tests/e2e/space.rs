@@ -10,7 +10,7 @@ use pontoon_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRa
 use serde_json::Value;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 use crate::healing::metric;
 use crate::keyspaces::pontoon;
 
@@ -89,7 +89,7 @@ async fn drain(cluster: &Cluster, store: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overwrites_under_automatic_compaction_do_not_grow_the_directory() {
-    let cluster = Cluster::start_open(Open::Unported, 1, &["--auto-compaction-retention", "1s"]);
+    let cluster = Cluster::start(1, &["--auto-compaction-retention", "1s"]);
     fill(&cluster, &["default"], 10, 300).await;
     until_below(&cluster, 0, 40 * MIB).await;
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Remote};
+use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, Remote};
 use crate::crash::{Load, all_there};
 use crate::failures::{ALLOWED, arm};
 
@@ -137,7 +137,7 @@ async fn saw_everything(cluster: &Cluster, watchers: Vec<Watcher>, stop: &Atomic
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_watcher_sees_every_revision_once_while_stores_are_cut_off_and_get_snapshots() {
-    let cluster = Cluster::start_open(Open::Unported, 3, &[ALLOWED, &[KEEP_HISTORY]].concat());
+    let cluster = Cluster::start(3, &[ALLOWED, &[KEEP_HISTORY]].concat());
     let stop = Arc::new(AtomicBool::new(false));
     let watchers: Vec<_> = (0..6).map(|n| Watcher::start(cluster.tenant(n % 3), &stop)).collect();
     let load = Load::start(&cluster, 6).await;

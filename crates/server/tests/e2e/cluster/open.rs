@@ -23,6 +23,4 @@ pub(crate) enum Open {
     NoQuorumAtStart,
     /// The test checks which of thousands of new keyspaces a store opens. The first backup would open them all.
     LazyOpening,
-    /// The test does not need an open cluster, but has not been verified under the production profile yet.
-    Unported,
 }
