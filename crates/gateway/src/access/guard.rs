@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -73,6 +73,8 @@ struct Shared {
     is_current: AtomicBool,
     /// A channel that mirrors `is_current`, for tasks that wait for the local registry to catch up.
     current: watch::Sender<bool>,
+    /// Starts the task that sets `is_current`.
+    catch_up_task: Once,
     /// The time at which the first request began to wait for the local registry to catch up.
     first_wait: OnceLock<Instant>,
     /// When each operator's access to a keyspace was last recorded in the audit log.
@@ -91,13 +93,14 @@ impl GuardLayer {
             lookups,
             is_current: AtomicBool::new(false),
             current: watch::Sender::new(false),
+            catch_up_task: Once::new(),
             first_wait: OnceLock::new(),
             accesses: Mutex::default(),
         };
         let shared = Arc::new(shared);
         // Catch up now, because the registry may have lost its quorum by the time of the first request.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(retry_catch_up(Arc::downgrade(&shared)));
+        if tokio::runtime::Handle::try_current().is_ok() {
+            shared.start_catching_up();
         }
         Self { shared, has_admin: true, changes: None }
     }
@@ -186,6 +189,10 @@ impl Shared {
         }
     }
 
+    fn start_catching_up(self: &Arc<Self>) {
+        self.catch_up_task.call_once(|| drop(tokio::spawn(retry_catch_up(Arc::downgrade(self)))));
+    }
+
     fn set_current(&self) {
         self.is_current.store(true, Ordering::Relaxed);
         self.current.send_replace(true);
@@ -201,10 +208,8 @@ impl Shared {
     /// request. After that timeout (the meta group has no quorum), a request for a keyspace is rejected if
     /// the local registry has operators, because one of them could have made the keyspace private.
     async fn become_current(self: Arc<Self>, is_for_keyspace: bool) -> Result<(), Status> {
-        let started = *self.first_wait.get_or_init(|| {
-            tokio::spawn(retry_catch_up(Arc::downgrade(&self)));
-            Instant::now()
-        });
+        self.start_catching_up();
+        let started = *self.first_wait.get_or_init(Instant::now);
         let mut current = self.current.subscribe();
         let left = CATCH_UP_TIMEOUT.saturating_sub(started.elapsed());
         let is_current =
