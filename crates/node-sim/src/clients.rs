@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::checker::WriteId;
 use crate::cluster::Cluster;
 use crate::fault::Fault;
+use crate::machines::Machines as _;
 
 /// The maximum number of requests that a group's clients send at about the same time.
 const BURST_REQUESTS_MAX: u64 = 6;

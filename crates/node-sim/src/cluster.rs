@@ -8,20 +8,14 @@ use pontoon_node::raft_core::types::Role;
 use pontoon_node::{GroupId, GroupStatus, Node, ReplicaId, StoreId};
 use pontoon_sim::raft::Rng;
 
+use crate::disk::Drive;
+use crate::machines::{self, Exit, Machines};
+use crate::network::Network;
 use crate::process::{Process, Site};
 use crate::world::{World, lock};
 
 /// Generates the application's commands.
 pub(crate) type Commands = dyn Fn(GroupId, &mut Rng) -> Bytes + Send + Sync;
-
-/// The way in which a process ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
-    /// Only the process dies. The kernel closes its sockets, and keeps its unsynced writes.
-    Process,
-    /// The machine loses power. The process's peers are not notified, and unsynced writes may be lost.
-    PowerCut,
-}
 
 pub(crate) struct Cluster {
     pub(crate) site: Arc<Site>,
@@ -32,14 +26,6 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(site: Site, commands: Box<Commands>) -> Arc<Self> {
         Arc::new(Self { site: Arc::new(site), commands, processes: Mutex::default() })
-    }
-
-    pub(crate) fn world(&self) -> &World {
-        &self.site.world
-    }
-
-    pub(crate) fn stores(&self) -> Vec<StoreId> {
-        self.site.drives.keys().copied().collect()
     }
 
     pub(crate) fn groups(&self) -> Vec<GroupId> {
@@ -74,26 +60,37 @@ impl Cluster {
         }
         leaders.into_iter().max_by_key(|(_, status)| status.core.term)
     }
+}
 
-    /// Starts the store, unless it is running.
-    pub(crate) fn start(&self, store: StoreId) {
+impl Machines for Cluster {
+    fn world(&self) -> &World {
+        &self.site.world
+    }
+
+    fn network(&self) -> &Network {
+        &self.site.network
+    }
+
+    fn drive(&self, store: StoreId) -> &Drive {
+        &self.site.drives[&store]
+    }
+
+    fn stores(&self) -> Vec<StoreId> {
+        self.site.drives.keys().copied().collect()
+    }
+
+    fn start(&self, store: StoreId) {
         lock(&self.processes).entry(store).or_insert_with(|| {
-            self.world().event("start", format_args!("store {store}"));
-            self.site.network.power_on(store);
-            self.site.drives[&store].fail_log_syncs(false);
+            machines::power_on(self, store);
             Process::start(Arc::clone(&self.site), store)
         });
     }
 
-    /// Ends the store's process immediately, if it is running.
-    pub(crate) fn end(&self, store: StoreId, exit: Exit) {
+    fn end(&self, store: StoreId, exit: Exit) {
         let Some(process) = lock(&self.processes).remove(&store) else { return };
         self.world().event("exit", format_args!("store {store}, {exit:?}"));
         process.life.end();
         process.stop();
-        self.site.network.disconnect(store, exit == Exit::PowerCut);
-        if exit == Exit::PowerCut {
-            self.site.drives[&store].cut_power();
-        }
+        machines::release(self, store, exit);
     }
 }

@@ -47,6 +47,8 @@ pub mod disk;
 mod fault;
 mod hash_chain;
 mod liveness;
+#[doc(hidden)]
+pub mod machines;
 mod membership;
 mod memory;
 mod nemesis;
@@ -61,6 +63,10 @@ mod process;
 pub mod profile;
 mod simulation;
 mod stability;
+#[doc(hidden)]
+pub mod supervisor;
+#[doc(hidden)]
+pub mod sweep;
 #[doc(hidden)]
 pub mod world;
 

@@ -7,7 +7,8 @@ use pontoon_node::{GroupId, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::clients;
-use crate::cluster::{Cluster, Exit};
+use crate::cluster::Cluster;
+use crate::machines::{Exit, Machines as _};
 
 /// The simulated time that a cluster without faults gets for each step of its recovery.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);

@@ -1,78 +1,31 @@
 //! Runs the simulation of the runtime for a range of seeds.
-#![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use clap::Parser;
+use pontoon_node_sim::sweep::Sweep;
 use pontoon_node_sim::{HashChain, Simulation};
 
 /// Simulates nodes, their transport and their log stores under random faults, seed by seed, on one thread.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The first seed.
-    #[arg(long, default_value_t = 1)]
-    first: u64,
-    /// The number of seeds; 100 if neither this nor --seconds is given.
-    #[arg(long)]
-    seeds: Option<u64>,
-    /// Start no further seed after this many real seconds.
-    #[arg(long)]
-    seconds: Option<u64>,
+    #[command(flatten)]
+    sweep: Sweep,
     /// The number of stores.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..))]
     stores: u64,
     /// The number of groups, each with three replicas.
     #[arg(long, default_value_t = 10)]
     groups: u64,
-    /// Continue after a failure.
-    #[arg(long)]
-    keep_going: bool,
-    /// Print each seed's events and the stores' log messages.
-    #[arg(long)]
-    trace: bool,
-    /// Print a hash of each seed's trace.
-    #[arg(long)]
-    digests: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { first, seeds, seconds, stores, groups, keep_going, trace, digests } = Arguments::parse();
-    let seeds = seeds.unwrap_or_else(|| if seconds.is_some() { u64::MAX } else { 100 });
-    let began = Instant::now();
-    let (mut passed, mut failed, mut simulated) = (0, 0, Duration::ZERO);
-    let mut events = BTreeMap::<_, u64>::new();
-    for seed in first..first.saturating_add(seeds) {
-        match Simulation::new(seed).stores(stores).groups(groups).trace(trace).run(HashChain) {
-            Ok(report) => {
-                passed += 1;
-                simulated += report.simulated;
-                report.events.iter().for_each(|(kind, count)| *events.entry(*kind).or_default() += count);
-                if digests {
-                    println!("digest of seed {seed}: {:016x}", report.digest);
-                }
-            }
-            Err(failure) => {
-                failed += 1;
-                simulated += failure.at;
-                println!("{failure}");
-                println!(
-                    "replay: cargo run -p pontoon-node-sim -- --stores {stores} --groups {groups} --first {seed} --seeds 1 --trace"
-                );
-            }
-        }
-        if (failed > 0 && !keep_going) || seconds.is_some_and(|seconds| began.elapsed().as_secs() >= seconds)
-        {
-            break;
-        }
-    }
-    let events: Vec<_> = events.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
-    println!("events: {}", events.join(", "));
-    let (simulated, real) = (simulated.as_secs_f64(), began.elapsed().as_secs_f64());
-    println!(
-        "{passed} seeds passed, {failed} failed; {simulated:.0} simulated seconds in {real:.1} s, {:.0} per real second",
-        simulated / real
-    );
-    if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    let Arguments { sweep, stores, groups } = Arguments::parse();
+    sweep.run(|seed| {
+        let simulation = Simulation::new(seed).stores(stores).groups(groups).trace(sweep.trace);
+        simulation.run(HashChain).map_err(|failure| {
+            let flags = format!("--stores {stores} --groups {groups} --first {seed} --seeds 1 --trace");
+            (failure.at, format!("{failure}\nreplay: cargo run -p pontoon-node-sim -- {flags}"))
+        })
+    })
 }

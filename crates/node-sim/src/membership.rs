@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
+use crate::machines::Machines as _;
 use crate::world::lock;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

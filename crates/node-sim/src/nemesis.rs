@@ -8,8 +8,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Exit};
+use crate::cluster::Cluster;
 use crate::fault::Fault;
+use crate::machines::{self, Exit, Machines as _, crash, wait_for_sync};
 
 /// An upper estimate of the duration of a store's start, in syncs.
 const STARTUP_SYNCS: u64 = 20;
@@ -35,7 +36,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
 /// Injects one fault at `store`, and ends it after a random time.
 async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
     let store = cluster.site.profile.damages_log_on.filter(|_| fault == Fault::DamagedLog).unwrap_or(store);
-    let (world, network, drive) = (cluster.world(), &cluster.site.network, &cluster.site.drives[&store]);
+    let (world, drive) = (cluster.world(), cluster.drive(store));
     // Some faults end before an election timeout, and some outlast a request's timeout.
     let duration = world.millis(0, world.pick([300, 300, 3_000, 3_000, 10_000, 20_000]).unwrap_or_default());
     world.event(fault.name(), format_args!("store {store} for {duration:?}"));
@@ -48,16 +49,6 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
                 crash_by(&cluster, fault, store, world.millis(0, 300)).await;
             }
         }
-        Fault::ClusterPowerCut => {
-            wait_for_sync(&cluster, store).await;
-            let mut stores = cluster.stores();
-            stores.iter().for_each(|store| cluster.end(*store, Exit::PowerCut));
-            stores.rotate_left(store.0 as usize - 1);
-            for store in &stores {
-                sleep(duration / stores.len() as u32).await;
-                cluster.start(*store);
-            }
-        }
         Fault::Restart => {
             let Some(process) = cluster.process(store) else { return };
             if let Some(node) = process.node() {
@@ -67,23 +58,8 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
             process.stop();
             process.stopped().await;
             if process.life.is_alive() {
-                crash(&cluster, store, Exit::Process, duration).await;
+                crash(&*cluster, store, Exit::Process, duration).await;
             }
-        }
-        Fault::Partition | Fault::OneWayPartition | Fault::SlowLink | Fault::PacketLoss => {
-            degrade_links(&cluster, fault, store);
-            sleep(duration).await;
-            network.heal();
-        }
-        Fault::ConnectionReset => {
-            for _ in 0..5 {
-                network.reset_connections(store);
-                sleep(duration / 5).await;
-            }
-        }
-        Fault::DiskStall => {
-            drive.stall(duration);
-            sleep(duration).await;
         }
         Fault::DiskFull => {
             let reserve = cluster.site.profile.log.space_reserve_bytes;
@@ -102,7 +78,7 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
             drive.fail_log_syncs(true);
             let _ = timeout(duration, process.stopped()).await;
             if process.life.is_alive() {
-                crash(&cluster, store, Exit::Process, duration).await;
+                crash(&*cluster, store, Exit::Process, duration).await;
             }
         }
         Fault::LeaderTransfer => {
@@ -128,7 +104,7 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
                 }
             }
         }
-        Fault::MembershipChange => unreachable!("`run` does not choose it"),
+        _ => machines::inject(&*cluster, fault, store, duration).await,
     }
 }
 
@@ -142,48 +118,4 @@ async fn crash_by(cluster: &Cluster, fault: Fault, store: StoreId, downtime: Dur
     }
     let exit = if fault == Fault::Kill { Exit::Process } else { Exit::PowerCut };
     crash(cluster, store, exit, downtime).await;
-}
-
-async fn crash(cluster: &Cluster, store: StoreId, exit: Exit, downtime: Duration) {
-    cluster.end(store, exit);
-    sleep(downtime).await;
-    cluster.start(store);
-}
-
-/// Waits briefly for a sync in flight on the store, so that a power cut tears a write.
-async fn wait_for_sync(cluster: &Cluster, store: StoreId) {
-    for _ in 0..cluster.world().random(|rng| rng.below(500)) {
-        if cluster.site.drives[&store].is_syncing() {
-            return;
-        }
-        sleep(Duration::from_millis(1)).await;
-    }
-}
-
-/// Degrades the links between `store` and one or all other stores.
-fn degrade_links(cluster: &Cluster, fault: Fault, store: StoreId) {
-    let world = cluster.world();
-    let mut peers = cluster.stores();
-    peers.retain(|peer| *peer != store);
-    if world.chance(400) {
-        peers = world.pick(peers).into_iter().collect();
-    }
-    let is_outbound = world.chance(500);
-    for peer in peers {
-        let mut links = vec![(store, peer), (peer, store)];
-        if fault == Fault::OneWayPartition {
-            links.remove(usize::from(is_outbound));
-        }
-        for (from, to) in links {
-            world.event("link degraded", format_args!("from store {from} to {to}"));
-            cluster.site.network.degrade(from, to, |link| match fault {
-                Fault::SlowLink => {
-                    link.latency_ms_max = world.random(|rng| rng.between(20, 800));
-                    link.bytes_per_ms = world.random(|rng| rng.between(20, 2_000));
-                }
-                Fault::PacketLoss => link.loss_permille = world.random(|rng| rng.between(10, 200)),
-                _ => link.blocked = true,
-            });
-        }
-    }
 }

@@ -1,6 +1,5 @@
 //! [`Simulation`]: the settings of a run, and its phases.
 
-use std::fmt;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,23 +10,20 @@ use pontoon_sim::raft::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::Level;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::time::FormatTime;
-use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::application::Application;
 use crate::checker::Checker;
-use crate::cluster::{Cluster, Exit};
+use crate::cluster::Cluster;
 use crate::disk::Drive;
 use crate::fault::Fault;
 use crate::liveness::{self, RECOVERY_TIMEOUT};
+use crate::machines::Machines as _;
 use crate::network::Network;
 use crate::observed::{Observed, Observer};
 use crate::outcome::{Failure, Report};
 use crate::process::Site;
 use crate::profile::{Profile, VOTERS, initial_stores};
+use crate::supervisor::{print_trace, supervise};
 use crate::world::{Violation, World};
 use crate::{clients, membership, nemesis, panics, stability};
 
@@ -87,34 +83,18 @@ impl Simulation {
         let cluster = self.build(Arc::new(application));
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
-        let _subscriber = self.trace.then(|| {
-            let format =
-                tracing_subscriber::fmt().with_timer(SimulatedTime(Arc::clone(world))).with_ansi(false);
-            let targets = Targets::new().with_target("sim", Level::INFO).with_target("pontoon", Level::DEBUG);
-            let subscriber = format.with_max_level(Level::DEBUG).with_test_writer().finish().with(targets);
-            tracing::subscriber::set_default(subscriber)
-        });
+        let _subscriber = self.trace.then(|| print_trace(Arc::clone(world)));
         simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
             world.event("seed", format_args!("{}", self.seed));
             tracing::info!(target: "sim", "{:?}", cluster.site.profile);
-            // A separate task, so that a panic in the application's workload does not unwind the runtime.
-            let phases = tokio::spawn(run_phases(Arc::clone(&cluster), self.duration));
-            let abort = phases.abort_handle();
-            tokio::select! {
-                biased;
-                () = world.violated() => abort.abort(),
-                ended = phases => if let Ok(Err(detail)) = ended {
-                    world.violate("liveness", detail);
-                },
-            }
-            let report = Report { digest: world.digest(), simulated: world.now(), events: world.counts() };
-            stop_all(&cluster).await;
-            match world.violation() {
-                Some(Violation { property, detail, at }) => {
-                    Err(Failure { seed: self.seed, property, detail, at })
-                }
-                None => Ok(report),
-            }
+            let phases = run_phases(Arc::clone(&cluster), self.duration);
+            let outcome = supervise(&*cluster, cluster.stores().into_iter(), RECOVERY_TIMEOUT, phases).await;
+            outcome.map_err(|Violation { property, detail, at }| Failure {
+                seed: self.seed,
+                property,
+                detail,
+                at,
+            })
         })
     }
 
@@ -174,20 +154,6 @@ async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> Result<(), Str
     timeout(10 * RECOVERY_TIMEOUT, liveness::check(&cluster)).await.map_err(|_| "a request does not end")?
 }
 
-/// Ends all processes and waits for their threads, so that the run frees its memory.
-async fn stop_all(cluster: &Cluster) {
-    cluster.stores().into_iter().for_each(|store| cluster.end(store, Exit::Process));
-    let ended = timeout(RECOVERY_TIMEOUT, async {
-        sleep(Duration::from_secs(1)).await;
-        while simulation::threads() > 0 {
-            sleep(Duration::from_secs(1)).await;
-        }
-    });
-    if ended.await.is_err() {
-        cluster.world().violate("shutdown ends all threads", format!("{} are left", simulation::threads()));
-    }
-}
-
 /// Connects the production code to the simulated world.
 struct Host(Arc<Site>);
 
@@ -207,13 +173,5 @@ impl Environment for Host {
     fn connect(&self, address: &str) -> Connecting {
         let connecting = Arc::clone(&self.0.network).connect(address.to_owned());
         Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Socket>) })
-    }
-}
-
-struct SimulatedTime(Arc<World>);
-
-impl FormatTime for SimulatedTime {
-    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
-        write!(writer, "{:8.3}", self.0.now().as_secs_f64())
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
+use crate::machines::Machines as _;
 
 /// The time in which the stores connect, and the first leaders find their followers' log positions.
 const WARM_UP: Duration = Duration::from_secs(5);

@@ -4,20 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use pontoon_node::StoreId;
+use pontoon_node_sim::disk::Drive;
+use pontoon_node_sim::machines::{self, Exit, Machines};
+use pontoon_node_sim::network::Network;
 use pontoon_node_sim::world::{World, lock};
 
 use crate::process::Process;
 use crate::site::Site;
 use crate::store::Services;
-
-/// The way in which a process ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exit {
-    /// Only the process dies. The kernel closes its sockets, and keeps its unsynced writes.
-    Process,
-    /// The machine loses power. The process's peers are not notified, and unsynced writes may be lost.
-    PowerCut,
-}
 
 pub(crate) struct Cluster {
     pub(crate) site: Arc<Site>,
@@ -29,15 +23,6 @@ impl Cluster {
         Arc::new(Self { site: Arc::new(site), processes: Mutex::default() })
     }
 
-    pub(crate) fn world(&self) -> &World {
-        &self.site.world
-    }
-
-    /// Returns the stores that should be running.
-    pub(crate) fn stores(&self) -> Vec<StoreId> {
-        lock(&self.site.stores).iter().copied().collect()
-    }
-
     pub(crate) fn process(&self, store: StoreId) -> Option<Arc<Process>> {
         lock(&self.processes).get(&store).cloned()
     }
@@ -47,29 +32,41 @@ impl Cluster {
         let processes = lock(&self.processes);
         processes.values().filter_map(|process| Some((Arc::clone(process), process.services()?))).collect()
     }
+}
 
-    /// Starts the store, unless it is running or gone.
-    pub(crate) fn start(&self, store: StoreId) {
+impl Machines for Cluster {
+    fn world(&self) -> &World {
+        &self.site.world
+    }
+
+    fn network(&self) -> &Network {
+        &self.site.network
+    }
+
+    fn drive(&self, store: StoreId) -> &Drive {
+        &self.site.drives[&store]
+    }
+
+    fn stores(&self) -> Vec<StoreId> {
+        lock(&self.site.stores).iter().copied().collect()
+    }
+
+    fn start(&self, store: StoreId) {
+        // A store that was removed or destroyed stays down.
         if !lock(&self.site.stores).contains(&store) {
             return;
         }
         lock(&self.processes).entry(store).or_insert_with(|| {
-            self.world().event("start", format_args!("store {store}"));
-            self.site.network.power_on(store);
-            self.site.drives[&store].fail_log_syncs(false);
+            machines::power_on(self, store);
             Process::start(Arc::clone(&self.site), store)
         });
     }
 
-    /// Ends the store's process immediately, if it is running.
-    pub(crate) fn end(&self, store: StoreId, exit: Exit) {
+    fn end(&self, store: StoreId, exit: Exit) {
         let Some(process) = lock(&self.processes).remove(&store) else { return };
         self.world().event("exit", format_args!("store {store}, {exit:?}"));
         process.life.end();
         process.stop();
-        self.site.network.disconnect(store, exit == Exit::PowerCut);
-        if exit == Exit::PowerCut {
-            self.site.drives[&store].cut_power();
-        }
+        machines::release(self, store, exit);
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct Write {
     pub(crate) changes: Vec<Change>,
 }
 
-/// What the response to a [`Write`] reports.
+/// The fields of the response to a [`Write`] that the model predicts.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Outcome {
     pub(crate) succeeded: bool,

@@ -51,5 +51,6 @@ mod startup;
 mod store;
 mod tenant;
 
-pub use outcome::{Failure, Report};
+pub use outcome::Failure;
+pub use pontoon_node_sim::Report;
 pub use simulation::Simulation;

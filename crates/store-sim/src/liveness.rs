@@ -8,11 +8,12 @@ use futures_util::future::BoxFuture;
 use pontoon_archive::Until;
 use pontoon_node::StoreId;
 use pontoon_node::meta::DEFAULT_GROUP;
+use pontoon_node_sim::machines::{Exit, Machines as _};
 use pontoon_node_sim::world::lock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::{leases, maintenance, reads, writes};
-use crate::cluster::{Cluster, Exit};
+use crate::cluster::Cluster;
 use crate::operator::{Operator, REPLICAS};
 use crate::tenant::Tenant;
 use crate::{backup, placement};

@@ -1,16 +1,16 @@
 //! Injects random faults. They overlap, and any number of stores can be down at once.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pontoon_node::StoreId;
 use pontoon_node::meta::META_GROUP;
 use pontoon_node_sim::Fault;
+use pontoon_node_sim::machines::{self, Exit, Machines as _, crash, wait_for_sync};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Exit};
+use crate::cluster::Cluster;
 
 /// The only store that discards states, so that each state survives on the other replicas.
 const STATE_LOSS_STORE: StoreId = StoreId(2);
@@ -45,25 +45,15 @@ async fn bucket_outages(cluster: Arc<Cluster>, stop: CancellationToken) {
 
 /// Injects one fault at `store`, and ends it after a random time.
 async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
-    let (world, network, drive) = (cluster.world(), &cluster.site.network, &cluster.site.drives[&store]);
+    let (world, drive) = (cluster.world(), cluster.drive(store));
     // Some faults end before an election timeout, and some outlast a request's timeout and a lease's TTL.
     let duration = world.millis(0, world.pick([300, 3_000, 10_000]).unwrap_or_default());
     world.event(fault.name(), format_args!("store {store} for {duration:?}"));
     match fault {
-        Fault::Kill => crash(&cluster, store, Exit::Process, duration).await,
+        Fault::Kill => crash(&*cluster, store, Exit::Process, duration).await,
         Fault::PowerCut => {
-            wait_for_sync(&cluster, store).await;
-            crash(&cluster, store, Exit::PowerCut, duration).await;
-        }
-        Fault::ClusterPowerCut => {
-            wait_for_sync(&cluster, store).await;
-            let mut stores = cluster.stores();
-            stores.iter().for_each(|store| cluster.end(*store, Exit::PowerCut));
-            stores.sort_by_key(|other| *other < store);
-            for store in &stores {
-                sleep(duration / stores.len() as u32).await;
-                cluster.start(*store);
-            }
+            wait_for_sync(&*cluster, store).await;
+            crash(&*cluster, store, Exit::PowerCut, duration).await;
         }
         Fault::Restart | Fault::DiskError => {
             let Some(process) = cluster.process(store) else { return };
@@ -76,23 +66,8 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
                 let _ = timeout(duration, process.stopped()).await;
             }
             if process.life.is_alive() {
-                crash(&cluster, store, Exit::Process, duration).await;
+                crash(&*cluster, store, Exit::Process, duration).await;
             }
-        }
-        Fault::Partition | Fault::OneWayPartition | Fault::SlowLink | Fault::PacketLoss => {
-            degrade_links(&cluster, fault, store);
-            sleep(duration).await;
-            network.heal();
-        }
-        Fault::ConnectionReset => {
-            for _ in 0..5 {
-                network.reset_connections(store);
-                sleep(duration / 5).await;
-            }
-        }
-        Fault::DiskStall => {
-            drive.stall(duration);
-            sleep(duration).await;
         }
         Fault::DiskFull => {
             let reserve = cluster.site.profile.runtime.log.space_reserve_bytes;
@@ -117,49 +92,6 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
                 let _ = services.node.try_replace_state(group, "injected").await;
             }
         }
-        _ => unreachable!("{fault:?} is not implemented for whole stores"),
-    }
-}
-
-async fn crash(cluster: &Cluster, store: StoreId, exit: Exit, downtime: Duration) {
-    cluster.end(store, exit);
-    sleep(downtime).await;
-    cluster.start(store);
-}
-
-/// Waits briefly for a sync in flight on the store, so that a power cut tears a write.
-async fn wait_for_sync(cluster: &Cluster, store: StoreId) {
-    for _ in 0..cluster.world().random(|rng| rng.below(500)) {
-        if cluster.site.drives[&store].is_syncing() {
-            return;
-        }
-        sleep(Duration::from_millis(1)).await;
-    }
-}
-
-/// Degrades the links between `store` and one or all other stores.
-fn degrade_links(cluster: &Cluster, fault: Fault, store: StoreId) {
-    let world = cluster.world();
-    let mut peers = cluster.stores();
-    peers.retain(|peer| *peer != store);
-    if world.chance(400) {
-        peers = world.pick(peers).into_iter().collect();
-    }
-    let is_outbound = world.chance(500);
-    for peer in peers {
-        let mut links = vec![(store, peer), (peer, store)];
-        if fault == Fault::OneWayPartition {
-            links.remove(usize::from(is_outbound));
-        }
-        for (from, to) in links {
-            cluster.site.network.degrade(from, to, |link| match fault {
-                Fault::SlowLink => {
-                    link.latency_ms_max = world.random(|rng| rng.between(20, 800));
-                    link.bytes_per_ms = world.random(|rng| rng.between(20, 2_000));
-                }
-                Fault::PacketLoss => link.loss_permille = world.random(|rng| rng.between(10, 200)),
-                _ => link.blocked = true,
-            });
-        }
+        _ => machines::inject(&*cluster, fault, store, duration).await,
     }
 }

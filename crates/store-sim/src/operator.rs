@@ -10,6 +10,7 @@ use pontoon_node::meta::meta_command::{Change, CreateGroup, DeleteGroup, MoveRep
 use pontoon_node::meta::{DEFAULT_GROUP, DEFAULT_NAME, GroupKind, MetaReply, StoreState, may_go};
 use pontoon_node::{GroupId, StoreId};
 use pontoon_node_sim::Fault;
+use pontoon_node_sim::machines::Machines as _;
 use pontoon_node_sim::world::lock;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -1,19 +1,7 @@
-//! The result of a run.
+//! The result of a failed run.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
-
-/// A run in which all properties held.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    /// A hash of the trace: every event, every byte that was sent, written or uploaded, and their times.
-    pub digest: u64,
-    /// The simulated duration of the run.
-    pub simulated: Duration,
-    /// The number of events of each kind, such as `"write acknowledged"` or `"lease expired"`.
-    pub events: BTreeMap<&'static str, u64>,
-}
 
 /// The first violation of a property in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,11 +6,12 @@ use anyhow::{Context as _, ensure};
 use pontoon_cluster::{dormant, is_settled, observed};
 use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, ReplicaRecord, StoreState, plan};
 use pontoon_node::{GroupId, StoreId};
+use pontoon_node_sim::machines::Machines as _;
 
 use crate::cluster::Cluster;
 use crate::store::Services;
 
-/// What the operator's acknowledged changes imply for the registry.
+/// The keyspaces that must exist and the stores that must be gone, given the operator's acknowledged commands.
 pub(crate) struct Expected {
     pub(crate) keyspaces: BTreeSet<GroupId>,
     pub(crate) removed: BTreeSet<StoreId>,

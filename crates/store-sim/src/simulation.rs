@@ -1,28 +1,25 @@
 //! [`Simulation`]: the settings of a run, and its phases.
 
-use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use pontoon_node_sim::panics;
-use pontoon_node_sim::world::{Violation, World};
+use futures_util::TryFutureExt as _;
+use pontoon_node_sim::machines::Machines as _;
+use pontoon_node_sim::supervisor::{print_trace, supervise};
+use pontoon_node_sim::world::Violation;
+use pontoon_node_sim::{Report, panics};
 use pontoon_platform::simulation;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::Level;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::time::FormatTime;
-use tracing_subscriber::layer::SubscriberExt as _;
 
-use crate::cluster::{Cluster, Exit};
+use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::liveness::{self, RECOVERY_TIMEOUT};
 use crate::nemesis;
 use crate::operator::Operator;
-use crate::outcome::{Failure, Report};
+use crate::outcome::Failure;
 use crate::site::Site;
 
 /// The settings of one run.
@@ -62,33 +59,18 @@ impl Simulation {
         let cluster = Cluster::new(Site::new(seed));
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
-        let _subscriber = trace.then(|| {
-            let format =
-                tracing_subscriber::fmt().with_timer(SimulatedTime(Arc::clone(world))).with_ansi(false);
-            let targets = Targets::new().with_target("sim", Level::INFO).with_target("pontoon", Level::DEBUG);
-            let subscriber = format.with_max_level(Level::DEBUG).with_test_writer().finish().with(targets);
-            tracing::subscriber::set_default(subscriber)
-        });
+        let _subscriber = trace.then(|| print_trace(Arc::clone(world)));
         simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
             world.event("seed", format_args!("{seed}"));
             tracing::info!(target: "sim", "{:?}", cluster.site.profile);
-            // A separate task, so that a panic in a check does not unwind the runtime.
-            let phases = tokio::spawn(run_phases(Arc::clone(&cluster), Duration::from_secs(seconds)));
-            let abort = phases.abort_handle();
-            tokio::select! {
-                biased;
-                () = world.violated() => abort.abort(),
-                ended = phases => if let Ok(Err(error)) = ended {
-                    world.violate("liveness", format!("{error:#}"));
-                },
-            }
-            let report = Report { digest: world.digest(), simulated: world.now(), events: world.counts() };
-            stop_all(&cluster).await;
-            let Some(Violation { property, detail, at }) = world.violation() else { return Ok(report) };
+            let phases = run_phases(Arc::clone(&cluster), Duration::from_secs(seconds))
+                .map_err(|error| format!("{error:#}"));
+            let stores = cluster.site.drives.keys().copied();
+            let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
             let replay = format!(
                 "cargo run -p pontoon-store-sim -- --duration {seconds} --first {seed} --seeds 1 --trace"
             );
-            Err(Failure { property, detail, at, replay })
+            outcome.map_err(|Violation { property, detail, at }| Failure { property, detail, at, replay })
         })
     }
 }
@@ -110,26 +92,4 @@ async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> anyhow::Result
         bail!("a request, a shutdown or a change of the registry does not end");
     }
     liveness::check(&cluster, &mut operator).await
-}
-
-/// Ends all processes and waits for their threads, so that the run frees its memory.
-async fn stop_all(cluster: &Cluster) {
-    cluster.site.drives.keys().for_each(|store| cluster.end(*store, Exit::Process));
-    let ended = timeout(RECOVERY_TIMEOUT, async {
-        sleep(Duration::from_secs(1)).await;
-        while simulation::threads() > 0 {
-            sleep(Duration::from_secs(1)).await;
-        }
-    });
-    if ended.await.is_err() {
-        cluster.world().violate("shutdown ends all threads", format!("{} are left", simulation::threads()));
-    }
-}
-
-struct SimulatedTime(Arc<World>);
-
-impl FormatTime for SimulatedTime {
-    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
-        write!(writer, "{:8.3}", self.0.now().as_secs_f64())
-    }
 }

@@ -20,7 +20,7 @@ use crate::site::{CLUSTER_ID, Site, client_address, peer_address, store_name};
 
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a process knows before it opens its data directory.
+/// The configuration of a store's process: its id, its data directory and its peers' addresses.
 #[derive(Clone)]
 pub(crate) struct Startup {
     pub(crate) site: Arc<Site>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pontoon_cluster::dormant;
 use pontoon_kv::keyspace::{Directory as _, KEYSPACE_METADATA};
 use pontoon_node::GroupId;
+use pontoon_node_sim::machines::Machines as _;
 use pontoon_node_sim::world::{World, lock};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
