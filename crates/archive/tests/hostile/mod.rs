@@ -28,7 +28,7 @@ const BACKUPS: [(&str, bool); 8] = [
     ("backup-3/continuous", true),
 ];
 
-/// What the readers made of a backup.
+/// The result of verifying a backup and restoring its groups.
 struct Outcome {
     is_verified: bool,
     /// The latest state of each group that could be restored, by group id.

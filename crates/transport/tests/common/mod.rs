@@ -29,8 +29,8 @@ pub use servers::Server;
 pub const CLUSTER: u64 = 0xc1;
 /// Timeout for all waits. It only ends a test that hangs, so it allows for an overloaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
-/// The default election timer of the tests. It is so long that no keep-alive timer fires, which would take a store
-/// on an overloaded machine for dead.
+/// The default election timer of the tests. Keep-alive timeouts derive from it, and this value keeps them from
+/// closing a healthy connection on an overloaded machine.
 pub const NO_PROBES_MS: u64 = 600_000;
 /// The election timer for tests of keep-alive: an idle connection is probed after 1.1 s, and dropped after 2.2 s.
 pub const FAST_PROBES_MS: u64 = 100;
