@@ -32,7 +32,8 @@ pub struct Sweep {
 impl Sweep {
     /// Calls `simulate` with each seed. For a failed run it returns the simulated time and the text to print.
     pub fn run(&self, simulate: impl Fn(u64) -> Result<Report, (Duration, String)>) -> ExitCode {
-        let seeds = self.seeds.unwrap_or(if self.seconds.is_some() { u64::MAX } else { 100 });
+        let default_seeds = if self.seconds.is_some() { u64::MAX } else { 100 };
+        let seeds = self.seeds.unwrap_or(default_seeds);
         let began = Instant::now();
         let (mut passed, mut failed, mut simulated) = (0, 0, Duration::ZERO);
         let mut events = BTreeMap::<_, u64>::new();
