@@ -443,6 +443,12 @@ impl StoreError {
         Self::Engine(fjall::Error::Poisoned)
     }
 
+    /// Whether the engine is intact, and the read failed because the replica was removed or is fetching its state.
+    #[must_use]
+    pub fn is_withheld(&self) -> bool {
+        self.as_withheld().is_some()
+    }
+
     fn as_withheld(&self) -> Option<&Withheld> {
         let Self::Engine(fjall::Error::Io(error)) = self else { return None };
         error.get_ref()?.downcast_ref()

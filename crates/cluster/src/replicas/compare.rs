@@ -514,6 +514,8 @@ fn hashed(group: GroupId, hash: Result<StateHash, StoreError>) -> Result<Option<
         Ok(StateHash::At(hash)) => Ok(Some(hash)),
         Ok(StateHash::Passed) => Err(HashMiss::Passed),
         Ok(StateHash::Behind) => Err(HashMiss::Behind),
+        // The replica was removed during the comparison, which is routine during a move.
+        Err(error) if error.is_withheld() => Ok(None),
         Err(error) => {
             tracing::warn!(%group, %error, "cannot hash a state");
             Ok(None)
