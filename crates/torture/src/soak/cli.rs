@@ -43,8 +43,10 @@ impl Launcher {
         let mut command = self.command(program)?;
         let output = tokio::time::timeout(COMMAND_TIMEOUT, command.args(line.split_whitespace()).output());
         let output = output.await.with_context(|| format!("no exit within {COMMAND_TIMEOUT:?}"))??;
-        if !output.status.success() {
-            bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
+        let error = String::from_utf8_lossy(&output.stderr);
+        // Output that is marked as stale counts as a failure, so that the caller retries.
+        if !output.status.success() || error.contains("this output may be out of date") {
+            bail!("{}", error.trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -56,8 +58,11 @@ pub(super) struct Cli {
     /// The binary that runs the commands. In an upgrade test it is the old release until all stores are
     /// upgraded.
     pub(super) program: Mutex<PathBuf>,
-    /// The binary for `backup` and `restore`. It is always the new one, because an old one cannot read what upgraded stores upload.
+    /// The binary under test, which takes one-off backups and restores. The release that an upgrade starts from cannot read what
+    /// upgraded stores upload.
     backup_program: PathBuf,
+    /// The binary for `backup list` and `backup verify`, which the oldest releases lack.
+    inspect_program: PathBuf,
     /// The binary for `init`, which the oldest releases lack.
     init_program: PathBuf,
     endpoints: Vec<String>,
@@ -70,13 +75,28 @@ pub(super) struct Cli {
 impl Cli {
     pub(super) fn new(
         launcher: Launcher,
-        [program, backup_program, init_program]: [PathBuf; 3],
+        [program, backup_program, inspect_program, init_program]: [PathBuf; 4],
         endpoints: Vec<String>,
         recorder: Arc<Recorder>,
     ) -> Self {
         let (calls, changes) = (AtomicUsize::new(0), Mutex::default());
         let program = Mutex::new(program);
-        Self { launcher, program, backup_program, init_program, endpoints, calls, recorder, changes }
+        Self {
+            launcher,
+            program,
+            backup_program,
+            inspect_program,
+            init_program,
+            endpoints,
+            calls,
+            recorder,
+            changes,
+        }
+    }
+
+    /// Whether `restore` reports the revision of each keyspace. The releases that lack `backup list` do not.
+    pub(super) fn restore_reports_revisions(&self) -> bool {
+        self.backup_program == self.inspect_program
     }
 
     /// Runs a command once and returns its JSON output. Each call contacts a different store first.
@@ -97,9 +117,11 @@ impl Cli {
             "{line} --config cluster/admin/pontoon.toml --output json --endpoints {}",
             endpoints.join(",")
         );
-        let program = match line.split(' ').next() {
-            Some("backup" | "restore") => self.backup_program.clone(),
-            Some("init") => self.init_program.clone(),
+        let mut words = line.split(' ');
+        let program = match (words.next(), words.next()) {
+            (Some("backup"), Some("list" | "verify")) => self.inspect_program.clone(),
+            (Some("backup" | "restore"), _) => self.backup_program.clone(),
+            (Some("init"), _) => self.init_program.clone(),
             _ => lock(&self.program).clone(),
         };
         let output = self.launcher.output(&program, &full).await.inspect_err(|error| {

@@ -332,6 +332,12 @@ pub(super) async fn fail_bucket(context: &Context, seed: u64) -> anyhow::Result<
                 expect_problem(context, &["backup-behind"], None),
             )
             .await?;
+        if kind == BucketFault::LostResponse {
+            // A store that cannot list the bucket does not learn that its last upload was stored, and uploads those
+            // changes again.
+            context.bucket_proxy.set(BucketFault::Down);
+            sleep(Duration::from_secs(10)).await;
+        }
         context.bucket_proxy.set(BucketFault::None);
         let caught_up = retry(async || {
             let status = context.cli.run("status --problems").await?;

@@ -24,7 +24,7 @@ pub(super) async fn from_one_off_backup(context: &Context, tenant: &Tenant) -> a
     let (acknowledged, limits) = (tenant.acknowledged(), current_limits(tenant));
     context.cli.run_until_success("backup one-off").await?;
     context.cli.run("backup verify one-off").await.context(Check::Restores)?;
-    let revision = restore(context, tenant, "one-off", &limits).await.context(Check::Restores)?;
+    let revision = restore(context, tenant, "one-off", None, &limits).await.context(Check::Restores)?;
     if revision < acknowledged {
         let text = format!(
             "{}: a backup has revision {revision}, but {acknowledged} was acknowledged before it",
@@ -100,8 +100,8 @@ async fn from_revision(
     revision: i64,
     limits: &[Limits],
 ) -> anyhow::Result<()> {
-    let source = format!("{} --at {revision}", context.bucket.url(BACKUP_PREFIX));
-    let reached = restore(context, tenant, &source, limits).await.context(Check::Restores)?;
+    let source = context.bucket.url(BACKUP_PREFIX);
+    let reached = restore(context, tenant, &source, Some(revision), limits).await.context(Check::Restores)?;
     if reached != revision {
         let text = format!("{}: a restore of revision {revision} reached {reached}", tenant.name);
         context.recorder.violate(Check::Restores, text);
@@ -109,12 +109,20 @@ async fn from_revision(
     Ok(())
 }
 
-/// Restores a copy of a tenant's keyspace from the backup `source`, checks the copy and deletes it. Its
-/// keyspace limits must be one of `limits`. Returns the revision that `restore` reported.
-async fn restore(context: &Context, tenant: &Tenant, source: &str, limits: &[Limits]) -> anyhow::Result<i64> {
+/// Restores a copy of a tenant's keyspace from the backup `source`, checks the copy and deletes it. `at` is
+/// the revision to restore, and the copy's limits must be one of `limits`. Returns the revision that `restore` reported.
+async fn restore(
+    context: &Context,
+    tenant: &Tenant,
+    source: &str,
+    at: Option<i64>,
+    limits: &[Limits],
+) -> anyhow::Result<i64> {
     let (cli, name) = (&context.cli, &tenant.name);
+    let source = at.map_or_else(|| source.to_owned(), |revision| format!("{source} --at {revision}"));
     let done = cli.run_until_success(&format!("restore {source} --keyspace {name} --rename {COPY}")).await?;
-    let revision = done["groups"][0]["revision"].as_i64().context("`restore` reported no revision")?;
+    let revision = if cli.restore_reports_revisions() { done["groups"][0]["revision"].as_i64() } else { at };
+    let revision = revision.context("`restore` reported no revision")?;
 
     // Login tokens are specific to a keyspace, so log in to the copy again. That also shows that the user
     // `root` was restored.

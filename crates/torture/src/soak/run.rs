@@ -171,7 +171,8 @@ async fn prepare(
     let stores = Stores::prepare(launcher.clone(), &first, &init, flags, simulated_disks).await?;
     let closed_flag = if first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
     let recorder = Arc::new(Recorder::new());
-    let cli = Cli::new(launcher, [first.path, tools, init], stores.addresses.clone(), Arc::clone(&recorder));
+    let programs = [first.path, binary.path.clone(), tools, init];
+    let cli = Cli::new(launcher, programs, stores.addresses.clone(), Arc::clone(&recorder));
     let (dir, tenants, backup_may_lag) = (dir.to_owned(), Vec::new(), AtomicBool::new(false));
     let context = Context {
         dir,
