@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use pontoon_kv::outcome;
 use tonic::Status;
 use tonic::body::Body;
@@ -164,8 +164,30 @@ impl Requests {
         if self.consumed > 0 {
             self.text.drain(..std::mem::take(&mut self.consumed));
             self.text.shrink_to(SMALL_BYTES);
-            self.charge.resize(chargeable(self.text.len()));
+            self.charge.resize(chargeable(self.text.capacity()));
         }
+    }
+
+    /// Grows the buffer to hold `bytes`, and charges its whole capacity. Returns `false` if the memory pool refuses.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        if bytes <= self.text.capacity() {
+            return true;
+        }
+        let doubled = 2 * self.text.capacity();
+        let wanted = match self.source.size_hint().exact() {
+            _ if bytes <= SMALL_BYTES => doubled.min(SMALL_BYTES),
+            // With a Content-Length, one allocation is enough.
+            Some(left) if !self.call.streams_requests => {
+                bytes.saturating_add(usize::try_from(left).unwrap_or(usize::MAX))
+            }
+            _ => doubled,
+        };
+        let capacity = wanted.min(self.bytes_max).max(bytes);
+        let is_granted = self.charge.resize(chargeable(capacity));
+        if is_granted {
+            self.text.reserve_exact(capacity - self.text.len());
+        }
+        is_granted
     }
 }
 
@@ -225,7 +247,7 @@ impl http_body::Body for Requests {
             if buffered > this.bytes_max {
                 return this.refuse(too_long(buffered, this.bytes_max));
             }
-            if !this.charge.resize(chargeable(buffered)) {
+            if !this.reserve(buffered) {
                 return this.refuse(outcome::too_many_requests());
             }
             this.text.extend_from_slice(&data);
@@ -239,7 +261,6 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
-    use http_body::Body as _;
     use tokio::sync::mpsc;
     use tonic::Code;
 
@@ -269,6 +290,18 @@ mod tests {
     async fn next(requests: &mut Requests) -> Result<(), Code> {
         let frame = poll_fn(|cx| Pin::new(&mut *requests).poll_frame(cx)).await.unwrap();
         frame.map(drop).map_err(|status| status.code())
+    }
+
+    #[tokio::test]
+    async fn the_whole_capacity_of_a_large_buffer_is_charged() {
+        let (client, mut requests) = open("/v3/kv/put", &[]);
+        for _ in 0..300 {
+            client.send(" ".repeat(7_001)).unwrap();
+            assert!(tokio::task::unconstrained(next(&mut requests)).now_or_never().is_none());
+            let (text, charged) = (&requests.text, requests.charge.amount());
+            assert_eq!(charged, chargeable(text.capacity()));
+            assert_eq!(charged == 0, text.len() <= SMALL_BYTES);
+        }
     }
 
     #[tokio::test]

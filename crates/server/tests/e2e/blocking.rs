@@ -29,9 +29,9 @@ const LARGE_VALUE_BYTES: usize = 1_500_000;
 /// margin for allocator overhead.
 const POOL_CAP_MIB: u64 = 384;
 
-/// The memory growth allowed for the store in tests with JSON requests. It exceeds [`POOL_CAP_MIB`] because
-/// their buffers grow by doubling.
-const JSON_CAP_MIB: u64 = 512;
+/// The memory growth allowed for the store in tests with WebSocket messages. It exceeds [`POOL_CAP_MIB`] because
+/// their buffers grow by doubling, and the allocator keeps the old ones for a while.
+const WEBSOCKET_CAP_MIB: u64 = 512;
 
 fn put_request(bytes: usize) -> PutRequest {
     PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..PutRequest::default() }
@@ -209,7 +209,7 @@ async fn a_websocket_message_of_many_requests_does_not_block_others() {
 async fn unfinished_websocket_messages_hold_bounded_memory() {
     let cluster = single_store().await;
     let (cap, text) =
-        (MemoryCap::new(&cluster, 0, JSON_CAP_MIB), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
+        (MemoryCap::new(&cluster, 0, WEBSOCKET_CAP_MIB), format!(r#"{{"value":"{}"#, "A".repeat(3_000_000)));
     let mut sockets = Vec::new();
     for _ in 0..200 {
         let mut socket = websocket(&cluster, "/v3/kv/put", text.len() + 2);

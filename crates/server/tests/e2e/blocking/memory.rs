@@ -22,8 +22,8 @@ use tonic::transport::Channel;
 use super::cap::MemoryCap;
 use super::raw::{RawClient, message};
 use super::{
-    JSON_CAP_MIB, LARGE_VALUE_BYTES, POOL_CAP_MIB, PUT, WATCH, assert_all_served, assert_served, put_request,
-    single_store, single_store_with, websocket,
+    LARGE_VALUE_BYTES, POOL_CAP_MIB, PUT, WATCH, assert_all_served, assert_served, put_request, single_store,
+    single_store_with, websocket,
 };
 use crate::cluster::{Cluster, PATIENCE, free_ports, retry};
 use crate::gateway::http::Connection;
@@ -106,15 +106,15 @@ async fn large_headers_and_declared_lengths_count_against_the_limits() {
 async fn unfinished_json_requests_hold_bounded_memory() {
     let cluster = single_store().await;
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\n";
-    let (cap, text) = (MemoryCap::new(&cluster, 0, JSON_CAP_MIB), head.to_owned() + &" ".repeat(3_000_000));
+    let (cap, text) = (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), head.to_owned() + &" ".repeat(3_000_000));
     let mut sockets: Vec<_> = (0..200).map(|_| Connection::open(cluster.stores[0].client)).collect();
     for socket in &mut sockets {
         // The write fails when the store rejects the request and closes the connection.
         let _ = socket.reader.get_mut().write_all(text.as_bytes());
     }
     await_metric(&cluster, "pontoon_admission_rejected_total{pool=\"request_bytes\"}", 100).await;
-    cap.check();
     assert_served(cluster.channel(0).await, "other", LARGE_VALUE_BYTES).await;
+    cap.check();
 }
 
 #[tokio::test(flavor = "multi_thread")]
