@@ -243,7 +243,12 @@ impl Cluster {
 
     /// Repeats a command at store `i` until `is_done` accepts its JSON output, which is `None` if the command failed.
     /// Returns that output.
-    fn run_until(&self, i: usize, args: &[&str], is_done: impl Fn(Option<&Value>) -> bool) -> Value {
+    pub(crate) fn run_until(
+        &self,
+        i: usize,
+        args: &[&str],
+        is_done: impl Fn(Option<&Value>) -> bool,
+    ) -> Value {
         let start = Instant::now();
         loop {
             let mut command = self.command();

@@ -1,5 +1,6 @@
 //! Dormant keyspaces, which are not loaded at startup, and all events that must load them.
 
+use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest};
@@ -80,7 +81,12 @@ async fn until_metric(cluster: &Cluster, stores: &[usize], name: &str, wanted: u
     .await;
 }
 
+/// Waits until each store has `wanted` dormant keyspaces. The audit log is opened first, because whether it starts
+/// dormant depends on the timing of its last record.
 async fn until_dormant(cluster: &Cluster, stores: &[usize], wanted: usize) {
+    for i in stores {
+        cluster.run_until(*i, &["keyspace", "describe", AUDIT_NAME], |it| it.is_some());
+    }
     until_metric(cluster, stores, "pontoon_groups_dormant", wanted).await;
 }
 
