@@ -16,6 +16,9 @@ pub const POSITION: &str = "pontoon-position";
 /// In an error: the outcome of the attempt, by which a client decides whether a retry is safe.
 pub const OUTCOME: &str = "pontoon-outcome";
 
+/// In a response of the admin API: the store reached no quorum of the registry, so the response may lack recent changes.
+pub const STALE: &str = "pontoon-stale";
+
 /// gRPC's standard retry pushback: the delay before a retry, in milliseconds.
 pub const RETRY_AFTER: &str = "grpc-retry-pushback-ms";
 

@@ -232,7 +232,7 @@ impl AdminService {
         request: api::DescribeManyRequest,
     ) -> Result<Answers<api::DescribeManyResponse>, Status> {
         check_count(request.names.len())?;
-        self.catch_up().await;
+        let is_current = self.catch_up().await;
         let registry = self.registry();
         let sees = |group: &&GroupRecord| group.kind() == GroupKind::Kv && Caller::sees(caller, group);
         let mut missing = Vec::new();
@@ -251,6 +251,9 @@ impl AdminService {
             });
             found.collect()
         };
+        if let Some(name) = missing.first().filter(|_| !is_current) {
+            return Err(crate::staleness::unconfirmed_absence("keyspace", name));
+        }
         let service = self.clone();
         let pages = ids.chunks(PAGE).map(<[u64]>::to_vec).collect::<Vec<_>>().into_iter();
         let pages = pages.map(move |page| {

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, META_GROUP, check_group_name, meta_command};
+use pontoon_node::meta::{GroupKind, GroupRecord, check_group_name, meta_command};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::FEATURE_OPERATORS;
 use tonic::{Extensions, Status};
 
+use super::staleness::unconfirmed_absence;
 use super::{AdminService, LEADER_TIMEOUT};
 
-/// The timeout for catching up with the registry: long enough for an election, and shorter than a client's timeout.
-const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 /// The default number of replicas of a group.
 pub(super) const REPLICAS_DEFAULT: u32 = 3;
 
@@ -106,10 +105,13 @@ impl AdminService {
         kind: GroupKind,
         name: &str,
     ) -> Result<GroupRecord, Status> {
-        self.catch_up().await;
+        let is_current = self.catch_up().await;
         let noun = noun(kind);
         let is_meant = |group: &&GroupRecord| group.kind() == kind && Caller::sees(caller, group);
         self.registry().group_named(name).filter(is_meant).cloned().ok_or_else(|| {
+            if !is_current {
+                return unconfirmed_absence(noun, name);
+            }
             Status::not_found(format!("there is no {noun} {name:?}; `pontoon {noun} list` shows them"))
         })
     }
@@ -119,12 +121,6 @@ impl AdminService {
             return record.wished;
         }
         u32::try_from(self.registry().target_voters(record)).unwrap_or(u32::MAX)
-    }
-
-    /// Waits until the local registry has every change that was committed before this call. The wait has a timeout, because
-    /// without a quorum a stale response is better than none.
-    pub(super) async fn catch_up(&self) {
-        let _ = tokio::time::timeout(CATCH_UP_MAX, self.node.read_barrier(META_GROUP)).await;
     }
 
     /// Opens the group's local replica if it is dormant (on disk but not loaded).

@@ -43,6 +43,7 @@ mod operators;
 mod owners;
 mod placement;
 mod reflection;
+mod staleness;
 mod status;
 
 pub use health::HealthFacts;
@@ -112,14 +113,15 @@ impl AdminService {
         if name == META_NAME && !Caller::is_owner(caller) {
             return Ok((META_GROUP, GroupKind::Meta));
         }
-        if self.registry().group_named(name).is_none() {
-            // The group may have just been created through another store, so bring the local registry up to
-            // date.
-            self.catch_up().await;
+        let find = || {
+            let registry = self.registry();
+            registry.group_named(name).filter(|group| Caller::sees(caller, group)).map(|g| (g.id(), g.kind()))
+        };
+        // The group may have just been created through another store, so bring the local registry up to date.
+        if find().is_none() && !self.catch_up().await {
+            return Err(staleness::unconfirmed_absence("group", name));
         }
-        let registry = self.registry();
-        let found = registry.group_named(name).filter(|group| Caller::sees(caller, group));
-        let (group, kind) = found.map(|g| (g.id(), g.kind())).ok_or_else(|| {
+        let (group, kind) = find().ok_or_else(|| {
             Status::not_found(format!("there is no group {name:?}; `pontoon status --wide` shows all groups"))
         })?;
         self.awake(group).await;
@@ -195,7 +197,9 @@ impl AdminService {
     }
 
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
-        change_registry(&self.node, self.with_placement(change)).await.map_err(|error| match error {
+        let reply = change_registry(&self.node, self.with_placement(change)).await;
+        // Applying its own change has brought this store's registry up to date.
+        reply.inspect(|_| staleness::record(false)).map_err(|error| match error {
             ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
                 Status::resource_exhausted(error.to_string())
             }
@@ -291,7 +295,8 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(CredentialsServer::new(admin.clone()))
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(PlacementServer::new(admin.clone()))
-        .add_service(LimitsServer::new(admin))
+        .add_service(LimitsServer::new(admin));
+    let routes = Routes::from(routes.into_axum_router().layer(axum::middleware::from_fn(staleness::mark)))
         .add_service(etcd.auth())
         .add_service(etcd.cluster())
         .add_service(pontoon_kv::Streams::new(etcd.election()))

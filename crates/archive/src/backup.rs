@@ -28,7 +28,7 @@ use crate::reader::location::BackupLocation;
 use crate::reader::manifest::MANIFEST;
 use crate::reader::selection::check_key;
 use crate::reader::survey::check_copy;
-use crate::session::{Retry, Session, is_denied};
+use crate::session::{Retry, Session, Store, is_denied, require_current};
 use crate::snapshot::definition;
 use crate::{Catalogue, SavedGroup, histories, now_ms};
 
@@ -177,8 +177,9 @@ async fn list_groups(session: &Session) -> anyhow::Result<Vec<SavedGroup>> {
     let describe =
         async |store| definition::describe(&store, &[]).await.map_err(|status| store.refusal(&status));
     let keyspaces = session.with_failover(describe).await?;
-    let logs =
-        session.admin(Retry::Idempotent, async |client| client.list_logs(ListLogsRequest {}).await).await?;
+    let logs = session
+        .admin(Retry::Idempotent, async |client| require_current(client.list_logs(ListLogsRequest {}).await?))
+        .await?;
     let logs = logs.logs.into_iter().map(|log| SavedGroup {
         id: log.id,
         name: log.name,
@@ -233,7 +234,7 @@ async fn build_catalogue(mut groups: Vec<SavedGroup>, session: &Session) -> anyh
             group.tighten_access(latest);
         }
     }
-    let operators = read_operators(session).await?;
+    let operators = session.with_failover(read_operators).await?;
     if operators.is_none() && groups.iter().any(|group| group.is_closed) {
         session.note("the operators are not in the backup: only an admin may read them");
     }
@@ -241,11 +242,11 @@ async fn build_catalogue(mut groups: Vec<SavedGroup>, session: &Session) -> anyh
 }
 
 /// Reads the operators; `None` if the caller may not.
-async fn read_operators(session: &Session) -> anyhow::Result<Option<Operators>> {
-    let store = session.connect().await?;
+async fn read_operators(store: Store) -> anyhow::Result<Option<Operators>> {
     let read = async {
         let request = SaveRequest { name: String::new(), operators: true };
-        let chunks = KeyspacesClient::new(store.channel.clone()).save(request).await?.into_inner();
+        let chunks =
+            require_current(KeyspacesClient::new(store.channel.clone()).save(request).await?)?.into_inner();
         chunks.map_ok(|chunk| chunk.data.to_vec()).try_concat().await
     };
     match read.await {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use futures_util::future::BoxFuture;
 use pontoon_node::Failures;
 use pontoon_proto::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
-use pontoon_proto::metadata::KEYSPACE;
+use pontoon_proto::metadata::{KEYSPACE, STALE};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{LookRequest, LookResponse};
@@ -175,6 +176,8 @@ pub(crate) enum Retry {
 #[derive(Clone)]
 pub struct Session {
     pub(crate) connector: Arc<dyn Connector>,
+    /// The endpoint that responded last. Calls begin there, so that a failed store delays only one of them.
+    preferred: Arc<AtomicUsize>,
     callback: Callback,
     pub(crate) timeout: Duration,
     pub(crate) has_credentials: bool,
@@ -205,6 +208,7 @@ impl Session {
     pub fn with_connector(connector: impl Connector + 'static) -> Self {
         Self {
             connector: Arc::new(connector),
+            preferred: Arc::default(),
             callback: Arc::new(|_| {}),
             timeout: Duration::from_secs(5),
             has_credentials: false,
@@ -257,7 +261,7 @@ impl Session {
         progress
     }
 
-    /// Connects to the first reachable store.
+    /// Connects to a reachable store, preferably the one that responded last.
     ///
     /// # Errors
     /// No store is reachable.
@@ -271,13 +275,17 @@ impl Session {
         attempt: impl AsyncFn(Store) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let mut failures = Vec::new();
-        for endpoint in 0..self.connector.endpoints() {
+        let first = self.preferred.load(Ordering::Relaxed);
+        for endpoint in (first..self.connector.endpoints()).chain(0..first) {
             match self.connector.connect(endpoint).await {
                 Ok(channel) => match attempt(Store { session: self.clone(), endpoint, channel }).await {
                     Err(error) if matches!(error.downcast_ref(), Some(Error::Unavailable(_))) => {
                         failures.push(error.to_string());
                     }
-                    result => return result,
+                    result => {
+                        self.preferred.store(endpoint, Ordering::Relaxed);
+                        return result;
+                    }
                 },
                 Err(why) => failures.push(why),
             }
@@ -378,6 +386,21 @@ impl Store {
     }
 }
 
+/// Whether a store responded from a copy of the registry that may lack recent changes.
+pub(crate) fn is_stale<T>(response: &Response<T>) -> bool {
+    response.metadata().contains_key(STALE)
+}
+
+/// Rejects a response that may lack keyspaces, logs or access rules, with a status that causes a failover.
+pub(crate) fn require_current<T>(response: Response<T>) -> Result<Response<T>, Status> {
+    if is_stale(&response) {
+        return Err(Status::unavailable(
+            "the store reaches no quorum of the registry (group meta), so it may not know every keyspace and access rule",
+        ));
+    }
+    Ok(response)
+}
+
 /// Whether the caller lacks the role for a call, or the store is too old for it.
 pub(crate) fn is_denied(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented)
@@ -394,4 +417,47 @@ pub fn addressed<T>(message: T, keyspace: &str, token: Option<&str>) -> anyhow::
         request.metadata_mut().insert("token", MetadataValue::try_from(token)?);
     }
     Ok(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    struct ThreeStores;
+
+    impl Connector for ThreeStores {
+        fn endpoints(&self) -> usize {
+            3
+        }
+
+        fn address(&self, endpoint: usize) -> String {
+            endpoint.to_string()
+        }
+
+        fn connect(&self, _: usize) -> BoxFuture<'_, Result<Channel, String>> {
+            let channel = Channel(Arc::new(|_| async { Err(Status::unimplemented("")) }.boxed()));
+            async { Ok(channel) }.boxed()
+        }
+
+        fn explain(&self, _: usize, status: &Status) -> String {
+            status.to_string()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_call_begins_at_the_store_that_responded_last() {
+        let session = Session::with_connector(ThreeStores);
+        for (available, expected) in [(1, &[0, 1][..]), (1, &[1]), (0, &[1, 2, 0])] {
+            let tried = RefCell::new(Vec::new());
+            let attempt = async |store: Store| {
+                tried.borrow_mut().push(store.endpoint);
+                anyhow::ensure!(store.endpoint == available, Error::Unavailable("no quorum".to_owned()));
+                Ok(())
+            };
+            session.with_failover(attempt).await.unwrap();
+            assert_eq!(tried.into_inner(), expected);
+        }
+    }
 }

@@ -17,10 +17,10 @@ use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{DescribeManyRequest, KeyspaceDescription, KeyspaceLimits, NewKeyspace};
 use prost::Message as _;
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::file::BLOCK_BYTES;
-use crate::session::Store;
+use crate::session::{Store, require_current};
 
 const MAGIC: &[u8; 7] = b"PNDEFN\0";
 const VERSION: u8 = 1;
@@ -86,12 +86,20 @@ impl Overrides {
 /// Returns the ids and definitions of these keyspaces, or of all if none is named.
 ///
 /// # Errors
-/// The store rejects the call.
+/// The store rejects the call, or cannot confirm that its copy of the registry is current.
 pub async fn describe(store: &Store, names: &[&str]) -> Result<Vec<(u64, NewKeyspace)>, Status> {
+    require_current(describe_possibly_stale(store, names).await?).map(Response::into_inner)
+}
+
+/// Like [`describe`], but accepts a stale response. The response's metadata shows whether it is one.
+pub(crate) async fn describe_possibly_stale(
+    store: &Store,
+    names: &[&str],
+) -> Result<Response<Vec<(u64, NewKeyspace)>>, Status> {
     let request = DescribeManyRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
     // Lift the response size limit, because a page of keyspace descriptions grows with their certificates.
     let mut client = KeyspacesClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut pages = client.describe_many(request).await?.into_inner();
+    let (metadata, mut pages, extensions) = client.describe_many(request).await?.into_parts();
     let mut found = Vec::new();
     while let Some(page) = pages.message().await? {
         found.extend(page.keyspaces.into_iter().map(
@@ -105,7 +113,7 @@ pub async fn describe(store: &Store, names: &[&str]) -> Result<Vec<(u64, NewKeys
             },
         ));
     }
-    Ok(found)
+    Ok(Response::from_parts(metadata, found, extensions))
 }
 
 /// Encodes a keyspace's definition as the blocks that precede a snapshot file's checksum. The default

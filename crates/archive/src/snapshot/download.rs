@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use super::definition;
 use super::file::{HEAD_BYTES, check};
 use crate::error::Error;
-use crate::session::{Session, Store, addressed, is_denied};
+use crate::session::{Session, Store, addressed, is_denied, is_stale, require_current};
 
 /// The format of a snapshot file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -161,9 +161,18 @@ impl SnapshotStream {
         user: Option<&str>,
         session: &Session,
     ) -> anyhow::Result<Self> {
-        let store = session.connect().await?;
+        session.with_failover(async |store| Self::as_cluster_at(store, name, user, session).await).await
+    }
+
+    async fn as_cluster_at(
+        store: Store,
+        name: &str,
+        user: Option<&str>,
+        session: &Session,
+    ) -> anyhow::Result<Self> {
         let request = SaveRequest { name: name.to_owned(), operators: false };
-        let stream = match KeyspacesClient::new(store.channel.clone()).save(request).await {
+        let response = KeyspacesClient::new(store.channel.clone()).save(request).await;
+        let stream = match response.and_then(require_current) {
             Ok(stream) => stream.into_inner(),
             Err(status) if status.code() == Code::PermissionDenied => {
                 let fallback = Self::as_client(name, SnapshotFormat::Pontoon, user, session).await;
@@ -216,8 +225,19 @@ impl SnapshotStream {
 
     async fn definition(&self) -> anyhow::Result<NewKeyspace> {
         let name = &self.name;
-        match definition::describe(&self.store, &[name]).await {
-            Ok(found) if !found.is_empty() => return Ok(found[0].1.clone()),
+        match definition::describe_possibly_stale(&self.store, &[name]).await {
+            // A stale definition is accepted, because saving a keyspace matters most when the cluster is failing.
+            Ok(found) if is_stale(&found) => {
+                let mut definition = found.into_inner().pop().unwrap_or_default().1;
+                definition.closed |= self.has_credentials;
+                let access = if definition.closed { "as closed" } else { "as open" };
+                self.store.session().note(&format!(
+                    "warning: the store reaches no quorum of the registry; the keyspace {name} is saved {access}, and its \
+                     limits may be out of date"
+                ));
+                return Ok(definition);
+            }
+            Ok(found) if !found.get_ref().is_empty() => return Ok(found.into_inner().swap_remove(0).1),
             Err(status) if !is_denied(&status) => return Err(self.store.refusal(&status)),
             _ => {}
         }

@@ -6,7 +6,7 @@
 //! retries with back-off until its deadline, whereas a command tries each endpoint once and reports why each one
 //! failed. It also has no Unix sockets, which are the way into a cluster that has lost its admin, and no streams.
 
-use std::cell::OnceCell;
+use std::cell::Cell;
 use std::error::Error;
 use std::io::{self, ErrorKind, IsTerminal as _};
 use std::path::PathBuf;
@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::LocalBoxFuture;
 use pontoon_cluster::{Endpoint, UsageError, one_line};
+use pontoon_proto::metadata::STALE;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_tls::{Certificate, ClientTls, TlsError};
 use tonic::service::interceptor::InterceptedService;
@@ -202,13 +203,14 @@ pub(crate) async fn ask_any<T>(
     retry: Retry,
     call: impl AsyncFn(StoreChannel) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
-    let answer = OnceCell::new();
+    let answer = Cell::new(None);
     let (call, answered) = (&call, &answer);
     let once = move |channel| {
         let asking = async move {
             let response = call(channel).await?;
-            let _ = answered.set(response.into_inner());
-            Ok(())
+            let is_stale = response.metadata().contains_key(STALE);
+            answered.set(Some(response.into_inner()));
+            Ok(is_stale)
         };
         Box::pin(asking) as LocalBoxFuture<'_, _>
     };
@@ -216,16 +218,22 @@ pub(crate) async fn ask_any<T>(
     answer.into_inner().context("the call returned no response")
 }
 
-/// Calls each endpoint in turn until one responds. Not generic over the response type, so that it is compiled only once.
+/// Calls each endpoint in turn until one responds. `call` returns whether the response is stale; such a response is used,
+/// with a warning, only if no store has a current one. Not generic over the response type, so that it is compiled only once.
 async fn ask_each<'a>(
     global: &Global,
     retry: Retry,
-    call: &'a dyn Fn(StoreChannel) -> LocalBoxFuture<'a, Result<(), Status>>,
+    call: &'a dyn Fn(StoreChannel) -> LocalBoxFuture<'a, Result<bool, Status>>,
 ) -> anyhow::Result<()> {
     let dialer = Dialer::new(global)?;
-    failover(&dialer, &global.endpoints, async |address, channel| {
+    let mut stale_from = None;
+    let outcome = failover(&dialer, &global.endpoints, async |address, channel| {
         let status = match tokio::time::timeout(global.timeout, call(channel)).await {
-            Ok(Ok(())) => return Ok(Attempt::Done(())),
+            Ok(Ok(is_stale)) => {
+                stale_from = is_stale.then(|| address.to_string());
+                let tries_next = is_stale && retry == Retry::Always;
+                return Ok(if tries_next { Attempt::TryNext(String::new()) } else { Attempt::Done(()) });
+            }
             Ok(Err(status)) => status,
             Err(_elapsed) => Status::unavailable(format!("no answer within {:?}", global.timeout)),
         };
@@ -234,7 +242,16 @@ async fn ask_each<'a>(
         }
         Err(refusal(&dialer, address, &status))
     })
-    .await
+    .await;
+    match stale_from {
+        Some(address) if outcome.as_ref().err().is_none_or(anyhow::Error::is::<Unanswered>) => {
+            note(&format!(
+                "warning: {address} reaches no quorum of the registry (group meta), so this output may be out of date"
+            ));
+            Ok(())
+        }
+        _ => outcome,
+    }
 }
 
 /// The outcome of a call to one endpoint: success, or a retryable failure. A permanent failure is returned as

@@ -65,6 +65,7 @@ mod scenarios;
 mod security;
 mod shares;
 mod space;
+mod stale_registry;
 mod tenants;
 mod timers;
 mod tls;
