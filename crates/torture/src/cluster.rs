@@ -458,14 +458,11 @@ pub(crate) fn tail(log: &Path) -> String {
     format!("the end of {}:\n  {last}", log.display())
 }
 
-/// Returns free ports below the ephemeral range, so that a store's port is still free when it restarts.
-pub(crate) fn free_ports(first: Option<u16>, count: usize) -> anyhow::Result<Vec<u16>> {
-    let first = first.map_or_else(|| 15_000 + (std::process::id() % 1_500) * 10, u32::from);
-    let ports: Vec<u16> = (first..32_000)
-        .filter_map(|port| u16::try_from(port).ok())
-        .filter(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())
-        .take(count)
-        .collect();
+/// Returns free ports from `first` on, or reserved ones if it is `None`.
+fn free_ports(first: Option<u16>, count: usize) -> anyhow::Result<Vec<u16>> {
+    let Some(first) = first else { return Ok(crate::ports::free_ports(count)) };
+    let ports: Vec<u16> =
+        (first..32_000).filter(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok()).take(count).collect();
     if ports.len() < count {
         bail!("no free ports on 127.0.0.1 between {first} and 32000");
     }

@@ -20,7 +20,7 @@
 //! | `zones` | recovery from the loss of a zone or a store |
 //! | `memory` | the stores' memory while one follower is stopped |
 //! | `weather` | benchmarks with slow links, slow stores and overload |
-//! | `metrics`, `random` | a store's metrics and readiness; the seeded generator |
+//! | `metrics`, `ports`, `random` | a store's metrics and readiness; free ports; the seeded generator |
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
 mod args;
@@ -35,6 +35,7 @@ mod grow;
 mod leases;
 mod memory;
 mod metrics;
+mod ports;
 mod power;
 mod random;
 mod record;

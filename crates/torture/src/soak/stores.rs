@@ -12,7 +12,8 @@ use tokio::process::Child;
 
 use super::cli::Launcher;
 use super::recorder::{DEADLINE, lock};
-use crate::cluster::{free_ports, tail};
+use crate::cluster::tail;
+use crate::ports::free_ports;
 use crate::power::{Cut, Mount, Rules};
 use crate::random::SplitMix64;
 use crate::weather::proxy::Proxy;
@@ -99,7 +100,7 @@ impl Stores {
         simulated_disks: bool,
     ) -> anyhow::Result<Self> {
         // `init` gives each store three consecutive ports: clients, peers and metrics.
-        let free = free_ports(None, STORES * 12)?;
+        let free = free_ports(STORES * 12);
         let ports: Vec<u16> =
             free.chunks_exact(3).filter(|c| c[2] == c[0] + 2).map(|c| c[0]).take(STORES).collect();
         ensure!(ports.len() == STORES, "there are too few consecutive free ports on 127.0.0.1");
