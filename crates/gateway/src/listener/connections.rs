@@ -160,9 +160,7 @@ pub(crate) async fn serve(
                 {
                     tracing::debug!(%error, "an HTTP/2 connection ended with an error");
                 }
-            } else if state.has_http1
-                && let Err(error) = Box::pin(serve_http1(connection, account, state, stop)).await
-            {
+            } else if let Err(error) = Box::pin(serve_http1(connection, account, state, stop)).await {
                 tracing::debug!(%error, "an HTTP/1.1 connection ended with an error");
             }
         });
@@ -172,14 +170,20 @@ pub(crate) async fn serve(
     tasks.wait().await;
 }
 
-/// Serves the connections of a peer listener until `stop`, and waits until they are done.
+/// Serves the connections of a peer listener until `stop`, and waits until they are done. It uses tonic's server, as
+/// library users do.
 #[must_use]
 pub fn serve_peers(
     connections: BoxStream<'static, io::Result<ClientStream>>,
     services: Routes,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(serve(connections, ListenerState::for_peers(services), stop))
+    Box::pin(async move {
+        let server = pontoon_transport::server_builder().add_routes(services);
+        if let Err(error) = server.serve_with_incoming_shutdown(connections, stop.cancelled()).await {
+            tracing::error!(%error, "the peer server failed");
+        }
+    })
 }
 
 async fn serve_http1(

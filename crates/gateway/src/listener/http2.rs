@@ -6,11 +6,10 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
-use pontoon_http2::{Answer, Budget, Call, FixedBudget, Handler, Rules};
+use pontoon_http2::{Answer, Budget, Call, Handler, Rules};
 use pontoon_kv::StreamAbort;
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
-use tonic::service::Routes;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
@@ -39,11 +38,6 @@ pub(crate) struct ListenerState {
     pub(crate) service: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     fast_path: Option<Arc<FastPath>>,
     pub(crate) rules: Rules,
-    /// Whether the listener also serves HTTP/1.1.
-    pub(crate) has_http1: bool,
-    /// Whether this is the peer listener. Its buffers have a fixed budget, so that clients cannot starve
-    /// other stores of memory.
-    is_for_peers: bool,
     /// The pool that limits the number of client connections to keyspaces; see `admission/connections.rs`.
     pub(crate) connections: Option<Arc<Pool>>,
 }
@@ -57,20 +51,7 @@ impl ListenerState {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let service = BoxCloneSyncService::new(service.map_response(|response| response.map(Body::new)));
-        Self {
-            service,
-            fast_path: fast_path.map(Arc::new),
-            rules: Rules::default(),
-            has_http1: true,
-            is_for_peers: false,
-            connections: None,
-        }
-    }
-
-    /// Returns the state of the peer listener.
-    pub(crate) fn for_peers(services: Routes) -> Self {
-        let rules = Rules::for_peers();
-        Self { rules, has_http1: false, is_for_peers: true, ..Self::new(services.prepare(), None) }
+        Self { service, fast_path: fast_path.map(Arc::new), rules: Rules::default(), connections: None }
     }
 }
 
@@ -163,9 +144,6 @@ impl Handler for Client {
     }
 
     fn budget(&self) -> Box<dyn Budget> {
-        if self.state.is_for_peers {
-            return Box::new(FixedBudget::default());
-        }
         let account = Arc::clone(&self.account);
         Box::new(SharedBudget { charge: REQUEST_BYTES.charge(Arc::clone(&account)), account })
     }

@@ -1,4 +1,4 @@
-//! The two HTTP/2 servers that serve peers.
+//! The two HTTP/2 servers that can serve peers.
 
 use std::sync::Arc;
 
@@ -13,9 +13,9 @@ use tower::ServiceExt as _;
 /// The HTTP/2 server of a store's peer listener.
 #[derive(Clone, Copy, Debug)]
 pub enum Server {
-    /// tonic's server, as in programs that use the crates.
+    /// tonic's server, as in the `pontoon` binary.
     Tonic,
-    /// `pontoon-http2`, as in the `pontoon` binary.
+    /// `pontoon-http2`, with `Rules::for_peers`.
     Pontoon,
 }
 
