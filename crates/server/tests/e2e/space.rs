@@ -202,8 +202,10 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     // Delete and compact through a follower, so that forwarding on a full disk is covered.
     drain(&cluster, (cluster.leader(&[0, 1, 2]).await + 1) % 3).await;
     cluster.put(0, "after", "a compaction").await;
+    // A store cleans until writes resume, which takes at least 20 MiB of its 80 MB. The remaining garbage is within the
+    // routine allowance, and may stay.
     for store in 0..3 {
-        until_below(&cluster, store, 44_000_000).await;
+        until_below(&cluster, store, 60_000_000).await;
     }
 
     // Deleting a keyspace needs an audit record, which must be writable on a full disk.
