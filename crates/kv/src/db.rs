@@ -23,6 +23,8 @@
 //! | `no_wait.rs` | reads that must not wait for the disk |
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
 //! | `worker.rs` | the thread that schedules those three |
+//! | `survey.rs`, `isolation.rs`, `holes.rs`, `recount.rs` | finding damaged pages, and keeping other keys available |
+//! | `stopped.rs` | reading the files of a stopped store |
 //! | `shared.rs`, `health.rs` | the state that callers share with that thread; failures |
 
 mod batch;
@@ -31,13 +33,18 @@ mod cleaner;
 mod edit;
 mod entries;
 mod health;
+mod holes;
+mod isolation;
 mod manifest;
 mod no_wait;
 mod page;
+mod recount;
 mod segments;
 mod shared;
 mod snapshot;
 mod space;
+mod stopped;
+mod survey;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -55,14 +62,19 @@ use pontoon_storage::SpaceReport;
 
 pub(crate) use self::batch::Batch;
 pub(crate) use self::health::Health;
+use self::holes::Holes;
+pub(crate) use self::holes::{END_OF_KEYS, KeyRange, intersection, key_after};
 use self::manifest::Manifest;
 pub(crate) use self::no_wait::if_in_memory;
 use self::page::{Child, Page};
 use self::segments::Segments;
+pub(crate) use self::segments::is_page_error;
 use self::shared::Shared;
 use self::snapshot::State;
-pub(crate) use self::snapshot::{Iter, Measure, Snapshot, prefix_range};
+pub(crate) use self::snapshot::{Iter, Layout, Measure, Snapshot, prefix_range};
 pub use self::space::DiskUsage;
+pub(crate) use self::stopped::read_stopped;
+pub(crate) use self::survey::Survey;
 pub(crate) use self::table::Table;
 use self::worker::Worker;
 use crate::engine::creation::{make_directory, sync};
@@ -75,6 +87,7 @@ pub(crate) struct Options {
     /// Dirty pages are checkpointed before they reach this size. Commits wait at three times as much.
     pub(crate) write_buffer_bytes: u64,
     pub(crate) open_files_max: usize,
+    pub(crate) layout: Layout,
 }
 
 /// An open database. Dropping it writes a last checkpoint. The caller makes sure that only one process opens it.
@@ -88,19 +101,22 @@ impl Database {
     pub(crate) fn create(dir: &Path, options: Options) -> Result<Self, StoreError> {
         make_directory(&dir.join(segments::DIRECTORY))?;
         let roots = Table::ALL.map(|_| Child::dirty(Page::default()));
-        let database =
-            Self::start(dir, options, Manifest { next_segment: 1, roots, segments: BTreeMap::new() })?;
+        let manifest =
+            Manifest { next_segment: 1, roots, segments: BTreeMap::new(), holes: Holes::default() };
+        let database = Self::start(dir, options, manifest)?;
         database.commit(&Batch::default())?;
         database.persist()?;
         Ok(database)
     }
 
-    /// Opens the database in `dir` at its last checkpoint. Reads the manifest and no pages.
+    /// Opens the database in `dir` at its last checkpoint. Reads the manifest and no pages. A segment file that
+    /// is missing or has the wrong length becomes a [suspect](Self::isolate_suspects).
     pub(crate) fn open(dir: &Path, options: Options) -> Result<Self, StoreError> {
         let manifest = Manifest::read(dir)?;
         // Sync the directory first. A process that was killed may have renamed the manifest without syncing,
         // and the segments of the previous manifest are deleted below.
         sync(dir)?;
+        make_directory(&dir.join(segments::DIRECTORY))?;
         Self::start(dir, options, manifest)
     }
 
@@ -108,13 +124,10 @@ impl Database {
         let segments = Segments::new(dir, options.cache_bytes, options.open_files_max, manifest.next_segment);
         for (&segment, usage) in &manifest.segments {
             let path = segments.path(segment);
-            let len = fs::metadata(&path).map_err(|error| StoreError::at(&path, &error))?.len();
-            if len != usage.len {
-                return Err(StoreError::damaged(format!(
-                    "{} has {len} bytes, not {}",
-                    path.display(),
-                    usage.len
-                )));
+            match fs::metadata(&path).map_err(|error| StoreError::at(&path, &error)) {
+                Ok(metadata) if metadata.len() == usage.len => {}
+                Err(error) if !error.is_damage() => return Err(error),
+                _ => segments.suspect(segment),
             }
         }
         for entry in fs::read_dir(segments.dir())? {
@@ -122,7 +135,7 @@ impl Database {
             orphan.map_or(Ok(()), |segment| segments.delete(segment))?;
         }
         let pins = Arc::new(manifest.segments.keys().map(|segment| (*segment, Arc::default())).collect());
-        let state = State { commit: 0, roots: manifest.roots, pins, segments: Arc::new(segments) };
+        let state = State::new(manifest.roots, manifest.holes, pins, segments, options.layout);
         let shared = Arc::new(Shared::new(dir, state, options.write_buffer_bytes.max(1 << 20)));
         let worker = Worker::new(Arc::clone(&shared), manifest.segments);
         let thread = thread::Builder::new().name("kv-checkpoint".into()).spawn(move || worker.run())?;
@@ -133,12 +146,13 @@ impl Database {
         Snapshot(self.shared.latest())
     }
 
-    /// Applies a batch atomically, and returns the number of the commit. After an error nothing has changed.
+    /// Applies a batch atomically, and returns the number of the commit. After an error nothing has changed. A
+    /// damaged page fails only a batch that changes a key in its range.
     ///
     /// Applies backpressure: waits while there are too many dirty pages, unless the disk is full. Deletions have to
     /// get through then, and the store stops accepting other writes.
     pub(crate) fn commit(&self, batch: &Batch) -> Result<u64, StoreError> {
-        let (commit, needs_worker) = self.shared.apply(batch)?;
+        let (commit, needs_worker) = self.shared.past_damage(|| self.shared.apply(batch))?;
         if needs_worker {
             self.wake();
             self.shared.wait_for_write_buffer();

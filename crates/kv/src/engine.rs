@@ -9,12 +9,15 @@
 //! | writing | `tables` (the open database), `group_commit` (shared write batches), `background` (removals in small steps) |
 //! | a group's state | `slots` (its lifecycle), `staging` (received snapshots), `dormant` (lazy loading), `usage` (sizes) |
 //! | the directory | `creation`, `format`, `migration` (from earlier releases), `quarantine` (of damaged files) |
+//! | damaged pages | `layout` (the states that a page concerns), `damage` (their repair) |
 
 pub(crate) mod background;
 pub(crate) mod creation;
+pub(crate) mod damage;
 mod dormant;
 pub(crate) mod format;
 pub(crate) mod group_commit;
+pub(crate) mod layout;
 pub(crate) mod migration;
 pub(crate) mod quarantine;
 pub(crate) mod slots;
@@ -59,6 +62,8 @@ struct Inner {
     open: Mutex<BTreeMap<GroupId, Weak<Keyspace>>>,
     /// The open keyspaces that have changed since the last [`Engine::take_changed`].
     changed: Mutex<BTreeMap<GroupId, Weak<Keyspace>>>,
+    ledger: Mutex<damage::Ledger>,
+    repairing: pontoon_platform::sync::Mutex<()>,
 }
 
 /// A store's storage engine. Cheap to clone. It syncs and closes when the last clone and the last keyspace are dropped.
@@ -75,8 +80,8 @@ impl Engine {
     /// Opens or creates the database in `dir`, and resumes unfinished background work.
     ///
     /// # Errors
-    /// The directory is unusable, locked by another process, or damaged. A damaged one can be
-    /// [quarantined](Self::quarantine).
+    /// The directory is unusable, locked by another process, or its manifest is damaged. A damaged one can be
+    /// [quarantined](Self::quarantine). Damaged pages are no error here: they fail the reads that need them.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<Self, StoreError> {
         let tables = Arc::new(Tables::open(dir, options)?);
         let background = Background::start(Arc::clone(&tables), options);
@@ -86,10 +91,20 @@ impl Engine {
             .filter(|(_, meta)| meta.state == SlotState::Live)
             .map(|(_, meta)| (meta.group, meta.applied))
             .collect();
-        let (mut next_slot, mut images) = (1, BTreeSet::new());
+        let (snapshot, mut ledger) = (tables.snapshot(), damage::Ledger::default());
+        // The numbers of slots whose metadata is lost must not be used again. They are all below this one.
+        let is_metadata_lost = !snapshot.holes(Table::Meta, &layout::all_keys()).is_empty();
+        let mut next_slot = if is_metadata_lost { snapshot.generation() << 32 } else { 1 };
+        let mut images = BTreeSet::new();
         for (slot, mut meta) in slots {
             next_slot = next_slot.max(slot + 1);
             let garbage = match meta.state {
+                SlotState::Staging
+                    if snapshot.unchecked().get(Table::Meta, slot::aside_key(slot))?.is_some() =>
+                {
+                    ledger.aside.insert(meta.group, slot);
+                    false
+                }
                 SlotState::Staging | SlotState::Dead => true,
                 // A received snapshot that was never activated is obsolete if the live state has overtaken
                 // it. Otherwise it is kept for activation.
@@ -106,7 +121,7 @@ impl Engine {
                 images.insert((meta.group, slot));
             }
         }
-        Ok(Self(Arc::new(Inner {
+        let engine = Self(Arc::new(Inner {
             tables,
             background,
             next_slot: Mutex::new(next_slot),
@@ -115,7 +130,11 @@ impl Engine {
             leased: Mutex::default(),
             open: Mutex::default(),
             changed: Mutex::default(),
-        })))
+            ledger: Mutex::new(ledger),
+            repairing: pontoon_platform::sync::Mutex::default(),
+        }));
+        engine.damage().rebuild_metadata()?;
+        Ok(engine)
     }
 
     /// Quarantines the files of a damaged engine ([`StoreError::is_damage`]), so that the next [`open`](Self::open)
@@ -138,15 +157,14 @@ impl Engine {
         Ok(quarantine::clear_marker(dir)?)
     }
 
-    /// Whether the engine has failed since it was opened, in a way that damaged files could explain. The
-    /// files are not verified, or replaced if damaged, until the next start.
+    /// Whether the engine has damaged data that is not repaired yet.
     #[must_use]
     pub fn is_suspect(&self) -> bool {
-        self.tables().db.health().is_suspect()
+        self.damage().remains() || self.tables().db.has_suspects()
     }
 
     /// Fails the engine as a database error would ([`failed`](Self::failed)), so that it accepts no more writes. The
-    /// store's next start reopens it, and verifies it if it [is suspect](Self::is_suspect).
+    /// store's next start reopens it.
     pub fn fail(&self, reason: &str) {
         self.tables().db.health().fail(reason);
     }
@@ -185,6 +203,11 @@ impl Engine {
             let mut dead = Vec::new();
             for group in &meant {
                 self.dormant().remove(group);
+                let damage = self.damage();
+                if damage.of(*group).is_some() {
+                    damage.set_aside(*group)?;
+                }
+                damage.delete_aside(*group)?;
                 for (slot, mut meta) in self.images_of(*group)?.into_iter().chain(tables.live_slot(*group)?) {
                     meta.state = SlotState::Dead;
                     batch.insert(Table::Meta, slot::meta_key(slot), meta.encode());
@@ -230,7 +253,11 @@ impl Engine {
     /// The engine fails.
     pub fn groups(&self) -> Result<Vec<GroupId>, StoreError> {
         let live = |(_, m): (u64, SlotMeta)| (m.state == SlotState::Live).then_some(m.group);
-        Ok(self.tables().slots()?.into_iter().filter_map(live).collect())
+        let mut groups: Vec<_> = self.tables().slots()?.into_iter().filter_map(live).collect();
+        let ledger = self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        let only_aside: Vec<_> = ledger.aside.keys().filter(|group| !groups.contains(group)).collect();
+        groups.extend(only_aside);
+        Ok(groups)
     }
 
     /// Bytes on disk, for all keyspaces together.
@@ -353,7 +380,8 @@ impl Engine {
         let slots: Vec<_> = noted.range((group, 0)..=(group, u64::MAX)).map(|(_, slot)| *slot).collect();
         let mut images = Vec::new();
         for slot in slots {
-            match self.tables().slot_meta(slot)? {
+            let meta = self.tables().slot_meta(slot);
+            match meta.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })? {
                 Some(meta) if matches!(meta.state, SlotState::Staging | SlotState::Staged) => {
                     images.push((slot, meta));
                 }
@@ -361,6 +389,11 @@ impl Engine {
             }
         }
         Ok(images)
+    }
+
+    /// The number from which on all slots are unused.
+    fn next_slot(&self) -> u64 {
+        *self.0.next_slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Allocates an unused slot (key prefix). The caller must write its metadata record before any other.

@@ -450,6 +450,17 @@ impl StoreError {
     }
 
     fn as_withheld(&self) -> Option<&Withheld> {
+        self.cause()
+    }
+
+    /// Returns the kind of an I/O error.
+    pub(crate) fn io_kind(&self) -> Option<std::io::ErrorKind> {
+        let Self::Engine(fjall::Error::Io(error)) = self else { return None };
+        Some(error.kind())
+    }
+
+    /// Returns the cause of an I/O error, if it has the type `T`.
+    pub(crate) fn cause<T: std::error::Error + 'static>(&self) -> Option<&T> {
         let Self::Engine(fjall::Error::Io(error)) = self else { return None };
         error.get_ref()?.downcast_ref()
     }
@@ -549,6 +560,9 @@ impl Fault {
             Self::Answer(fault) => fault.status(),
             Self::Store(e) => match e.as_withheld() {
                 Some(reason) => outcome::mark(Status::unavailable(reason.to_string()), outcome::NOT_EXECUTED),
+                None if e.is_damage() => Status::unavailable(format!(
+                    "pontoon: this store's copy of the data is damaged; try another store, and see `pontoon status`: {e}"
+                )),
                 None => Status::unavailable(format!("etcdserver: server stopped: {e}")),
             },
         }

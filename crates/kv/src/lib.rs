@@ -50,6 +50,7 @@
 //! | memory budgets and rate limits | `limits` |
 //! | leases | `leases` (deadlines) |
 //! | lease expiry, automatic compaction, quota alarms | `maintenance` |
+//! | damaged data | `engine::damage` (repair), `salvage` (the files of a stopped store) |
 //! | sizes by prefix, and key history | `inspect` |
 //! | backups and etcd's files | `archive`, `etcd` |
 //!
@@ -75,8 +76,16 @@ pub mod log;
 mod maintenance;
 mod mvcc;
 mod nesting;
+mod salvage;
 mod services;
 mod varint;
+
+/// The engine's part in finding and repairing damage, for `pontoon-cluster` and the command line. Not a stable interface.
+#[doc(hidden)]
+pub mod repair {
+    pub use crate::engine::damage::{Damage, DamagedState, ScrubCursor, ScrubPass};
+    pub use crate::salvage::{LostKeys, Salvaged, StoppedEngine, StoppedState};
+}
 
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};

@@ -2,6 +2,7 @@
 
 mod answers;
 mod compare;
+mod damage;
 mod etcdctl;
 mod golden;
 mod leases;

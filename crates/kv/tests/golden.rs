@@ -10,7 +10,7 @@ use pontoon_raft_core::types::GroupId;
 /// The name of an empty subdirectory that the test must create, because git does not store empty directories.
 const EMPTY: &str = "tables";
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();

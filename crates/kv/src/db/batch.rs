@@ -1,5 +1,7 @@
 //! Changes that are committed atomically.
 
+use std::ops::Range;
+
 use super::table::Table;
 
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +20,11 @@ pub(super) enum Operation<'a> {
         key: &'a [u8],
         height: u8,
     },
+    /// Ends the holes from `start` up to, and not including, `end`.
+    Forget {
+        start: &'a [u8],
+        end: &'a [u8],
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +33,7 @@ enum Kind {
     Remove,
     RemoveRange,
     Relocate(u8),
+    Forget,
 }
 
 /// A list of changes, applied in order.
@@ -53,6 +61,12 @@ impl Batch {
         }
     }
 
+    /// Declares that the records which damaged pages hold in `range` are not needed. Their keys count as absent from then
+    /// on, and may be changed again.
+    pub(crate) fn forget(&mut self, table: Table, range: &Range<Vec<u8>>) {
+        self.push(table, Kind::Forget, &range.start, &range.end);
+    }
+
     pub(super) fn relocate(&mut self, table: Table, key: &[u8], height: u8) {
         self.push(table, Kind::Relocate(height), key, &[]);
     }
@@ -70,6 +84,19 @@ impl Batch {
             self.changes.extend(other.changes);
             self.arguments.extend(other.arguments);
         }
+    }
+
+    /// The number of changes.
+    pub(crate) fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Returns a copy of the changes at the positions `range`.
+    pub(crate) fn part(&self, range: Range<usize>) -> Self {
+        let offset =
+            |at: usize| self.changes[..at].iter().map(|(_, _, first, second)| first + second).sum::<usize>();
+        let arguments = self.arguments[offset(range.start)..offset(range.end)].to_vec();
+        Self { changes: self.changes[range].to_vec(), arguments }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -92,6 +119,7 @@ impl Batch {
                 Kind::Remove => Operation::Remove { first: key, last: key },
                 Kind::RemoveRange => Operation::Remove { first: key, last: second },
                 Kind::Relocate(height) => Operation::Relocate { key, height },
+                Kind::Forget => Operation::Forget { start: key, end: second },
             };
             (table, operation)
         })

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::manifest::{Manifest, Usage};
 use super::page::{Address, Child, Link, Page, Totals};
+use super::recount::recount;
 use super::segments::SegmentWriter;
 use super::snapshot::State;
 use super::table::Table;
@@ -25,6 +26,8 @@ const SEPARATE_VALUES_BYTES: u64 = 256 << 10;
 pub(super) struct Released {
     by_segment: HashMap<u64, u64>,
     pub(super) bytes: u64,
+    /// Whether pages were dropped that are not counted here, because their parent cannot be read.
+    pub(super) needs_recount: bool,
 }
 
 impl Released {
@@ -35,6 +38,7 @@ impl Released {
 
     pub(super) fn merge(&mut self, other: &Self) {
         other.by_segment.iter().for_each(|(segment, bytes)| self.add(*segment, *bytes));
+        self.needs_recount |= other.needs_recount;
     }
 }
 
@@ -83,10 +87,14 @@ impl<'a> Checkpoint<'a> {
                 usage.ok_or_else(|| io::Error::other(format!("segment {segment} is released twice")))?;
             usage.live -= bytes;
         }
+        if released.needs_recount {
+            recount(self.frozen, &roots, &mut segments);
+        }
         segments.retain(|_, usage| usage.live > 0);
         segments
             .extend(self.writer.created.iter().map(|&(segment, len)| (segment, Usage { len, live: len })));
-        let manifest = Manifest { next_segment: self.frozen.segments.next_number(), roots, segments };
+        let (next_segment, holes) = (self.frozen.segments.next_number(), (*self.frozen.holes).clone());
+        let manifest = Manifest { next_segment, roots, segments, holes };
         manifest.write_new(dir)?;
         Ok(manifest)
     }

@@ -50,16 +50,48 @@ impl Editor<'_> {
             }
             Operation::Remove { first, last } => {
                 self.remove(root, first, last)?;
-                while let Link::Dirty(page) = &root.link
-                    && !page.is_leaf()
-                    && page.children.len() <= 1
-                {
-                    *root = page.children.first().cloned().unwrap_or_else(|| Child::dirty(Page::default()));
-                }
+                shorten(root);
             }
             Operation::Relocate { key, height } => self.relocate(root, key, height)?,
+            Operation::Forget { .. } => {}
         }
         Ok(())
+    }
+
+    /// Takes the page at `address`, which is on the path to `key`, out of the tree without reading or releasing it. `copy`
+    /// takes its place. Without a copy, the tree loses the page's records.
+    pub(super) fn take_out(
+        &mut self,
+        root: &mut Child,
+        key: &[u8],
+        address: Address,
+        copy: Option<Arc<Page>>,
+    ) -> Result<(), StoreError> {
+        self.replace(root, key, address, copy)?;
+        shorten(root);
+        Ok(())
+    }
+
+    fn replace(
+        &mut self,
+        child: &mut Child,
+        key: &[u8],
+        address: Address,
+        copy: Option<Arc<Page>>,
+    ) -> Result<(), StoreError> {
+        if child.is_at(address) {
+            self.segments.evict(address);
+            *child = Child::dirty(Arc::unwrap_or_clone(copy.unwrap_or_default()));
+            return Ok(());
+        }
+        self.change(child, |editor, page| {
+            let at = page.entries.floor(key);
+            in_child(page, at, |child| editor.replace(child, key, address, copy))?;
+            if page.children[at].totals.records == 0 {
+                detach(page, at..at + 1);
+            }
+            Ok(())
+        })
     }
 
     fn page(&self, child: &Child) -> Result<Arc<Page>, StoreError> {
@@ -250,6 +282,16 @@ impl Editor<'_> {
             let at = page.entries.floor(key);
             in_child(page, at, |child| editor.relocate(child, key, height))
         })
+    }
+}
+
+/// Removes the root while it is a branch with fewer than two children.
+fn shorten(root: &mut Child) {
+    while let Link::Dirty(page) = &root.link
+        && !page.is_leaf()
+        && page.children.len() <= 1
+    {
+        *root = page.children.first().cloned().unwrap_or_else(|| Child::dirty(Page::default()));
     }
 }
 

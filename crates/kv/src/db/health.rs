@@ -1,29 +1,19 @@
-//! Tracks whether the database has failed, and whether its files may be damaged.
+//! Tracks whether the database has failed, and how much damage it has found.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
-use crate::engine::quarantine;
-use crate::error::StoreError;
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Health {
-    dir: PathBuf,
     failed: watch::Sender<Option<Arc<str>>>,
     /// Whether `failed` is set, in a form that is cheap to read on every commit.
     has_failed: AtomicBool,
-    is_suspect: AtomicBool,
+    damage_found: AtomicU64,
 }
 
 impl Health {
-    pub(super) fn new(dir: &Path) -> Self {
-        let (has_failed, is_suspect) = Default::default();
-        Self { dir: dir.to_owned(), failed: watch::Sender::default(), has_failed, is_suspect }
-    }
-
     /// Rejects all further commits, until the store restarts. The first reason is kept.
     pub(crate) fn fail(&self, reason: &str) {
         if !self.has_failed.swap(true, Ordering::AcqRel) {
@@ -43,15 +33,12 @@ impl Health {
         self.failed.subscribe()
     }
 
-    /// If `error` indicates damaged database files, writes a marker file that makes the store verify them at
-    /// its next start.
-    pub(crate) fn suspect(&self, error: &StoreError) {
-        if error.is_damage() && !self.is_suspect.swap(true, Ordering::Relaxed) {
-            quarantine::suspect(&self.dir, error);
-        }
+    pub(crate) fn count_damage(&self) {
+        self.damage_found.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_suspect(&self) -> bool {
-        self.is_suspect.load(Ordering::Relaxed)
+    /// The number of damaged pages, files and states that were found since the database was opened.
+    pub(crate) fn damage_found(&self) -> u64 {
+        self.damage_found.load(Ordering::Relaxed)
     }
 }

@@ -1,10 +1,14 @@
 //! `MANIFEST`: the last checkpoint. Replacing this file is the commit point of a checkpoint.
 //!
 //! ```text
-//! "PNMF" version=1 next_segment child{7} count { segment length live }* crc32c
+//! "PNMF" version next_segment child{7} count { segment length live }* [holes] crc32c
+//! holes = count { table child count { length start length end }* }*
 //! ```
-//! The children are the roots of the tables (see `page.rs`). The checksum has 4 bytes, little-endian; all other numbers
-//! are varints.
+//! The seven children are the roots of the tables (see `page.rs`). The version has 1 byte, and the checksum 4, little-endian;
+//! all other numbers are varints.
+//!
+//! The version is 1, or 2 while there are holes. A build that knows only version 1 takes such a manifest for damaged, and so
+//! never takes the records of a hole for absent.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -12,6 +16,7 @@ use std::path::Path;
 
 use pontoon_platform::fs::{self, File};
 
+use super::holes::Holes;
 use super::page::{Child, Link};
 use super::snapshot::Roots;
 use super::table::Table;
@@ -21,7 +26,9 @@ use crate::varint::{put_varint, take_varint};
 pub(super) const FILE: &str = "MANIFEST";
 pub(super) const NEW_FILE: &str = "MANIFEST.new";
 
-const MAGIC: &[u8; 5] = b"PNMF\x01";
+const MAGIC: &[u8; 4] = b"PNMF";
+const PLAIN: u8 = 1;
+const WITH_HOLES: u8 = 2;
 
 /// The space usage of one segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +50,7 @@ pub(super) struct Manifest {
     /// The root of each table. All of them are on disk.
     pub(super) roots: Roots,
     pub(super) segments: BTreeMap<u64, Usage>,
+    pub(super) holes: Holes,
 }
 
 impl Manifest {
@@ -57,6 +65,7 @@ impl Manifest {
         let (body, crc) = bytes.split_last_chunk()?;
         let input =
             &mut body.strip_prefix(MAGIC).filter(|_| crc32c::crc32c(body) == u32::from_le_bytes(*crc))?;
+        let version = *input.split_off_first().filter(|version| [PLAIN, WITH_HOLES].contains(version))?;
         let next_segment = take_varint(input)?;
         let roots: Vec<_> = Table::ALL.iter().map(|_| Child::decode(input)).collect::<Option<_>>()?;
         let mut segments = BTreeMap::new();
@@ -64,12 +73,14 @@ impl Manifest {
             segments
                 .insert(take_varint(input)?, Usage { len: take_varint(input)?, live: take_varint(input)? });
         }
-        Some(Self { next_segment, roots: roots.try_into().ok()?, segments })
+        let holes = if version == WITH_HOLES { Holes::decode(input)? } else { Holes::default() };
+        Some(Self { next_segment, roots: roots.try_into().ok()?, segments, holes })
     }
 
     /// Writes the manifest to the temporary file [`NEW_FILE`] and syncs it. The caller renames it into place.
     pub(super) fn write_new(&self, dir: &Path) -> io::Result<()> {
         let mut out = MAGIC.to_vec();
+        out.push(if self.holes.is_empty() { PLAIN } else { WITH_HOLES });
         put_varint(&mut out, self.next_segment);
         for root in &self.roots {
             let Link::Stored(address) = root.link else { unreachable!("a checkpoint stores every root") };
@@ -80,6 +91,9 @@ impl Manifest {
             for n in [*segment, usage.len, usage.live] {
                 put_varint(&mut out, n);
             }
+        }
+        if !self.holes.is_empty() {
+            self.holes.encode(&mut out);
         }
         out.extend_from_slice(&crc32c::crc32c(&out).to_le_bytes());
         let mut file = File::create(dir.join(NEW_FILE))?;

@@ -72,6 +72,15 @@ impl Child {
         Self { totals: page.totals(), link: Link::Dirty(Arc::new(page)) }
     }
 
+    /// Whether the page is on disk and has no children. The totals tell that without reading the page.
+    pub(super) fn is_stored_leaf(&self) -> bool {
+        matches!(self.link, Link::Stored(address) if self.totals.stored == u64::from(address.len))
+    }
+
+    pub(super) fn is_at(&self, address: Address) -> bool {
+        matches!(self.link, Link::Stored(own) if own == address)
+    }
+
     /// Encodes a reference to a child page: its disk address, and the totals of its subtree.
     pub(super) fn encode(address: Address, totals: Totals, out: &mut Vec<u8>) {
         let Address { segment, offset, len, crc } = address;

@@ -3,18 +3,19 @@
 //! A segment is a sequence of stored pages. One checkpoint writes it, and nothing changes it afterwards. A stored page
 //! is one byte, [`PLAIN`] or [`LZ4`], followed by the page or by its length (4 bytes, little-endian) and an LZ4 block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use pontoon_platform::fs::{self, File};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use rustix::fs::{Advice, fadvise};
+use tokio::sync::Notify;
 
 use super::no_wait;
 use super::page::{Address, Page};
@@ -58,6 +59,39 @@ pub(super) enum Caching {
     Bypass,
 }
 
+/// The cause of an error that concerns a damaged page.
+#[derive(Debug, thiserror::Error)]
+#[error("{what}")]
+struct PageError {
+    what: String,
+    /// The page, if it is still in its tree.
+    attached: Option<Address>,
+}
+
+impl From<PageError> for StoreError {
+    fn from(error: PageError) -> Self {
+        io::Error::new(io::ErrorKind::InvalidData, error).into()
+    }
+}
+
+/// Returns the page whose failed read caused `error`. `None` for the error of a hole.
+pub(super) fn failed_page(error: &StoreError) -> Option<Address> {
+    error.cause::<PageError>()?.attached
+}
+
+/// Whether `error` is about a damaged page, which the database has noted already.
+pub(crate) fn is_page_error(error: &StoreError) -> bool {
+    error.cause::<PageError>().is_some()
+}
+
+/// The segments that need a survey.
+#[derive(Default)]
+struct Suspects {
+    failed: BTreeSet<u64>,
+    /// The segments whose files are missing. Their pages may still be readable through an open descriptor.
+    unlinked: BTreeSet<u64>,
+}
+
 /// Reads pages from the segment files of one database.
 pub(super) struct Segments {
     dir: PathBuf,
@@ -65,6 +99,9 @@ pub(super) struct Segments {
     pages: Cache<(u64, u32), Arc<Page>, ByMemory>,
     files: Cache<u64, Arc<File>>,
     next_number: AtomicU64,
+    suspects: Mutex<Suspects>,
+    /// Notified when a segment becomes a suspect, and when a page is isolated.
+    pub(super) damage_found: Notify,
     /// Bytes read from and written to segment files since the database was opened.
     pub(super) read_bytes: AtomicU64,
     pub(super) written_bytes: AtomicU64,
@@ -78,6 +115,8 @@ impl Segments {
             pages: Cache::with_weighter(pages, cache_bytes.max(1), ByMemory),
             files: Cache::new(files_max.max(4)),
             next_number: AtomicU64::new(next_number),
+            suspects: Mutex::default(),
+            damage_found: Notify::new(),
             read_bytes: AtomicU64::default(),
             written_bytes: AtomicU64::default(),
         }
@@ -110,7 +149,7 @@ impl Segments {
         if let Some(page) = self.pages.get(&key) {
             return Ok(page);
         }
-        let page = self.read(address)?;
+        let page = self.load(address)?;
         if caching == Caching::Fill {
             self.pages.insert(key, Arc::clone(&page));
         }
@@ -119,7 +158,64 @@ impl Segments {
 
     /// Returns a page that a commit is about to modify, and evicts it from the page cache.
     pub(super) fn take(&self, address: Address) -> Result<Arc<Page>, StoreError> {
-        self.evict(address).map_or_else(|| self.read(address), Ok)
+        self.evict(address).map_or_else(|| self.load(address), Ok)
+    }
+
+    pub(super) fn cached(&self, address: Address) -> Option<Arc<Page>> {
+        self.pages.peek(&(address.segment, address.offset))
+    }
+
+    /// Reads a page that a tree refers to. If the page is damaged, its segment becomes a suspect.
+    fn load(&self, address: Address) -> Result<Arc<Page>, StoreError> {
+        self.read(address).inspect_err(|error| {
+            if error.is_damage() {
+                self.suspect(address.segment);
+            }
+        })
+    }
+
+    fn suspects(&self) -> MutexGuard<'_, Suspects> {
+        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn suspect(&self, segment: u64) {
+        self.suspects().failed.insert(segment);
+        self.damage_found.notify_one();
+    }
+
+    pub(super) fn has_suspects(&self) -> bool {
+        !self.suspects().failed.is_empty()
+    }
+
+    pub(super) fn take_suspects(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.suspects().failed)
+    }
+
+    /// Returns suspects whose survey has failed, so that the next one includes them.
+    pub(super) fn keep_suspects(&self, segments: &BTreeSet<u64>) {
+        self.suspects().failed.extend(segments);
+    }
+
+    /// Makes a segment a suspect if its file is missing. Otherwise the next read opens the file again, in case it was
+    /// replaced.
+    pub(super) fn check_link(&self, segment: u64) {
+        if fs::exists(self.path(segment)).is_ok_and(|exists| !exists) {
+            self.suspects().unlinked.insert(segment);
+            self.suspect(segment);
+        } else {
+            self.reopen(segment);
+        }
+    }
+
+    pub(super) fn is_unlinked(&self, segment: u64) -> bool {
+        self.suspects().unlinked.contains(&segment)
+    }
+
+    /// The error for a key in the hole of the page at `address`.
+    pub(super) fn hole_error(&self, address: Address) -> StoreError {
+        let path = self.path(address.segment);
+        let what = format!("the page at offset {} of {} is damaged", address.offset, path.display());
+        PageError { what, attached: None }.into()
     }
 
     pub(super) fn evict(&self, address: Address) -> Option<Arc<Page>> {
@@ -131,8 +227,15 @@ impl Segments {
         let Address { segment, offset, len, crc } = address;
         let file = self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
         let mut stored = vec![0; len as usize];
-        file.and_then(|file| no_wait::read_exact_at(&file, &mut stored, offset.into()))
-            .map_err(|error| StoreError::at(&self.path(segment), &error))?;
+        let damaged = |how: &dyn std::fmt::Display| {
+            let what =
+                format!("the page at offset {offset} of {} is damaged: {how}", self.path(segment).display());
+            StoreError::from(PageError { what, attached: Some(address) })
+        };
+        if let Err(cause) = file.and_then(|file| no_wait::read_exact_at(&file, &mut stored, offset.into())) {
+            let error = StoreError::at(&self.path(segment), &cause);
+            return Err(if error.is_damage() { damaged(&cause) } else { error });
+        }
         self.read_bytes.fetch_add(len.into(), Ordering::Relaxed);
         let page = match stored.first() {
             _ if crc32c::crc32c(&stored) != crc => None,
@@ -142,17 +245,17 @@ impl Segments {
                 .and_then(|page| Page::decode(&Bytes::from(page), 0)),
             _ => None,
         };
-        page.map(Arc::new).ok_or_else(|| {
-            let path = self.path(segment);
-            StoreError::damaged(format!(
-                "the page at offset {offset} of {} fails its checksum",
-                path.display()
-            ))
-        })
+        page.map(Arc::new).ok_or_else(|| damaged(&"it fails its checksum"))
+    }
+
+    /// Closes a segment's file, so that the next read sees a file that has replaced it.
+    pub(super) fn reopen(&self, segment: u64) {
+        self.files.remove(&segment);
     }
 
     pub(super) fn delete(&self, segment: u64) -> io::Result<()> {
         self.files.remove(&segment);
+        self.suspects().unlinked.remove(&segment);
         match fs::remove_file(self.path(segment)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),

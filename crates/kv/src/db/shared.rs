@@ -12,6 +12,7 @@ use super::batch::Batch;
 use super::checkpoint::Released;
 use super::edit::Editor;
 use super::health::Health;
+use super::page::Address;
 use super::snapshot::State;
 use super::space::DiskUsage;
 use super::table::Table;
@@ -44,6 +45,8 @@ pub(super) struct Shared {
     pub(super) dir: PathBuf,
     pub(super) write_buffer_bytes: u64,
     pub(super) health: Health,
+    /// Held while damaged pages are isolated.
+    pub(super) isolating: Mutex<()>,
     latest: RwLock<Arc<State>>,
     /// The database's write lock. It guards the list of on-disk pages that have become garbage since the last
     /// checkpoint began.
@@ -70,7 +73,8 @@ impl Shared {
         Self {
             dir: dir.to_owned(),
             write_buffer_bytes,
-            health: Health::new(dir),
+            health: Health::default(),
+            isolating: Mutex::default(),
             latest: RwLock::new(Arc::new(state)),
             released: Mutex::default(),
             requests: Mutex::default(),
@@ -104,26 +108,40 @@ impl Shared {
 
     /// Commits a batch. Returns the number of the commit, and whether the worker has to be woken.
     pub(super) fn apply(&self, batch: &Batch) -> Result<(u64, bool), StoreError> {
+        let (commit, dirty) = self.change(|state, released| {
+            for (table, operation) in batch.operations() {
+                state.admit(table, operation)?;
+                Editor { segments: &state.segments, table, released }
+                    .apply(&mut state.roots[table as usize], operation)?;
+            }
+            Ok((state.commit, state.dirty_bytes()))
+        })?;
+        let is_due = dirty >= self.checkpoint_bytes.load(Ordering::Relaxed);
+        Ok((commit, is_due || self.is_worker_idle.load(Ordering::SeqCst)))
+    }
+
+    /// Runs `change` on a copy of the latest state, and commits the copy unless `change` fails. `change` lists the stored
+    /// pages that it drops.
+    pub(super) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut State, &mut Vec<Address>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         if self.health.has_failed() {
             return Err(StoreError::stopped());
         }
         let mut write_lock = self.write_lock();
         let mut state = State::clone(&self.latest());
         let mut released = Vec::new();
-        for (table, operation) in batch.operations() {
-            let mut editor = Editor { segments: &state.segments, table, released: &mut released };
-            editor
-                .apply(&mut state.roots[table as usize], operation)
-                .inspect_err(|e| self.health.suspect(e))?;
+        state.commit += 1;
+        let changed = change(&mut state, &mut released)?;
+        if state.holes.0.iter().any(|hole| hole.ranges.is_empty()) {
+            write_lock.needs_recount |= Arc::make_mut(&mut state.holes).drop_empty(&mut released);
         }
         for address in released {
             write_lock.add(address.segment, address.len.into());
         }
-        state.commit += 1;
-        let (commit, dirty) = (state.commit, state.dirty_bytes());
         self.publish(state, write_lock);
-        let is_due = dirty >= self.checkpoint_bytes.load(Ordering::Relaxed);
-        Ok((commit, is_due || self.is_worker_idle.load(Ordering::SeqCst)))
+        Ok(changed)
     }
 
     pub(super) fn wait_for_write_buffer(&self) {

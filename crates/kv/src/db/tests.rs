@@ -8,7 +8,12 @@ use std::{fs, thread};
 use super::page::Link;
 use super::*;
 
-const SMALL: Options = Options { cache_bytes: 64 << 10, write_buffer_bytes: 0, open_files_max: 4 };
+const SMALL: Options = Options {
+    cache_bytes: 64 << 10,
+    write_buffer_bytes: 0,
+    open_files_max: 4,
+    layout: |_, _, range| vec![range.clone()],
+};
 
 type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
 
@@ -294,7 +299,8 @@ fn a_flipped_bit_or_a_missing_file_is_damage_and_never_wrong_data() {
             }
         }
         fs::remove_file(&path).unwrap();
-        assert!(Database::open(dir.path(), SMALL).is_err_and(|error| error.is_damage()), "{path:?}");
+        let verified = Database::open(dir.path(), SMALL).and_then(|db| db.snapshot().verify());
+        assert!(verified.is_err_and(|error| error.is_damage()), "{path:?}");
         fs::write(&path, intact).unwrap();
     }
     assert!(found >= 35, "only {found} flips were found");

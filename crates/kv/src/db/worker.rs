@@ -18,7 +18,6 @@ use super::cleaner::{self, Pass};
 use super::manifest::{self, Usage};
 use super::segments::{Pin, Pins};
 use super::shared::{Callback, Shared, lock};
-use super::snapshot::State;
 use super::space::FreeSpace;
 use crate::engine::creation::sync;
 use crate::error::StoreError;
@@ -89,8 +88,6 @@ pub(super) struct Worker {
     /// Whether the segments' usage has changed since segments were last picked for cleaning.
     may_plan: bool,
     pass: Option<Pass>,
-    /// Segments whose cleaning hit a damaged page. They are not picked again.
-    unreadable: BTreeSet<u64>,
     thorough: Option<Thorough>,
     next_thorough: Instant,
 }
@@ -109,7 +106,6 @@ impl Worker {
             wants_checkpoint: false,
             may_plan: true,
             pass: None,
-            unreadable: BTreeSet::new(),
             thorough: None,
             next_thorough: now,
         };
@@ -271,7 +267,7 @@ impl Worker {
         self.retired.extend(emptied.map(|(segment, usage)| (*segment, usage.len, pin(segment))));
         self.segments = segments;
         let mut write_lock = shared.write_lock();
-        let mut latest = State { pins: Arc::new(pins), ..State::clone(&shared.latest()) };
+        let mut latest = shared.latest().with_pins(pins);
         checkpoint.install(&mut latest, &mut write_lock);
         shared.publish(latest, write_lock);
 
@@ -347,7 +343,8 @@ impl Worker {
         // original segment files briefly exist together.
         let copy_max =
             (cleaner::sums(&self.segments).0 / 16).max(PASS_BYTES_MIN).min(self.space.free_bytes / 4);
-        let is_readable = |segment| !self.unreadable.contains(&segment);
+        let holes = Arc::clone(&self.shared.latest().holes);
+        let is_readable = |segment| !holes.pins(segment);
         let mut victims = BTreeSet::new();
         if let Some(thorough) = &mut self.thorough {
             let candidates =
@@ -387,10 +384,8 @@ impl Worker {
             Ok(()) => self.pass = Some(pass),
             Err(error) => {
                 tracing::error!(%error, "cannot clean segments of the key-value engine");
-                self.shared.health.suspect(&error);
-                if error.is_damage() {
-                    self.unreadable.extend(pass.victims);
-                }
+                // If this fails too, the next pass meets the damaged page and tries again.
+                let _ = self.shared.isolate_suspects();
             }
         }
     }

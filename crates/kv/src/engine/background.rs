@@ -12,6 +12,7 @@ use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_platform::time::Instant;
 
 use crate::db::{Batch, Table};
+use crate::engine::layout;
 use crate::engine::tables::{EngineOptions, Tables};
 use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
@@ -82,6 +83,23 @@ impl Clear {
 
 impl Job for Clear {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
+        if !layout::damaged_files(&tables.snapshot(), self.slot).is_empty() {
+            let mut batch = Batch::default();
+            layout::records_of(self.slot).for_each(|(table, range)| batch.forget(table, &range));
+            tables.db.commit(&batch)?;
+        }
+        let found = tables.db.health().damage_found();
+        self.clear_some(tables, records_max).or_else(|error| {
+            tables.db.isolate_suspects()?;
+            // The next step ends the new holes.
+            let has_new_holes = !layout::damaged_files(&tables.snapshot(), self.slot).is_empty();
+            if has_new_holes || tables.db.health().damage_found() > found { Ok(true) } else { Err(error) }
+        })
+    }
+}
+
+impl Clear {
+    fn clear_some(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
         let (from, end) = (keys::slot_prefix(self.slot), keys::slot_prefix(self.slot + 1));
         if self.bytes.is_none() {
             self.bytes = Some(tables.snapshot().page_bytes(&from)?);
@@ -193,7 +211,6 @@ impl Worker {
                 }
                 Ok(false) => {}
                 Err(e) => {
-                    self.tables.suspect(&e);
                     tracing::error!(error = %e, ?job, "background work failed; it is retried at the next start");
                 }
             }

@@ -1,34 +1,22 @@
 //! Dormant states: keyspaces and logs that are not opened at startup, because they have no work until a
 //! client uses them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use crate::db::{Snapshot, Table};
+use crate::db::Table;
 use crate::engine::Engine;
+use crate::engine::layout::slots_in;
 use crate::error::StoreError;
 use crate::maintenance::autocompact::Retention;
+use crate::mvcc::compaction;
 use crate::mvcc::compare::{StateHash, hash_slowly};
 use crate::mvcc::control::Control;
 use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{Cursor, SlotState};
-use crate::mvcc::{compaction, keys};
-
-/// Returns the slots (key prefixes of states) that have records in a table. Reads one record per slot.
-fn slots_in(snapshot: &Snapshot, table: Table) -> Result<BTreeSet<u64>, StoreError> {
-    let (mut slots, mut from) = (BTreeSet::new(), Some(0));
-    while let Some(first) = from.map(keys::slot_prefix)
-        && let Some(record) = snapshot.range(table, first..).next()
-    {
-        let slot = keys::slot_of(&record?.0)?;
-        slots.insert(slot);
-        from = slot.checked_add(1);
-    }
-    Ok(slots)
-}
 
 impl Engine {
     /// Selects the keyspaces and logs that stay dormant (unopened until first use). Calls `stays_closed` with

@@ -33,7 +33,7 @@ pub(crate) fn read(dir: &Path) -> Result<Format, StoreError> {
     let bytes = match fs::read(dir.join(MARKER)) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Format::Fjall(None)),
-        Err(e) => return Err(e.into()),
+        Err(e) => return Err(StoreError::at(&dir.join(MARKER), &e)),
     };
     let checked = || {
         let (body, sum) = std::str::from_utf8(&bytes).ok()?.trim_end().rsplit_once('\n')?;
@@ -70,6 +70,29 @@ pub(crate) fn check_version(dir: &Path) -> Result<(), StoreError> {
         return Err(StoreError::damaged(format!("{} does not match {MARKER}", path.display())));
     }
     Ok(())
+}
+
+/// Writes `TABLES` and `version` again if they are missing or damaged, and returns whether it did. The caller must know that
+/// the directory has the current format.
+pub(crate) fn restore_markers(dir: &Path) -> Result<bool, StoreError> {
+    let error = match read(dir).and_then(|format| check_version(dir).map(|()| format)) {
+        Ok(Format::Current) => return Ok(false),
+        Ok(Format::Fjall(_)) => StoreError::damaged(format!("its file {MARKER} is missing")),
+        Err(error) if error.is_damage() => error,
+        Err(error) => return Err(error),
+    };
+    tracing::error!(%error, dir = %dir.display(), "writing the key-value engine's format markers again");
+    write_marker(dir)?;
+    write_version(dir)?;
+    Ok(true)
+}
+
+/// Locks the directory like [`lock`]. Returns `None` on a file system that is mounted read-only.
+pub(crate) fn lock_to_read(dir: &Path) -> Result<Option<File>, StoreError> {
+    match lock(dir) {
+        Err(error) if error.io_kind() == Some(io::ErrorKind::ReadOnlyFilesystem) => Ok(None),
+        locked => locked.map(Some),
+    }
 }
 
 fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {

@@ -10,17 +10,36 @@ use crate::error::StoreError;
 
 /// The write batch that keyspaces share. Each keyspace adds either all of its changes or none.
 #[derive(Default)]
-pub(crate) struct SharedBatch(Mutex<(Batch, Ticket)>);
+pub(crate) struct SharedBatch(Mutex<Open>);
 
-/// The outcome of a shared batch, once it has one: the number of its commit, or `None` if it failed.
-#[derive(Clone, Default)]
-pub(crate) struct Ticket(Arc<OnceLock<Option<u64>>>);
+/// The batch that keyspaces are joining.
+#[derive(Default)]
+struct Open {
+    batch: Batch,
+    /// The position in `batch` at which the changes of each keyspace end.
+    ends: Vec<usize>,
+    outcome: Arc<OnceLock<Outcome>>,
+}
+
+enum Outcome {
+    /// The number of the batch's commit, or `None` if it failed.
+    Shared(Option<u64>),
+    /// The batch needs a damaged page. Each keyspace commits its own part, so that only the damaged ones fail.
+    Split(Batch, Vec<usize>),
+}
+
+/// A keyspace's part of a shared batch.
+pub(crate) struct Ticket {
+    outcome: Arc<OnceLock<Outcome>>,
+    part: usize,
+}
 
 impl SharedBatch {
     pub(crate) fn join_shared_batch(&self, changes: Batch) -> Ticket {
-        let (batch, ticket) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Open { batch, ends, outcome } = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         batch.append(changes);
-        ticket.clone()
+        ends.push(batch.len());
+        Ticket { outcome: Arc::clone(outcome), part: ends.len() - 1 }
     }
 
     /// Commits the shared batch that the ticket belongs to by calling `commit`, unless another keyspace has
@@ -28,17 +47,29 @@ impl SharedBatch {
     pub(crate) fn settle(
         &self,
         ticket: Ticket,
-        commit: impl FnOnce(&Batch) -> Result<u64, StoreError>,
+        commit: impl Fn(&Batch) -> Result<u64, StoreError>,
     ) -> Result<u64, StoreError> {
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if Arc::ptr_eq(&open.1.0, &ticket.0) {
-            let committed = commit(&std::mem::take(&mut *open).0);
-            ticket.0.get_or_init(|| committed.as_ref().ok().copied());
-            return committed;
+        if Arc::ptr_eq(&open.outcome, &ticket.outcome) {
+            let Open { batch, ends, outcome } = std::mem::take(&mut *open);
+            let committed = commit(&batch);
+            if !committed.as_ref().is_err_and(StoreError::is_damage) {
+                outcome.get_or_init(|| Outcome::Shared(committed.as_ref().ok().copied()));
+                return committed;
+            }
+            outcome.get_or_init(|| Outcome::Split(batch, ends));
         }
-        let failed =
-            || std::io::Error::other("the batch that this keyspace shared with others has failed").into();
-        ticket.0.get().copied().flatten().ok_or_else(failed)
+        match ticket.outcome.get() {
+            Some(Outcome::Shared(Some(commit))) => Ok(*commit),
+            Some(Outcome::Split(batch, ends)) => {
+                let start = ticket.part.checked_sub(1).map_or(0, |before| ends[before]);
+                commit(&batch.part(start..ends[ticket.part]))
+            }
+            _ => {
+                Err(std::io::Error::other("the batch that this keyspace shared with others has failed")
+                    .into())
+            }
+        }
     }
 }
 

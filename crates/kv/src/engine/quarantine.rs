@@ -1,22 +1,20 @@
-//! Detects and quarantines a damaged engine.
+//! Quarantines an engine that cannot be opened, because its manifest is damaged. Damaged pages never lead here: `damage.rs`
+//! repairs their states one by one.
 //!
 //! A group's state is also on its other replicas, and its votes and log are not in the engine. Damage therefore does
 //! not cost the store its membership. The files are moved to the directory `damaged`, a new engine starts empty, and
 //! `pontoon_node` has the groups fetch their states. The files are deleted once all states are back; until then they
 //! are the last resort.
-//!
-//! Some damage shows only at run time, when a page is read for the first time in weeks. The engine cannot be repaired
-//! then, so it leaves a marker file, and the next start verifies all pages.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
-use pontoon_platform::fs::{self, File};
+use pontoon_platform::fs;
 
 use crate::engine::creation::{DAMAGED, make_directory, sync};
 use crate::error::StoreError;
 
-/// The marker file that makes the store verify all database pages at its next start.
+/// The marker file with which an earlier release asks the next start to verify all database pages.
 const SUSPECT: &str = "SUSPECT";
 
 /// The file that a quarantine moves first. Each start checks for it, so a half-moved engine is never taken
@@ -71,21 +69,9 @@ pub(crate) fn delete(dir: &Path) -> io::Result<()> {
     sync(dir)
 }
 
-/// Writes the marker file that makes the next start verify the engine, with the `error` that the engine
-/// failed with.
-pub(crate) fn suspect(dir: &Path, error: &StoreError) {
-    let leave = || {
-        let mut file = File::create(dir.join(SUSPECT))?;
-        // Record the damage as certain if a record does not decode. Its checksum is still valid, so verifying
-        // the pages would not find it.
-        let certain = matches!(error, StoreError::Damaged { .. });
-        writeln!(file, "{}\n{error}", if certain { "damaged" } else { "failed" })?;
-        file.sync_all()?;
-        sync(dir)
-    };
-    if let Err(error) = leave() {
-        tracing::warn!(%error, "cannot write the marker that makes the next start verify the key-value engine");
-    }
+/// Whether a quarantine was interrupted after it had moved the first file.
+pub(crate) fn may_be_unfinished(dir: &Path) -> io::Result<bool> {
+    Ok(is_kept(dir) && !fs::exists(dir.join(FIRST))?)
 }
 
 /// Returns whether the marker exists, so that the pages must be verified.
@@ -151,9 +137,9 @@ mod tests {
     fn the_marker_distinguishes_certain_from_suspected_damage() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!marked(dir.path()).unwrap());
-        suspect(dir.path(), &StoreError::stopped());
+        fs::write(dir.path().join(SUSPECT), "failed\nit has stopped\n").unwrap();
         assert!(marked(dir.path()).unwrap());
-        suspect(dir.path(), &StoreError::damaged("a record"));
+        fs::write(dir.path().join(SUSPECT), "damaged\na record\n").unwrap();
         assert!(marked(dir.path()).unwrap_err().to_string().contains("a record"));
         assert!(clear_marker(dir.path()).unwrap());
         assert!(!clear_marker(dir.path()).unwrap() && !marked(dir.path()).unwrap());

@@ -2,8 +2,9 @@
 //!
 //! Applying a command syncs nothing: the Raft log is durable, and what a crash takes from the database is applied again.
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
@@ -11,12 +12,11 @@ use pontoon_platform::fs::File;
 use pontoon_raft_core::types::GroupId;
 
 use crate::check::Limits;
-use crate::db::{self, Batch, Database, Snapshot, Table};
+use crate::db::{self, Batch, Database, Snapshot, Survey, Table, is_page_error};
 use crate::engine::creation::Creation;
 use crate::engine::format::{self, Format};
 use crate::engine::group_commit::SharedBatch;
-use crate::engine::migration;
-use crate::engine::quarantine;
+use crate::engine::{layout, migration, quarantine};
 use crate::error::StoreError;
 use crate::limits::low_priority::LowPriority;
 use crate::limits::responses::ResponsePools;
@@ -91,6 +91,7 @@ pub(crate) struct Tables {
     pub(crate) low_priority: LowPriority,
     /// The limits of keyspaces that have none of their own. Set when background maintenance starts.
     pub(crate) default_limits: OnceLock<Limits>,
+    undecodable: Mutex<BTreeMap<GroupId, String>>,
     /// The lock on the engine's directory. It is declared after `db`, so that it is released after the last
     /// checkpoint.
     _lock: File,
@@ -106,6 +107,7 @@ impl Tables {
             // The cache of open segment files gets half of the engine's file descriptors. The other half is for
             // files that readers still hold after the cache has evicted them.
             open_files_max: table_files_max(limit) / 2,
+            layout: layout::needed,
         };
         let (lock, db) = match Creation::begin(dir)? {
             Some(creation) => {
@@ -125,13 +127,25 @@ impl Tables {
             works: Works::default(),
             low_priority: LowPriority::default(),
             default_limits: OnceLock::new(),
+            undecodable: Mutex::default(),
             _lock: lock,
         })
     }
 
-    /// If `error` indicates damaged files, makes the next start check them.
-    pub(crate) fn suspect(&self, error: &StoreError) {
-        self.db.health().suspect(error);
+    /// Reports a group's state as damaged if `error` says that one of its records does not decode. The database handles
+    /// damaged pages itself.
+    pub(crate) fn report(&self, group: GroupId, error: &StoreError) {
+        if error.is_damage()
+            && !is_page_error(error)
+            && self.undecodable().insert(group, error.to_string()).is_none()
+        {
+            self.db.report_damage();
+        }
+    }
+
+    /// The groups that have a record which does not decode, each with the error.
+    pub(crate) fn undecodable(&self) -> MutexGuard<'_, BTreeMap<GroupId, String>> {
+        self.undecodable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
@@ -164,14 +178,9 @@ impl Tables {
         Ok(Some((slot, meta)))
     }
 
-    /// Returns all slots (key prefixes of stored states) with their metadata.
+    /// Returns all slots (key prefixes of stored states) whose metadata is readable.
     pub(crate) fn slots(&self) -> Result<Vec<(u64, SlotMeta)>, StoreError> {
-        let mut slots = Vec::new();
-        for record in self.snapshot().prefix(Table::Meta, [slot::META_PREFIX]) {
-            let (key, value) = record?;
-            slots.push((slot::slot_of_meta_key(&key)?, SlotMeta::decode(&value)?));
-        }
-        Ok(slots)
+        layout::slots(&self.snapshot())
     }
 }
 
@@ -184,9 +193,12 @@ fn open_existing(dir: &Path, limits: db::Options) -> Result<(File, Database), St
     migration::remove_old_files(dir)?;
     format::check_version(dir)?;
     let db = Database::open(dir, limits)?;
+    // The engine needs the table `meta` to open, and other pages are isolated when they are first read.
+    db.survey_all(Survey::of_tables(&[Table::Meta]))?;
+    db.isolate_suspects()?;
     if is_suspect {
         tracing::info!("the key-value engine failed when it last ran; verifying all its pages");
-        db.snapshot().verify()?;
+        db.survey_all(Survey::of_tables(&Table::ALL))?;
         quarantine::clear_marker(dir)?;
     }
     Ok((lock, db))

@@ -197,7 +197,7 @@ impl LogMachine {
 
     fn fail(&mut self, e: StoreError) -> MachineError {
         self.broken = true;
-        self.engine.tables().suspect(&e);
+        self.engine.tables().report(self.meta.group, &e);
         machine_error(self.meta.group, e)
     }
 

@@ -23,6 +23,7 @@ mod state;
 pub use command::{Append, AppendRefused, Appended, BadLogReply, decode_reply};
 pub use machine::LogMachine;
 pub use records::LogEntry;
+pub(crate) use records::decode_entry;
 pub use state::{LogFigures, LogState};
 
 /// The largest entry in bytes, equal to etcd's limit on a request.

@@ -53,7 +53,7 @@ pub(super) fn split_record(record: &[u8]) -> Result<(EntryId, &[u8]), StoreError
     Ok((EntryId(u128::from_be_bytes(*id)), data))
 }
 
-pub(super) fn decode_entry(key: &[u8], record: &[u8]) -> Result<LogEntry, StoreError> {
+pub(crate) fn decode_entry(key: &[u8], record: &[u8]) -> Result<LogEntry, StoreError> {
     let index = LogIndex(keys::revision_of(key)?.main.cast_unsigned());
     let (id, data) = split_record(record)?;
     Ok(LogEntry { index, id, data: Bytes::copy_from_slice(data) })

@@ -387,7 +387,7 @@ impl KeyspaceMachine {
 
     fn fail(&mut self, e: StoreError) -> MachineError {
         self.broken = true;
-        self.engine.tables().suspect(&e);
+        self.engine.tables().report(self.writer.meta.group, &e);
         machine_error(self.writer.meta.group, e)
     }
 

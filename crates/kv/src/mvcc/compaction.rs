@@ -17,8 +17,9 @@ use std::time::Duration;
 use pontoon_platform::task::in_order;
 use pontoon_platform::thread;
 
-use crate::db::{Batch, Snapshot, Table};
+use crate::db::{Batch, Snapshot, Table, is_page_error};
 use crate::engine::background::Job;
+use crate::engine::layout::damaged_files;
 use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::keys::{self, ShortKey};
@@ -82,7 +83,7 @@ impl CompactionProgress {
     /// Adds to the bytes that compaction has freed. `slot` is the key prefix under which the removed versions
     /// were stored. The call is ignored if a snapshot has since replaced the keyspace's data, which then has
     /// another prefix.
-    fn note_freed(&self, slot: u64, bytes: u64) {
+    pub(crate) fn note_freed(&self, slot: u64, bytes: u64) {
         let mut freed = self.freed.lock().unwrap_or_else(PoisonError::into_inner);
         if freed.0 == slot {
             freed.1 = bytes;
@@ -154,12 +155,29 @@ impl Removal {
         physical.wanted.store(revision, Ordering::Release);
         Self { physical: Arc::clone(physical), revision }
     }
+
+    /// Continues a removal that has paused because the keyspace was damaged.
+    pub(crate) fn resume(physical: &Arc<CompactionProgress>) -> Self {
+        Self { physical: Arc::clone(physical), revision: physical.wanted.load(Ordering::Acquire) }
+    }
 }
 
 impl Job for Removal {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
         let unread = self.physical.unread.load(Ordering::Acquire);
-        let more = remove_some(tables, &self.physical, unread, records_max)?;
+        let is_intact =
+            damaged_files(&tables.snapshot(), self.physical.slot.load(Ordering::Acquire)).is_empty();
+        let more = match (is_intact && self.revision > 0)
+            .then(|| remove_some(tables, &self.physical, unread, records_max))
+        {
+            Some(Err(error)) if !is_page_error(&error) => return Err(error),
+            Some(Ok(more)) => more,
+            // The removal pauses until the keyspace is repaired. A client must not wait for that.
+            _ => {
+                self.physical.done.update(|done| done.max(self.revision));
+                return Ok(false);
+            }
+        };
         let waits_for_hub = !more && unread < self.revision;
         if waits_for_hub {
             thread::sleep(HUB_WAIT);

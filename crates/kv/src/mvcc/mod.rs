@@ -26,6 +26,7 @@ pub(crate) mod interest;
 pub(crate) mod keys;
 pub(crate) mod list;
 pub(crate) mod mark;
+pub(crate) mod mend;
 mod next_change;
 mod observable;
 pub(crate) mod once;

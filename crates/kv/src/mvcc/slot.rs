@@ -13,7 +13,9 @@ use crate::mvcc::records::Revision;
 /// First byte of the keys of [`SlotMeta`] records.
 pub(crate) const META_PREFIX: u8 = b's';
 const CURSOR_PREFIX: u8 = b'c';
-const GROUP_PREFIX: u8 = b'g';
+/// First byte of the keys of the groups' pointers.
+pub(crate) const GROUP_PREFIX: u8 = b'g';
+const ASIDE_PREFIX: u8 = b'k';
 const FORMAT: u8 = 1;
 
 /// The lifecycle state of a slot, the key prefix under which one copy of a group's state is stored.
@@ -21,7 +23,8 @@ const FORMAT: u8 = 1;
 pub(crate) enum SlotState {
     /// The slot holds the group's current state.
     Live,
-    /// A received snapshot is being written to the slot. It is garbage after a restart.
+    /// A received snapshot is being written to the slot. It is garbage after a restart, unless it is a damaged
+    /// state that was set aside.
     Staging,
     /// The slot durably holds a complete snapshot, which waits to be activated.
     Staged,
@@ -162,6 +165,11 @@ pub(crate) fn meta_key(slot: u64) -> [u8; 9] {
 
 pub(crate) fn cursor_key(slot: u64) -> [u8; 9] {
     key(CURSOR_PREFIX, slot)
+}
+
+/// The key of the empty record that marks a slot as set aside (`engine/damage.rs`).
+pub(crate) fn aside_key(slot: u64) -> [u8; 9] {
+    key(ASIDE_PREFIX, slot)
 }
 
 /// The key of the record that says which slot (key prefix) holds a group's live state.

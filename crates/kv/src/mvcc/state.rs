@@ -304,11 +304,10 @@ impl Keyspace {
         self.tables.answers.of(self.group)
     }
 
-    /// If `result` is an engine error that indicates damaged files, makes the next start verify them. A read
-    /// may be the first to find damage.
+    /// Reports the keyspace as damaged if `result` says so. A read may be the first to find damage.
     fn noted<T>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
         if let Err(Fault::Store(error)) = &result {
-            self.tables.suspect(error);
+            self.tables.report(self.group, error);
         }
         result
     }

@@ -21,9 +21,10 @@ use crate::monitoring::log_digest::LogDigest;
 /// The rate limiter for log messages about lost states. A store may lose thousands of states at once.
 pub(crate) static LOST: LogDigest = LogDigest::new("further replicas have lost or discarded their state");
 
-/// The time that a leader has to start sending a requested snapshot, in milliseconds. After that, the next
-/// group on this store may request its snapshot.
+/// The time that a leader has to start sending a requested snapshot, in milliseconds. After that, the replica
+/// asks again, and doubles the time up to [`SNAPSHOT_RETRY_MS_MAX`].
 pub(crate) const SNAPSHOT_START_TIMEOUT_MS: u64 = 3_000;
+const SNAPSHOT_RETRY_MS_MAX: u64 = 12_000;
 /// After this many election timeouts without a leader, a replica that has lost its state campaigns anyway,
 /// because it may have the only log that can win. It then leads until another replica has caught up with that
 /// log.
@@ -49,6 +50,8 @@ pub(crate) struct LostState {
     pub(crate) others: BTreeMap<ReplicaId, u64>,
     /// The time of the next warning that the state is still missing.
     pub(crate) warn_at: u64,
+    /// The leader that was last asked for a snapshot, and the time that it was given.
+    pub(crate) asked: Option<(ReplicaId, u64)>,
 }
 
 impl LostState {
@@ -60,7 +63,17 @@ impl LostState {
             heard_at: now,
             others: BTreeMap::new(),
             warn_at: now + SNAPSHOT_START_TIMEOUT_MS,
+            asked: None,
         }
+    }
+
+    /// Records a request to `leader`, and returns the time until the next one.
+    pub(crate) fn retry_delay_ms(&mut self, leader: ReplicaId) -> u64 {
+        let delay = self
+            .asked
+            .map_or(SNAPSHOT_START_TIMEOUT_MS, |(_, before)| (2 * before).min(SNAPSHOT_RETRY_MS_MAX));
+        self.asked = Some((leader, delay));
+        delay
     }
 
     pub(crate) fn next_deadline(&self) -> u64 {
@@ -99,6 +112,13 @@ impl SnapshotPermit {
         waiting.waits.remove(&group);
         waiting.holder = Some((group, until));
         Ok(())
+    }
+
+    /// Gives the permit to a group whose snapshot has started to arrive. The store receives no other meanwhile.
+    pub(crate) fn seize(&self, group: GroupId, until: u64) {
+        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.waits.remove(&group);
+        waiting.holder = Some((group, until));
     }
 
     /// Releases the group's permit to request a snapshot, or removes the group from the queue for that

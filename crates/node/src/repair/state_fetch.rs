@@ -19,6 +19,9 @@ use crate::shard::{Shard, mark};
 /// The time after which a replica repeats its request for a snapshot that has started to arrive but is not
 /// complete. That does not interrupt a slow transfer, because the sender starts no second one meanwhile.
 const SNAPSHOT_RECEIVE_TIMEOUT_MS: u64 = 60_000;
+/// A request holds the store's permit for this long, unless its transfer starts. A group that no leader can serve therefore
+/// delays the others only briefly.
+const REQUEST_PERMIT_MS: u64 = 250;
 /// Only one group per store may request a snapshot at a time. A waiting group retries after this many
 /// milliseconds times its position in the queue.
 const PERMIT_RETRY_MS: u64 = 10;
@@ -67,7 +70,9 @@ pub(crate) fn advance(
         lost.next_at = now + WARN_INTERVAL_MS;
         return;
     }
-    if now < lost.next_at {
+    if now < lost.next_at
+        && lost.asked.is_none_or(|(asked, _)| core.leader().is_none_or(|leader| leader == asked))
+    {
         return;
     }
     let own = core.id();
@@ -84,15 +89,16 @@ pub(crate) fn advance(
         // Let the other replicas campaign first.
         lost.heard_at = now;
     }
+    lost.asked.take_if(|(asked, _)| core.leader().is_some_and(|leader| leader != *asked));
     let Some(leader) = leader else {
         lost.next_at = now + core.election_timer_ms() / 4;
         return;
     };
-    match snapshot_permit.take(group, now, now + SNAPSHOT_START_TIMEOUT_MS) {
+    match snapshot_permit.take(group, now, now + REQUEST_PERMIT_MS) {
         Ok(()) => {
             let at_least = core.first_index().prev();
             transport.want_state(leader.store, StateWanted { group, from: own, to: leader, at_least });
-            lost.next_at = now + SNAPSHOT_START_TIMEOUT_MS;
+            lost.next_at = now + lost.retry_delay_ms(leader);
         }
         Err(position) => lost.next_at = now + position as u64 * PERMIT_RETRY_MS,
     }
@@ -145,9 +151,8 @@ impl Shard {
     /// Handles the start of an incoming snapshot transfer.
     pub(crate) fn snapshot_started(&mut self, now: u64, group: GroupId) {
         let Some(host) = self.groups.get_mut(&group) else { return };
-        if let Some(lost) = &mut host.lost
-            && self.snapshot_permit.take(group, now, now + SNAPSHOT_RECEIVE_TIMEOUT_MS).is_ok()
-        {
+        if let Some(lost) = &mut host.lost {
+            self.snapshot_permit.seize(group, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
             lost.next_at = now + SNAPSHOT_RECEIVE_TIMEOUT_MS;
         }
     }
@@ -156,9 +161,9 @@ impl Shard {
     /// transfer succeeded, the snapshot is activated before that request is due.
     pub(crate) fn snapshot_ended(&mut self, now: u64, group: GroupId) {
         let Some(host) = self.groups.get_mut(&group) else { return };
-        if let Some(lost) = &mut host.lost
-            && self.snapshot_permit.take(group, now, now + SNAPSHOT_START_TIMEOUT_MS).is_ok()
-        {
+        if let Some(lost) = &mut host.lost {
+            // The next group's transfer overlaps the activation of this one's snapshot.
+            self.snapshot_permit.leave(group);
             lost.next_at = lost.next_at.min(now + SNAPSHOT_START_TIMEOUT_MS);
             mark(&mut self.dirty, host);
         }

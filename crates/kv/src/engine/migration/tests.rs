@@ -10,7 +10,12 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 use super::*;
 use crate::{Command, Engine, EngineOptions};
 
-const LIMITS: db::Options = db::Options { cache_bytes: 1 << 20, write_buffer_bytes: 0, open_files_max: 10 };
+const LIMITS: db::Options = db::Options {
+    cache_bytes: 1 << 20,
+    write_buffer_bytes: 0,
+    open_files_max: 10,
+    layout: crate::engine::layout::needed,
+};
 const PUTS: u64 = 40;
 
 /// Writes a fjall database with one batch per put. Returns it, and the keyspace's hash after each put.

@@ -1,0 +1,484 @@
+//! Damaged files of the engine: no wrong data, no effect on other keyspaces, and every kind of repair.
+//!
+//! Each test applies the same commands to a victim and to an undamaged twin, which is both the oracle and the peer.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use pontoon_kv::repair::{LostKeys, ScrubCursor, StoppedEngine};
+use pontoon_kv::{Command, Engine, EngineOptions, KeyspaceMachine};
+use pontoon_node::state_machine::{Committed, MachineError, StateMachine as _};
+use pontoon_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+};
+use pontoon_proto::mvccpb::KeyValue;
+use pontoon_raft_core::types::{EntryId, GroupId, Term};
+use proptest::prelude::{Rng as _, RngExt as _};
+use proptest::test_runner::{RngAlgorithm, TestRng};
+
+const KEYSPACES: usize = 5;
+
+fn rng(seed: u64) -> TestRng {
+    TestRng::from_seed(
+        RngAlgorithm::XorShift,
+        &[(!seed).to_le_bytes(), (seed * 0x9e37_79b9).to_le_bytes()].concat(),
+    )
+}
+
+fn noise(random: &mut TestRng, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    random.fill_bytes(&mut bytes);
+    bytes
+}
+
+fn put(key: &str, value: &[u8]) -> Command {
+    Command::Put(PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_vec().into(),
+        ..PutRequest::default()
+    })
+}
+
+fn delete(key: &str) -> Command {
+    Command::DeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() })
+}
+
+fn group(at: usize) -> GroupId {
+    GroupId(at as u64 + 1)
+}
+
+fn entry(machine: &KeyspaceMachine, command: &Command) -> [Committed; 1] {
+    let (index, command) = (machine.applied().next(), Some(command.encode()));
+    [Committed { index, term: Term(1), id: EntryId::NONE, command, wants_reply: false }]
+}
+
+fn read(machine: &KeyspaceMachine, key: &str, range_end: &str) -> Result<Vec<KeyValue>, String> {
+    let request = RangeRequest {
+        key: key.to_owned().into(),
+        range_end: range_end.to_owned().into(),
+        ..RangeRequest::default()
+    };
+    machine.keyspace().range(&request).map(|found| found.kvs).map_err(|error| error.to_string())
+}
+
+fn read_all(machine: &KeyspaceMachine) -> Result<Vec<KeyValue>, String> {
+    read(machine, "\0", "\0")
+}
+
+fn copy_state(
+    from: &mut KeyspaceMachine,
+    to: &mut KeyspaceMachine,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let (mut snapshot, mut sink) = (from.snapshot()?, to.stage(from.applied())?);
+    while let Some(chunk) = snapshot.read()? {
+        sink.write(chunk)?;
+    }
+    sink.finish()?;
+    Ok(to.activate(from.applied())?)
+}
+
+struct Store {
+    /// `None` for a replica that is closed, has failed or cannot be opened.
+    machines: Vec<Option<KeyspaceMachine>>,
+    engine: Engine,
+}
+
+impl Store {
+    fn open(dir: &Path) -> Self {
+        // Without a cache, every read meets the disk.
+        let engine =
+            Engine::open(dir, &EngineOptions { cache_bytes: 0, ..EngineOptions::default() }).unwrap();
+        Self { machines: (0..KEYSPACES).map(|at| engine.open_keyspace(group(at)).ok()).collect(), engine }
+    }
+
+    fn machine(&mut self, at: usize) -> &mut KeyspaceMachine {
+        self.machines[at].as_mut().expect("the keyspace is open")
+    }
+
+    fn apply(&mut self, at: usize, command: &Command) -> Result<(), MachineError> {
+        let machine = self.machine(at);
+        machine.apply(&entry(machine, command)).map(drop)
+    }
+
+    /// Scrubs all data, and returns the damaged keyspaces.
+    fn scrub(&self) -> BTreeSet<usize> {
+        let (damage, mut cursor) = (self.engine.damage(), ScrubCursor::default());
+        while damage.scrub(&mut cursor, 20_000).unwrap().is_some() {}
+        damage.review(|| (0..KEYSPACES).map(group).collect()).unwrap();
+        (0..KEYSPACES).filter(|at| damage.state(group(*at)).is_some()).collect()
+    }
+
+    fn reopen(&mut self, at: usize) {
+        self.machines[at] = None;
+        self.machines[at] = Some(self.engine.open_keyspace(group(at)).unwrap());
+    }
+}
+
+struct Pair {
+    victim: Store,
+    twin: Store,
+    dirs: [tempfile::TempDir; 2],
+}
+
+impl Pair {
+    fn new() -> Self {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        Self { victim: Store::open(dirs[0].path()), twin: Store::open(dirs[1].path()), dirs }
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.dirs[0].path().to_owned()
+    }
+
+    fn apply(&mut self, at: usize, command: &Command) {
+        self.twin.apply(at, command).unwrap();
+        self.victim.apply(at, command).unwrap();
+    }
+
+    fn compact(&mut self, at: usize) {
+        let revision = self.twin.machine(at).keyspace().revision();
+        self.apply(at, &Command::Compact(CompactionRequest { revision, physical: false }));
+        let keyspace = self.victim.machine(at).keyspace();
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(keyspace.compacted(revision));
+    }
+
+    fn checkpoint(&self) {
+        self.victim.engine.damage().persist().unwrap();
+    }
+
+    /// Writes a random history in several checkpoints. The keyspaces differ in size, and the first stays empty.
+    fn fill(&mut self, random: &mut TestRng) {
+        for _ in 0..3 {
+            for at in 1..KEYSPACES {
+                for _ in 0..[0, 2, 10, 40, 90][at] {
+                    let key = format!("{:060}", random.random_range(0..150));
+                    let len = [10, 300, 3_000][random.random_range(0..3)];
+                    let command = match random.random_range(0..20) {
+                        0 => Command::LeaseGrant(LeaseGrantRequest {
+                            id: random.random_range(1..1000),
+                            ttl: 600,
+                        }),
+                        1..4 => delete(&key),
+                        _ => put(&key, &noise(random, len)),
+                    };
+                    self.apply(at, &command);
+                }
+                if random.random_bool(0.3) {
+                    self.compact(at);
+                }
+            }
+            self.checkpoint();
+        }
+    }
+
+    /// Closes the victim, runs `meanwhile` on its directory, and opens it again.
+    fn restart(self, meanwhile: impl FnOnce(&Path)) -> Self {
+        let Self { victim, twin, dirs } = self;
+        drop(victim);
+        meanwhile(dirs[0].path());
+        Self { victim: Store::open(dirs[0].path()), twin, dirs }
+    }
+
+    fn assert_equal(&mut self, at: usize) {
+        let (victim, twin) = (self.victim.machine(at), self.twin.machine(at));
+        assert!(read_all(victim).unwrap() == read_all(twin).unwrap(), "keyspace {at}");
+        assert_eq!(victim.keyspace().hash().unwrap(), twin.keyspace().hash().unwrap(), "keyspace {at}");
+    }
+}
+
+fn segments(dir: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<_> =
+        fs::read_dir(dir.join("segments")).unwrap().map(|entry| entry.unwrap().path()).collect();
+    files.sort();
+    files
+}
+
+fn flip(file: &Path, at: u64, bit: u8) {
+    let (file, mut byte) = (fs::File::options().read(true).write(true).open(file).unwrap(), [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ (1 << bit)], at).unwrap();
+}
+
+fn positions(file: &[u8], bytes: &[u8]) -> Vec<usize> {
+    (0..file.len()).filter(|at| file[*at] == bytes[0] && file[*at..].starts_with(bytes)).collect()
+}
+
+/// Flips a bit in every copy of `bytes` in the segments.
+fn flip_in(dir: &Path, bytes: &[u8]) {
+    let mut copies = 0;
+    for file in segments(dir) {
+        for at in positions(&fs::read(&file).unwrap_or_default(), bytes) {
+            flip(&file, at as u64, 0);
+            copies += 1;
+        }
+    }
+    assert!(copies > 0, "the bytes are not on disk");
+}
+
+/// Damages some segments. Returns their former contents.
+fn damage_at_random(dir: &Path, random: &mut TestRng) -> Vec<(PathBuf, Vec<u8>)> {
+    let before: Vec<_> =
+        segments(dir).into_iter().filter_map(|file| Some((file.clone(), fs::read(file).ok()?))).collect();
+    for _ in 0..random.random_range(1..4) {
+        let file = &before[random.random_range(0..before.len())].0;
+        let Some(len) = fs::metadata(file).ok().map(|metadata| metadata.len()).filter(|len| *len > 0) else {
+            continue;
+        };
+        // The small tables and the branches are at the end of a file.
+        let from = if random.random_bool(0.5) { len.saturating_sub(6_000) } else { 0 };
+        match random.random_range(0..10) {
+            0 => fs::remove_file(file).unwrap(),
+            1 => fs::File::options()
+                .write(true)
+                .open(file)
+                .unwrap()
+                .set_len(random.random_range(from..len))
+                .unwrap(),
+            _ => flip(file, random.random_range(from..len), random.random_range(0..8)),
+        }
+    }
+    before
+}
+
+fn seeds() -> std::ops::Range<u64> {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = number("PONTOON_FIRST_SEED", 0);
+    first..first + number("PONTOON_SEEDS", 24)
+}
+
+/// Reads and writes all keyspaces, the writes in one shared batch. Returns the keyspaces that failed.
+fn exercise(pair: &mut Pair, random: &mut TestRng) -> BTreeSet<usize> {
+    let mut failed = BTreeSet::new();
+    let command = put(&format!("{:060}", random.random_range(0..150)), b"after the damage");
+    for at in 0..KEYSPACES {
+        match pair.victim.machines[at].as_ref().map(read_all) {
+            Some(Ok(found)) => {
+                assert!(found == read_all(pair.twin.machine(at)).unwrap(), "wrong data in keyspace {at}")
+            }
+            _ => _ = failed.insert(at),
+        }
+        pair.twin.apply(at, &command).unwrap();
+        pair.victim.machines[at].take_if(|machine| machine.prepare(&entry(machine, &command)).is_err());
+    }
+    for at in 0..KEYSPACES {
+        pair.victim.machines[at].take_if(|machine| machine.publish().is_err());
+        failed.extend(pair.victim.machines[at].is_none().then_some(at));
+    }
+    failed
+}
+
+#[test]
+fn random_damage_fails_only_damaged_keyspaces_and_is_repaired() {
+    let (mut repaired, mut spared) = (0, 0);
+    for seed in seeds() {
+        eprintln!("PONTOON_FIRST_SEED={seed} PONTOON_SEEDS=1");
+        let (mut pair, random) = (Pair::new(), &mut rng(seed));
+        pair.fill(random);
+        if random.random_bool(0.5) {
+            pair = pair.restart(|dir| drop(damage_at_random(dir, random)));
+        } else {
+            damage_at_random(&pair.dir(), random);
+        }
+        let failed = exercise(&mut pair, random);
+        let restarts = random.random_bool(0.3);
+        if restarts {
+            pair = pair.restart(|_| ());
+        }
+        let damaged = pair.victim.scrub();
+        // Until all of several adjacent damaged pages are isolated, the engine can suspect a neighbour too.
+        for at in failed.difference(&damaged) {
+            assert!(
+                restarts || pair.victim.engine.damage().found() > 1,
+                "the undamaged keyspace {at} has failed"
+            );
+            pair.victim.reopen(*at);
+            copy_state(pair.twin.machine(*at), pair.victim.machine(*at)).unwrap();
+        }
+        assert!(exercise(&mut pair, random).is_subset(&damaged), "an undamaged keyspace has failed");
+        let damage = pair.victim.engine.damage();
+        for &at in &damaged {
+            if !damage.mend_keyspace(group(at)).unwrap() {
+                pair.victim.machines[at] = None;
+                damage.set_aside(group(at)).unwrap();
+            }
+            pair.victim.reopen(at);
+            if pair.victim.machine(at).applied() < pair.twin.machine(at).applied() {
+                copy_state(pair.twin.machine(at), pair.victim.machine(at)).unwrap();
+            }
+            assert!(damage.finish(group(at)).unwrap());
+        }
+        damage.finish_all().unwrap();
+        drop(damage);
+        (repaired, spared) = (
+            repaired + damaged.len(),
+            spared + if damaged.is_empty() { 0 } else { KEYSPACES - damaged.len() },
+        );
+        // The deletion of the old states ends the holes, and resumes after a restart.
+        pair = pair.restart(|_| ());
+        while pair.victim.scrub().len() + usize::from(pair.victim.engine.is_suspect()) > 0 {
+            std::thread::yield_now();
+        }
+        (0..KEYSPACES).for_each(|at| pair.assert_equal(at));
+        pair.restart(|dir| {
+            assert!(StoppedEngine::open(dir).unwrap().damaged_files().is_empty());
+            assert_eq!(fs::read(dir.join("MANIFEST")).unwrap()[4], 1, "earlier releases can read it again");
+        });
+    }
+    assert!(seeds().count() < 10 || (repaired > 0 && spared > 0), "{repaired} repaired, {spared} spared");
+}
+
+/// A volume that returns wrong data for a while must not cost the only copy anything.
+#[test]
+fn damage_that_goes_away_loses_nothing() {
+    for seed in seeds() {
+        eprintln!("PONTOON_FIRST_SEED={seed} PONTOON_SEEDS=1");
+        let (mut pair, random) = (Pair::new(), &mut rng(seed));
+        pair.fill(random);
+        let mut before = Vec::new();
+        pair = pair.restart(|dir| before = damage_at_random(dir, random));
+        let damaged = pair.victim.scrub();
+        for at in (0..KEYSPACES).filter(|at| !damaged.contains(at)) {
+            pair.victim.reopen(at);
+            pair.apply(at, &put("meanwhile", b"1"));
+        }
+        pair.checkpoint();
+        let needed = |file: &Path| file.exists() || !damaged.is_empty();
+        before
+            .iter()
+            .filter(|(file, _)| needed(file))
+            .for_each(|(file, bytes)| fs::write(file, bytes).unwrap());
+        assert_eq!(pair.victim.scrub(), BTreeSet::new());
+        for at in 0..KEYSPACES {
+            pair.victim.reopen(at);
+            pair.assert_equal(at);
+        }
+    }
+}
+
+/// Compactions leave the key ranges of a keyspace's first and last page overlapping those of its neighbours.
+#[test]
+fn a_damaged_value_concerns_only_its_keyspace() {
+    for (at, last) in [(1, false), (2, true), (4, true)] {
+        let (mut pair, random) = (Pair::new(), &mut rng(7));
+        let values: Vec<_> = (0..2 * KEYSPACES).map(|_| noise(random, 20_000)).collect();
+        for at in 1..KEYSPACES {
+            (0..3).for_each(|_| pair.apply(at, &put("first", &noise(random, 20_000))));
+            pair.apply(at, &put("first", &values[2 * at]));
+            pair.apply(at, &put("last", &values[2 * at + 1]));
+            pair.compact(at);
+        }
+        pair.checkpoint();
+        flip_in(&pair.dir(), &values[2 * at + usize::from(last)][..32]);
+        assert_eq!(exercise(&mut pair, random), BTreeSet::from([at]));
+        assert_eq!(pair.victim.scrub(), BTreeSet::from([at]));
+        let (lost, readable) = if last { ("last", "first") } else { ("first", "last") };
+        assert!(read(pair.victim.machine(at), lost, "").unwrap_err().contains(".seg is damaged"));
+        assert_eq!(read(pair.victim.machine(at), readable, "").unwrap().len(), 1);
+        let mut new = pair.victim.engine.open_keyspace(GroupId(99)).unwrap();
+        new.apply(&entry(&new, &put("k", b"v"))).unwrap();
+    }
+}
+
+/// Returns a pair whose keyspace 1 has lost the value of `lost`, an overwrite of `overwritten`, and the deletion of
+/// `deleted`.
+fn with_a_lost_page() -> Pair {
+    let (mut pair, random) = (Pair::new(), &mut rng(1));
+    // The last value fills its page, so that the later writes get another one.
+    for (key, len) in [("deleted", 200), ("overwritten", 200), ("kept", 17_000)] {
+        pair.apply(1, &put(key, &noise(random, len)));
+    }
+    pair.checkpoint();
+    let marker = noise(random, 500);
+    for command in [delete("deleted"), put("lost", &marker), put("overwritten", b"new")] {
+        pair.apply(1, &command);
+    }
+    pair.restart(|dir| flip_in(dir, &marker[..32]))
+}
+
+#[test]
+fn deleting_the_lost_keys_and_compacting_repairs_the_only_copy() {
+    let mut pair = with_a_lost_page();
+    assert_eq!(pair.victim.scrub(), BTreeSet::from([1]));
+    let damage = pair.victim.engine.damage();
+    for command in [delete("lost"), put("overwritten", b"newer")] {
+        pair.compact(1);
+        assert!(!damage.mend_keyspace(group(1)).unwrap(), "a key still needs the page");
+        pair.apply(1, &command);
+    }
+    assert!(!damage.mend_keyspace(group(1)).unwrap(), "a past revision still needs the page");
+    pair.compact(1);
+    assert!(damage.mend_keyspace(group(1)).unwrap());
+    assert_eq!(pair.victim.scrub(), BTreeSet::new());
+    pair.assert_equal(1);
+    // A snapshot must not bring back the key whose deletion was lost.
+    let mut copy = pair.twin.engine.open_keyspace(GroupId(99)).unwrap();
+    copy_state(pair.victim.machine(1), &mut copy).unwrap();
+    let keys: Vec<_> = read_all(&copy).unwrap().into_iter().map(|kv| kv.key).collect();
+    assert_eq!(keys, ["kept", "overwritten"]);
+}
+
+#[test]
+fn a_state_that_is_set_aside_survives_a_restart_and_can_be_taken_back() {
+    let mut pair = with_a_lost_page();
+    pair.victim.scrub();
+    pair.victim.machines[1] = None;
+    pair.victim.engine.damage().set_aside(group(1)).unwrap();
+    pair = pair.restart(|_| ());
+    let damage = pair.victim.engine.damage();
+    assert_eq!(pair.victim.machine(1).applied().0, 0);
+    assert!(!damage.finish(group(1)).unwrap(), "there is no replacement yet");
+    pair.victim.machines[1] = None;
+    damage.take_back(group(1)).unwrap();
+    pair.victim.reopen(1);
+    assert_eq!(read(pair.victim.machine(1), "kept", ""), read(pair.twin.machine(1), "kept", ""));
+    assert!(read(pair.victim.machine(1), "lost", "").is_err());
+}
+
+#[test]
+fn a_damaged_list_of_keys_is_rebuilt_from_the_history() {
+    let mut pair = Pair::new();
+    (0..200).for_each(|n| pair.apply(2, &put(&format!("key-{n:03}"), b"v")));
+    pair.apply(2, &delete("key-101"));
+    // Only the table of current keys has the slot's prefix directly before a key.
+    pair = pair.restart(|dir| flip_in(dir, b"\x01\x03key-100"));
+    assert!(pair.victim.scrub().contains(&2));
+    assert!(pair.victim.engine.damage().mend_keyspace(group(2)).unwrap());
+    pair.assert_equal(2);
+}
+
+#[test]
+fn salvage_exports_the_readable_keys_and_lists_the_lost_ones() {
+    let Pair { victim, twin, dirs } = with_a_lost_page();
+    assert!(StoppedEngine::open(dirs[0].path()).is_err_and(|error| !error.is_damage()), "it is in use");
+    drop((victim, twin));
+    let stopped = StoppedEngine::open(dirs[0].path()).unwrap();
+    let states = stopped.states().unwrap();
+    let damaged: Vec<_> = states.iter().filter(|state| !state.damaged_files.is_empty()).collect();
+    assert_eq!(damaged.iter().map(|state| state.group).collect::<Vec<_>>(), [Some(group(1))]);
+    let mut file = Vec::new();
+    let salvaged = stopped.export_keyspace(damaged[0], &mut file).unwrap();
+    let lost = LostKeys { first: b"lost".to_vec(), last: Some(b"overwritten".to_vec()), count: Some(2) };
+    assert_eq!(salvaged.lost_keys, [lost]);
+    let has = |key: &str| !positions(&file, key.as_bytes()).is_empty();
+    assert_eq!(["kept", "deleted", "overwritten"].map(has), [true, false, false]);
+}
+
+/// `tests/golden/manifest-2` is the directory of [`with_a_lost_page`] after a scrub. `PONTOON_WRITE_GOLDEN` names a directory
+/// to write it to.
+#[test]
+fn a_directory_with_a_hole_opens_and_never_takes_a_lost_key_for_absent() {
+    if let Some(to) = std::env::var_os("PONTOON_WRITE_GOLDEN") {
+        let pair = with_a_lost_page();
+        pair.victim.scrub();
+        pair.restart(|dir| crate::golden::copy(dir, Path::new(&to)));
+    }
+    let dir = tempfile::tempdir().unwrap();
+    crate::golden::copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/manifest-2"), dir.path());
+    assert_eq!(fs::read(dir.path().join("MANIFEST")).unwrap()[4], 2);
+    let mut store = Store::open(dir.path());
+    assert_eq!(read(store.machine(1), "kept", "").unwrap()[0].value.len(), 17_000);
+    assert!(read(store.machine(1), "lost", "").unwrap_err().contains("is damaged"));
+    assert_eq!(store.scrub(), BTreeSet::from([1]));
+}
