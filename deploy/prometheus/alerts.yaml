@@ -32,6 +32,17 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} restarted itself after a fatal error; `pontoon status` says why. It retries until the cause is fixed."
+      - alert: PontoonDataDamaged
+        expr: pontoon_groups_damaged > 0
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has not been able to repair {{ $value }} damaged keyspaces; `pontoon status` names them."
+      - alert: PontoonDamageFound
+        expr: increase(pontoon_damage_found_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data. It repairs that from the other stores; check its disk."
       - alert: PontoonReplicasDiffer
         expr: pontoon_replicas_differ > 0
         for: 5m

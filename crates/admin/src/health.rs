@@ -169,6 +169,7 @@ impl AdminService {
             volumes: volumes(&self.health.data_dir),
             disk: Some(self.disk()),
             size: Some(self.size()),
+            damage: Some(self.damage()),
             certificates: certificates(&self.health.tls),
             usages: self.usages(),
             latencies: lately.latencies(),
@@ -202,6 +203,16 @@ impl AdminService {
     fn size(&self) -> api::StateSize {
         let DiskUsage { logical_bytes, physical_bytes, reclaimable_bytes, .. } = self.engine.disk_usage();
         api::StateSize { logical_bytes, physical_bytes, reclaimable_bytes }
+    }
+
+    fn damage(&self) -> api::DamageHealth {
+        let damage = self.engine.damage();
+        let scrub = damage.last_scrub().map(|pass| api::ScrubPass {
+            ended_ms_ago: millis(pass.ended.elapsed()),
+            took_ms: millis(pass.took),
+            bytes: pass.bytes,
+        });
+        api::DamageHealth { found: damage.found(), files: Vec::new(), scrub }
     }
 
     fn disk(&self) -> api::DiskHealth {
@@ -242,6 +253,7 @@ impl AdminService {
     fn unwell(&self, registry: &Registry) -> (Vec<api::ReplicaHealth>, u64) {
         let mut unwell: BTreeSet<_> = self.node.stopped_replicas().borrow().clone();
         unwell.extend(self.node.lost_states());
+        unwell.extend(self.engine.damage().states().into_keys());
         unwell.extend(self.node.diverged_groups().into_keys());
         for keyspace in self.engine.keyspaces() {
             if !keyspace.alarms().is_empty() || keyspace.unfinished_restore().is_some() {
@@ -280,6 +292,7 @@ impl AdminService {
             waits_for_room: node.is_throttled(group),
             failure,
             without_state: node.lost_states().contains(&group),
+            damage: self.engine.damage().state(group).map(|state| state.what).unwrap_or_default(),
             ..Default::default()
         };
         if let Some(keyspace) = self.directory.keyspace(group) {
@@ -307,9 +320,12 @@ impl AdminService {
     /// runs it); `None` if the replica is not on this store.
     async fn whole_replica(&self, group: GroupId) -> Option<api::ReplicaHealth> {
         self.awake(group).await;
-        let status = self.node.group_status(group).await?;
-        let core = &status.core;
         let mut replica = self.replica(group);
+        // A replica whose state is too damaged to open has no Raft status.
+        let Some(status) = self.node.group_status(group).await else {
+            return Some(replica).filter(|replica| !replica.damage.is_empty());
+        };
+        let core = &status.core;
         replica.status = self.member_status(group, core).into();
         replica.term = core.term.0;
         replica.leader = core.leader.map(|leader| leader.store.0);

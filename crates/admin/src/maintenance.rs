@@ -53,7 +53,10 @@ fn unreliable_stores(health: &api::HealthResponse) -> BTreeMap<u64, &'static str
         }
     }
     for replica in health.unwell.iter().flat_map(|group| &group.replicas) {
-        if replica.without_state || replica.status() == api::MemberStatus::Failed {
+        if replica.without_state
+            || !replica.damage.is_empty()
+            || replica.status() == api::MemberStatus::Failed
+        {
             unfit.insert(replica.store, "has a replica that is being repaired");
         }
     }

@@ -249,6 +249,10 @@ enum Tool {
     Inspect(offline::inspect::InspectArgs),
     /// Verify Raft's invariants on the logs of stopped stores
     CheckCluster(offline::check_cluster::CheckArgs),
+    /// Check all data of a stopped store for damage, and list the lost keys
+    Verify(offline::salvage::VerifyArgs),
+    /// Export all that is readable from a stopped store, and list the lost keys
+    Salvage(offline::salvage::SalvageArgs),
     /// Recover from the permanent loss of a quorum
     #[command(subcommand)]
     Recover(recover::RecoverCommand),
@@ -521,6 +525,8 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::JoinCluster(args) => setup::data_dir::join(args, global),
         Tool::Inspect(args) => offline::inspect::run(&args, global),
         Tool::CheckCluster(args) => offline::check_cluster::run(&args, global),
+        Tool::Verify(args) => offline::salvage::verify(&args, global),
+        Tool::Salvage(args) => offline::salvage::salvage(&args, global),
         Tool::Recover(command) => recover::run(command, global),
         Tool::Status(args) => answering(status::run(args, global)),
         Tool::Explain(args) => answering(status::explain::run(args, global)),

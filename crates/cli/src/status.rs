@@ -10,7 +10,8 @@ use clap::Args;
 use pontoon_cluster::diagnosis::{Problem, Severity, is_healthy, problems};
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
-    ClusterStatus, GroupKind, GroupStatus, GroupSummary, StateSize, StatusRequest, StoreState, StoreSummary,
+    ClusterStatus, GroupKind, GroupStatus, GroupSummary, ScrubPass, StateSize, StatusRequest, StoreState,
+    StoreSummary,
 };
 use serde::Serialize;
 
@@ -79,6 +80,16 @@ pub(crate) struct StoreRow {
     /// The size of the store's data; present only for stores that responded.
     #[serde(flatten)]
     size: Option<Size>,
+    /// The last complete pass of the store's scrub; present only if the store responded and has completed one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scrub: Option<Scrub>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+struct Scrub {
+    ended_ms_ago: u64,
+    took_ms: u64,
+    bytes: u64,
 }
 
 /// The size of the state of a keyspace or a store.
@@ -119,6 +130,7 @@ impl From<StoreSummary> for StoreRow {
             zone: store.zone,
             draining: store.draining,
             size: None,
+            scrub: None,
         }
     }
 }
@@ -233,6 +245,9 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         for store in &mut document.stores {
             let report = health.reports.iter().find(|report| Hex(report.store) == store.store);
             store.size = report.and_then(|report| report.size).map(Size::from);
+            let pass = report.and_then(|report| report.damage.as_ref()?.scrub);
+            store.scrub =
+                pass.map(|ScrubPass { ended_ms_ago, took_ms, bytes }| Scrub { ended_ms_ago, took_ms, bytes });
         }
         global.output.print(&document, |document| match args.wanted.is_some() {
             true => groups::table_of(document),

@@ -11,6 +11,7 @@
 //! | `diagnosis/stores.rs` | disks, certificates, clocks, versions, limits |
 //! | `diagnosis/security.rs` | open ports, and admin tokens that expire |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
+//! | `diagnosis/damage.rs` | damaged states and files |
 //! | `diagnosis/explain.rs` | why one keyspace takes no writes, or is slow |
 
 use pontoon_proto::v1::HealthResponse;
@@ -18,6 +19,7 @@ use serde::Serialize;
 
 use self::facts::Facts;
 
+mod damage;
 mod explain;
 mod facts;
 mod groups;

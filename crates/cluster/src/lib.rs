@@ -12,7 +12,7 @@
 //! | `supervision/` | fatal-error detection, self-restart and graceful shutdown |
 //! | `net/` | addresses, host names, peer liveness and calls between stores |
 //! | `membership/` | joins, membership changes and leader balancing |
-//! | `replicas/` | opens, reopens, compares and destroys this store's replicas |
+//! | `replicas/` | opens, reopens, compares, repairs and destroys this store's replicas |
 //! | `placement/` | zones, drains, lost stores and their replacement |
 //! | `diagnosis/` | derives problems from health reports |
 //! | `recovery/` | recovery from quorum loss, on the directories of stopped stores |
@@ -60,6 +60,8 @@ pub use replicas::directory::KeyspaceDirectory;
 pub use replicas::dormant;
 pub use replicas::reconcile::{Followed, Reconciler};
 pub use replicas::reopen_backoff::ReopenBackoff;
+#[doc(hidden)]
+pub use replicas::repair::Repairer;
 pub use startup::retry::{StartupRetry, is_transient_bind_error};
 pub use startup::{data_dir, identity, privacy, states};
 pub use supervision::{fatal_errors, restart, shutdown};

@@ -8,6 +8,7 @@
 //! | `replicas/dormant.rs` | loads idle keyspaces lazily |
 //! | `replicas/reopen_backoff.rs` | delays the reopening of replicas that keep failing |
 //! | `replicas/compare.rs` | detects diverged replicas by comparing state hashes |
+//! | `replicas/repair.rs`, `replicas/swap.rs` | scrubs the store's data, and repairs damaged states |
 
 pub(crate) mod compare;
 pub(crate) mod directory;
@@ -15,3 +16,5 @@ pub mod dormant;
 pub(crate) mod opening;
 pub(crate) mod reconcile;
 pub(crate) mod reopen_backoff;
+pub(crate) mod repair;
+mod swap;

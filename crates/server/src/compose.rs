@@ -18,7 +18,8 @@ use pontoon_cluster::placement::{Downtime, SiteReporter};
 use pontoon_cluster::restart;
 use pontoon_cluster::{
     AddressBook, Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus,
-    Reconciler, ReopenBackoff, ReplicasService, Schemes, alternate_addresses, random_u64, shutdown, states,
+    Reconciler, ReopenBackoff, Repairer, ReplicasService, Schemes, alternate_addresses, random_u64, shutdown,
+    states,
 };
 use pontoon_console::{Console, ListenerExposure, Options, Parts, ReportService};
 use pontoon_gateway::files::Files;
@@ -463,6 +464,16 @@ impl Store {
         }
         progress.send_replace(StartupStage::Serving);
         let members = Members { node: node.clone(), registry: registry.clone() };
+        let repairer = Repairer {
+            node: node.clone(),
+            engine: engine.clone(),
+            registry: registry.clone(),
+            directory: Arc::clone(&reconciler.directory),
+            cluster: self.header.cluster,
+            links: self.links.clone(),
+            scrub_interval: self.config.placement.scrub_interval.0,
+        };
+        self.background(repairer.run());
         let comparer = Comparer {
             node: node.clone(),
             engine: engine.clone(),

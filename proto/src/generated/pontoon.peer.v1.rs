@@ -1482,6 +1482,24 @@ pub struct ReplaceRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplaceReply {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IntactStatesRequest {
+    /// The cluster id.
+    #[prost(fixed64, tag = "1")]
+    pub cluster: u64,
+    /// The groups whose states the caller needs.
+    #[prost(uint64, repeated, tag = "2")]
+    pub groups: ::prost::alloc::vec::Vec<u64>,
+    /// For each group, the index up to which the caller has compacted its log.
+    #[prost(uint64, repeated, tag = "3")]
+    pub compacted_indexes: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IntactStatesReply {
+    /// The groups of the request whose states are intact on the receiver, and whose logs reach that index there.
+    #[prost(uint64, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PositionsRequest {
     /// The cluster id.
     #[prost(fixed64, tag = "1")]
@@ -1646,6 +1664,16 @@ pub mod replicas_client {
         ) -> std::result::Result<tonic::Response<super::ReplaceReply>, tonic::Status> {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.peer.v1.Replicas/Replace").await
         }
+        /// Asks which states a store holds intact. The caller replaces a damaged state only if a peer could supply it.
+        pub async fn intact_states(
+            &mut self,
+            request: impl tonic::IntoRequest<super::IntactStatesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IntactStatesReply>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.peer.v1.Replicas/IntactStates").await
+        }
     }
 }
 /// Generated server implementations.
@@ -1672,6 +1700,14 @@ pub mod replicas_server {
             &self,
             request: tonic::Request<super::ReplaceRequest>,
         ) -> std::result::Result<tonic::Response<super::ReplaceReply>, tonic::Status>;
+        /// Asks which states a store holds intact. The caller replaces a damaged state only if a peer could supply it.
+        async fn intact_states(
+            &self,
+            request: tonic::Request<super::IntactStatesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IntactStatesReply>,
+            tonic::Status,
+        >;
     }
     /// Served on the peer listener. Stores without this service are not compared.
     #[derive(Debug)]
@@ -1772,6 +1808,18 @@ pub mod replicas_server {
                     let inner = self.inner.clone();
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as Replicas>::replace(&inner, request).await
+                    })
+                }
+                "/pontoon.peer.v1.Replicas/IntactStates" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Replicas>::intact_states(&inner, request).await
                     })
                 }
                 _ => {

@@ -1689,6 +1689,32 @@ pub struct StoreHealth {
     /// The size of the state of all its groups; absent from stores of earlier releases.
     #[prost(message, optional, tag = "28")]
     pub size: ::core::option::Option<StateSize>,
+    /// Absent from stores of earlier releases.
+    #[prost(message, optional, tag = "29")]
+    pub damage: ::core::option::Option<DamageHealth>,
+}
+/// The damage that a store has found in its files, and its scrub.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DamageHealth {
+    /// The damaged pages, records and files that it has found since it started, repaired or not.
+    #[prost(uint64, tag = "1")]
+    pub found: u64,
+    /// The unrepaired damage in its Raft log and its registry. ReplicaHealth.damage has that of the groups' states.
+    #[prost(string, repeated, tag = "2")]
+    pub files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The last complete pass of its scrub; absent before the first one since it started.
+    #[prost(message, optional, tag = "3")]
+    pub scrub: ::core::option::Option<ScrubPass>,
+}
+/// A complete pass of the scrub, which reads all live data of a store.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubPass {
+    #[prost(uint64, tag = "1")]
+    pub ended_ms_ago: u64,
+    #[prost(uint64, tag = "2")]
+    pub took_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FollowingBackup {
@@ -1893,6 +1919,9 @@ pub struct ReplicaHealth {
     /// Whether a client, and not the stores, raised the CORRUPT alarm.
     #[prost(bool, tag = "19")]
     pub corrupt_by_client: bool,
+    /// The damaged files of its state, until it is repaired.
+    #[prost(string, tag = "20")]
+    pub damage: ::prost::alloc::string::String,
 }
 /// A member of a group as its leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -15,6 +15,7 @@ use pontoon_storage::check::{Findings, Violation, check};
 use pontoon_storage::records::StoreRecords;
 use serde::Serialize;
 
+use super::damage::{Finding, findings};
 use crate::Global;
 use crate::output::{Hex, or_dash, report_error, table};
 
@@ -54,6 +55,15 @@ struct Document {
     events: u64,
     entries: u64,
     violations: Vec<ViolationDocument>,
+    damage: Vec<DamageDocument>,
+}
+
+/// A damaged state in the key-value engine of the store `name`.
+#[derive(Serialize)]
+struct DamageDocument {
+    name: String,
+    #[serde(flatten)]
+    finding: Finding,
 }
 
 /// Reads the directories and reports any violations.
@@ -63,8 +73,11 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
     let mut names = BTreeMap::new();
     let mut stores = Vec::new();
     let mut records = Vec::new();
+    let mut damage = Vec::new();
     for store in stopped {
         names.extend(store.group_names());
+        let found = findings(&store.dir, &names)?;
+        damage.extend(found.into_iter().map(|finding| DamageDocument { name: store.name(), finding }));
         stores.push(StoreDocument {
             store: store.records.header.as_ref().map(|header| Hex(header.store.0)),
             name: store.name(),
@@ -100,10 +113,16 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
         });
     }
     let found = lines.len();
-    let document = Document { stores, groups, events, entries, violations: lines };
+    let document = Document { stores, groups, events, entries, violations: lines, damage };
     global.output.print(&document, text)?;
+    for DamageDocument { name, finding } in &document.damage {
+        report_error(&format!(
+            "{name} has damaged data: {}; `pontoon verify` lists the lost keys",
+            finding.line()
+        ));
+    }
     if found == 0 {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(ExitCode::from(u8::from(!document.damage.is_empty())));
     }
     report_error(&format!(
         "{found} violations of Raft's guarantees; keep the \

@@ -13,8 +13,9 @@ use pontoon_node::meta::{META_GROUP, StoreRecord, StoreState};
 use pontoon_raft_core::types::ReplicaId;
 use serde::Serialize;
 
+use super::damage::{Finding, findings};
 use crate::Global;
-use crate::output::{Hex, or_dash, table};
+use crate::output::{Hex, or_dash, report_error, table};
 
 /// Arguments of `inspect`.
 #[derive(Args, Debug)]
@@ -63,6 +64,8 @@ struct Document {
     groups: Vec<GroupDocument>,
     /// The groups whose replicas on this store were destroyed.
     destroyed: Vec<u64>,
+    /// The damaged states in the key-value engine.
+    damage: Vec<Finding>,
 }
 
 fn replica_store(replica: ReplicaId) -> Hex {
@@ -70,7 +73,7 @@ fn replica_store(replica: ReplicaId) -> Hex {
 }
 
 impl Document {
-    fn new(stopped: Stopped, joins: Option<JoinNote>) -> Self {
+    fn new(stopped: Stopped, joins: Option<JoinNote>, damage: Vec<Finding>) -> Self {
         let names = stopped.group_names();
         let state = state(&stopped, joins.is_some());
         let Stopped { dir, records, .. } = stopped;
@@ -124,6 +127,7 @@ impl Document {
             doubt: records.doubt,
             groups,
             destroyed,
+            damage,
         }
     }
 }
@@ -157,8 +161,14 @@ pub(crate) fn run(args: &InspectArgs, global: &Global) -> anyhow::Result<ExitCod
         return Err(UsageError::new(one_line(&refused.into())).into());
     }
     let joins = JoinNote::load(&stopped.dir)?;
-    global.output.print(&Document::new(stopped, joins), text)?;
-    Ok(ExitCode::SUCCESS)
+    let damage = findings(&stopped.dir, &stopped.group_names())?;
+    let document = Document::new(stopped, joins, damage);
+    global.output.print(&document, text)?;
+    if document.damage.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    report_error("the directory has damaged data; `pontoon verify` lists the lost keys");
+    Ok(ExitCode::from(1))
 }
 
 fn text(document: &Document) -> String {
@@ -186,6 +196,7 @@ fn text(document: &Document) -> String {
         let ids: Vec<_> = document.destroyed.iter().map(u64::to_string).collect();
         lines.push(format!("destroyed   {}", ids.join(", ")));
     }
+    lines.extend(document.damage.iter().map(|finding| format!("damaged     {}", finding.line())));
     lines.push(String::new());
     let rows = document.groups.iter().map(|group| {
         vec![

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use pontoon_cluster::diagnosis::{Problem, Severity};
 use pontoon_proto::v1::{GroupRate, HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
@@ -220,6 +221,20 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
             "\n{}",
             paint.wrapped("", &format!("largest store {name}: {}", Size::from(size)), 2)
         );
+    }
+    // The store whose last complete scrub is oldest, or that has none yet.
+    let scrubs =
+        health.reports.iter().filter_map(|report| Some((&report.name, report.damage.as_ref()?.scrub)));
+    if let Some((name, pass)) = scrubs.max_by_key(|(_, pass)| pass.map_or(u64::MAX, |pass| pass.ended_ms_ago))
+    {
+        let line = match pass {
+            Some(pass) => {
+                let ago = humantime::format_duration(Duration::from_secs(pass.ended_ms_ago / 1000));
+                format!("scrub: every store has completed a pass within the last {ago}")
+            }
+            None => format!("scrub: {name} has not completed a pass since it started"),
+        };
+        let _ = write!(text, "\n{}", paint.wrapped("", &line, 2));
     }
     if let Some(backup) = super::backup::BackupStatus::new(health) {
         let _ = write!(text, "\n{}", paint.wrapped("", &backup.to_string(), 2));

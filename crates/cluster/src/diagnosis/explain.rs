@@ -73,8 +73,11 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
 }
 
 fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 15] = [
+    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 17] = [
         no_majority,
+        |facts, group| {
+            super::damage::of_group(facts, group).filter(|problem| problem.severity == Severity::Down)
+        },
         not_open,
         groups::broken_everywhere,
         no_disks,
@@ -89,6 +92,7 @@ fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         unapplied,
         slow_disks,
         queued,
+        super::damage::of_group,
     ];
     checks.into_iter().find_map(|look| look(facts, group))
 }

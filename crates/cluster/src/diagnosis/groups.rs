@@ -4,7 +4,7 @@ use pontoon_proto::v1::{GroupHealth, MemberStatus, ReplicaHealth};
 
 use super::facts::{Facts, counted, size};
 use super::quorum::{some_of, titled};
-use super::{Problem, Severity};
+use super::{Problem, Severity, damage};
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let groups = &facts.health.unwell;
@@ -17,6 +17,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     add(of(full), "keyspaces are full, and reject puts");
     add(of(alarmed), "keyspaces reject puts, because a client has raised an alarm");
     add(of(differs), "groups have replicas that differ");
+    add(of(damage::of_group), "groups have damaged data");
     add(of(failed), "groups have replicas that do not work");
     add(of(restored), "keyspaces are being restored, and serve no requests yet");
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_proto::v1::{CertificateHealth, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage};
 
 use super::facts::{Facts, counted, entries, listed, size, time};
-use super::{Problem, Severity, security};
+use super::{Problem, Severity, damage, security};
 use crate::placement::nearly_full_below;
 
 /// A sync that takes this long counts as hanging, and causes leadership transfers.
@@ -39,6 +39,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let severity = |all| if all { Severity::Down } else { Severity::Risk };
     for report in reports {
         disk(report, severity(all_full), severity(all_hang), problems);
+        problems.extend(damage::of_store(facts, report));
         problems.extend(report.certificates.iter().filter_map(|c| certificate(report, c)));
         problems.extend(report.usages.iter().filter_map(|usage| limit(report, usage)));
         problems.extend(report.backups.iter().filter_map(|backup| behind(report, backup)));

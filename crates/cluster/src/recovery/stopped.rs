@@ -53,14 +53,20 @@ impl Stopped {
     /// The name and the kind of each group in the registry.
     #[must_use]
     pub fn group_names(&self) -> BTreeMap<GroupId, (String, &'static str)> {
+        Self::names_in(&self.registry)
+    }
+
+    /// Like [`group_names`](Self::group_names), for a store whose log cannot be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn names_in(registry: &Registry) -> BTreeMap<GroupId, (String, &'static str)> {
         let kind = |kind: i32| match GroupKind::try_from(kind) {
             Ok(GroupKind::Meta) => "meta",
             Ok(GroupKind::Kv) => "kv",
             Ok(GroupKind::Log) => "log",
             Err(_) => "unknown",
         };
-        let mut names: BTreeMap<_, _> = self
-            .registry
+        let mut names: BTreeMap<_, _> = registry
             .groups
             .values()
             .map(|group| (group.id(), (group.name.clone(), kind(group.kind))))

@@ -1,6 +1,6 @@
 //! The directory of keyspaces and logs, which records whether this store serves each one.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use pontoon_kv::Keyspace;
@@ -9,7 +9,7 @@ use pontoon_kv::log::LogState;
 use pontoon_node::meta::{GroupRecord, Registry, ReplicaState};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// This store's view of the keyspaces and logs: which have an open replica here, and which stores serve the
 /// others. It reflects the registry as far as this store has reconciled it.
@@ -21,6 +21,22 @@ pub struct KeyspaceDirectory {
     leftovers: Mutex<Leftovers>,
     /// The groups that clients are waiting for while the store opens its replicas.
     asked: Mutex<BTreeSet<GroupId>>,
+    /// The swaps of states that the reconciler has not carried out yet.
+    swaps: Mutex<BTreeMap<GroupId, Swap>>,
+    swap_requested: Notify,
+}
+
+/// A change of a replica's state that needs the replica closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Swap {
+    /// Set the damaged state aside. A peer has an intact one.
+    Fetch,
+    /// Set the damaged state aside. The local log has all entries.
+    Replay,
+    /// Set the state aside, because its state machine fails repeatedly. A peer has an intact one.
+    Failing,
+    /// Use the state that was set aside again.
+    TakeBack,
 }
 
 /// Tracks removed replicas that still occupy disk space on this store.
@@ -126,6 +142,19 @@ impl KeyspaceDirectory {
     /// Removes and returns the groups that should be opened first because a client is waiting for them.
     pub(crate) fn take_asked(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn request_swap(&self, group: GroupId, swap: Swap) {
+        self.swaps.lock().unwrap_or_else(PoisonError::into_inner).insert(group, swap);
+        self.swap_requested.notify_one();
+    }
+
+    pub(crate) fn take_swaps(&self) -> BTreeMap<GroupId, Swap> {
+        std::mem::take(&mut *self.swaps.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) async fn until_swap_requested(&self) {
+        self.swap_requested.notified().await;
     }
 
     /// Subscribes to changes of the directory.

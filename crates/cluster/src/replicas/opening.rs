@@ -221,6 +221,8 @@ impl Reconciler {
                     }
                     Err(error) => {
                         again.push(record.group);
+                        // Other stores serve the group's requests meanwhile.
+                        self.directory.follow(record, store);
                         if UNOPENED.should_log() {
                             tracing::error!(%group, name = record.name, error = format!("{error:#}"), "cannot open a replica");
                         }
@@ -258,7 +260,8 @@ fn open_replicas(engine: &Engine, node: &Node, wanted: &[PendingReplica]) -> Vec
     let mut founding = Vec::new();
     let machines = wanted.iter().map(|PendingReplica { record, own, has_leftover }| {
         let group = record.id();
-        if *has_leftover {
+        // A new replica's place in the engine can lie in the range of a damaged page.
+        if *has_leftover || (node.log().replica(group).is_none() && engine.damage().of(group).is_some()) {
             engine.destroy_keyspace(group)?;
         }
         let (machine, hosted) =

@@ -28,6 +28,7 @@ use crate::net::address_book::AddressBook;
 use crate::registry::change_registry;
 use crate::replicas::directory::KeyspaceDirectory;
 use crate::replicas::reopen_backoff::ReopenBackoff;
+use crate::replicas::swap::swap_states;
 use crate::supervision::fatal_errors;
 
 /// The delay before a failed step of reconciling this store with the registry is retried.
@@ -94,9 +95,10 @@ impl Reconciler {
     async fn reconcile(mut self, stop: CancellationToken) {
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
-            let (all_closed, closed) = self.close_stopped().await;
+            let swapped = swap_states(&self.node, self.engine.damage(), &self.directory).await;
+            self.followed.left.extend(swapped.into_iter().map(|group| group.0));
+            let all_closed = self.close_stopped().await;
             let complete = self.follow(&registry).await && all_closed;
-            self.replace_bad_states(closed).await;
             let mut retry = (!complete).then(|| tokio::time::Instant::now() + RETRY);
             loop {
                 pontoon_platform::select! {
@@ -110,6 +112,7 @@ impl Reconciler {
                         self.followed.stores = None;
                     }
                     changed = in_order(self.stopped.changed()) => if changed.is_err() { return },
+                    () = self.directory.until_swap_requested() => {}
                     Some(()) = OptionFuture::from(retry.map(tokio::time::sleep_until)) => {}
                     () = self.node.until_woken() => {
                         if !self.follow_woken(&registry).await {
@@ -145,14 +148,14 @@ impl Reconciler {
     }
 
     /// Closes the replicas whose state machines have failed, so that they are reopened and catch up from the
-    /// log. Returns whether all of them were closed (none is still in back-off), and the closed groups. Does
+    /// log. Returns whether all of them were closed (none is still in back-off). Does
     /// nothing if the whole store has failed.
-    async fn close_stopped(&mut self) -> (bool, Vec<GroupId>) {
+    async fn close_stopped(&mut self) -> bool {
         let stopped = self.stopped.borrow_and_update().clone();
         if stopped.is_empty() || fatal_errors::failure(&self.node, &self.engine).is_some() {
-            return (true, Vec::new());
+            return true;
         }
-        let (mut complete, mut closed) = (true, Vec::new());
+        let mut complete = true;
         for group in stopped.into_iter().filter(|group| *group != META_GROUP) {
             if !self.revivals.is_due(group, Instant::now()) {
                 complete = false;
@@ -164,19 +167,12 @@ impl Reconciler {
             self.directory.closing(group);
             self.node.reset_group(group).await;
             self.followed.left.insert(group.0);
-            closed.push(group);
-        }
-        (complete, closed)
-    }
-
-    /// For each reopened group whose state machine has failed repeatedly, replaces the local state with a
-    /// copy from another replica.
-    async fn replace_bad_states(&self, opened: Vec<GroupId>) {
-        for group in opened.into_iter().filter(|group| self.revivals.has_failed_again(*group)) {
-            if let Err(error) = self.node.replace_state(group, "its state machine fails repeatedly").await {
-                tracing::error!(%group, error, "cannot replace the state of a replica that fails repeatedly");
+            let damage = self.engine.damage();
+            if self.revivals.has_failed_again(group) && damage.state(group).is_none() {
+                damage.report_failing(group);
             }
         }
+        complete
     }
 
     /// Reconciles this store with `registry`. Returns `false` if anything needs a retry.

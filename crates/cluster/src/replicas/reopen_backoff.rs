@@ -17,9 +17,13 @@ pub struct ReopenBackoff(BTreeMap<GroupId, (Instant, Duration)>);
 impl ReopenBackoff {
     /// Returns whether a failed replica should be reopened now, and records the attempt if so.
     pub(crate) fn is_due(&mut self, group: GroupId, now: Instant) -> bool {
-        // Drop the back-off of replicas that have not failed again for a while.
-        self.0.retain(|_, (at, backoff)| now.duration_since(*at) < 2 * *backoff + BACKOFF_MAX);
-        let backoff = match self.0.get(&group) {
+        // The back-off of a replica ends if it has not failed again for a while.
+        let is_recent =
+            |(at, backoff): &(Instant, Duration)| now.duration_since(*at) < 2 * *backoff + BACKOFF_MAX;
+        if !self.0.contains_key(&group) && self.0.len().is_power_of_two() {
+            self.0.retain(|_, attempt| is_recent(attempt));
+        }
+        let backoff = match self.0.get(&group).filter(|attempt| is_recent(attempt)) {
             Some((at, backoff)) if now.duration_since(*at) < *backoff => return false,
             Some((_, backoff)) => (2 * *backoff).min(BACKOFF_MAX),
             None => BACKOFF_MIN,

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use pontoon_kv::repair::Damage;
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::Node;
 use pontoon_node::meta::META_GROUP;
@@ -21,8 +22,8 @@ const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The most bytes of Raft log entries that are read from the log store at once.
 const PAGE_BYTES: u64 = 1 << 20;
 
-/// Opens the key-value engine. A damaged or incomplete engine is quarantined and replaced by an empty one, if all
-/// states can be rebuilt from other replicas or from the log.
+/// Opens the key-value engine. An engine without a usable manifest is quarantined and replaced by an empty one, if all
+/// states can be rebuilt from other replicas or from the log. Damaged pages are repaired later, state by state.
 ///
 /// # Errors
 /// The engine cannot be opened, or it is damaged and holds the only copy of some state.
@@ -55,6 +56,9 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
             kv.display(),
         ))
         .into());
+    }
+    if Damage::restore_markers(kv).with_context(cannot)? {
+        return open_or_quarantine(kv, options, log);
     }
     tracing::error!(
         error = %damage,
@@ -102,44 +106,36 @@ pub async fn fetch_registry(node: &Node) {
     }
 }
 
-/// Runs background maintenance of the key-value engine. If damage is suspected and every group's state has
-/// another copy, it marks the engine as failed, so that the store restarts and checks the engine. It deletes
-/// the quarantined files of a damaged engine once all groups have their states again.
+/// Deletes the quarantined files of a damaged engine once all groups have their states again, and then waits for ever.
 pub async fn monitor_engine(engine: Engine, node: Node) {
-    // Files are quarantined only at start-up, so the loop stops checking for them once they are gone.
+    // Files are quarantined only at start-up, so the loop ends once they are gone.
     let mut has_quarantined_files = true;
-    loop {
+    while has_quarantined_files {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !has_quarantined_files && !engine.is_suspect() {
-            continue;
-        }
-        let (engine_, node_) = (engine.clone(), node.clone());
+        let (engine, node) = (engine.clone(), node.clone());
         let looked = spawn_blocking(move || {
-            if engine_.is_suspect() && only_here(node_.log()).is_ok_and(|only_here| only_here.is_empty()) {
-                engine_.fail("its data may be damaged: the next start verifies it, and fetches it from the other stores if necessary");
-            }
-            if engine_.has_quarantined_files() && is_complete(&engine_, &node_) {
-                match engine_.delete_quarantined_files() {
-                    Ok(()) => {
-                        tracing::info!(
-                            "all groups have recovered their states: removed the quarantined files"
-                        );
-                    }
+            if engine.has_quarantined_files() && is_complete(&engine, &node) && !engine.is_suspect() {
+                // The new states must be durable before the old ones go.
+                match engine.damage().persist().and_then(|()| engine.delete_quarantined_files()) {
+                    Ok(()) => tracing::info!(
+                        "all groups have recovered their states: removed the quarantined files"
+                    ),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot remove the files of the damaged key-value engine");
+                        tracing::warn!(%error, "cannot remove the files of the damaged key-value engine")
                     }
                 }
             }
-            engine_.has_quarantined_files()
+            engine.has_quarantined_files()
         });
         // The task fails only while the runtime shuts down.
         has_quarantined_files = looked.await.unwrap_or(true);
     }
+    std::future::pending::<()>().await;
 }
 
 /// Returns whether every replica on this store has its state-machine data, so that none is still to be
 /// fetched from another store.
-fn is_complete(engine: &Engine, node: &Node) -> bool {
+pub(crate) fn is_complete(engine: &Engine, node: &Node) -> bool {
     let is_there = |group: &GroupId| node.progress(*group).is_some() || node.dormant_at(*group).is_some();
     node.lost_states().is_empty()
         && node.log().groups().iter().all(is_there)

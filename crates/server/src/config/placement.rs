@@ -6,9 +6,9 @@ use clap::Args;
 use pontoon_cli::units;
 use pontoon_node::meta::check_zone;
 
-/// The downtime after which a store's replicas are rebuilt; `None`: never.
+/// A duration that can be `off`, which is `None`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RebuildAfter(pub(crate) Option<Duration>);
+pub(crate) struct DurationOrOff(pub(crate) Option<Duration>);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PlacementArgs {
@@ -18,20 +18,24 @@ pub(crate) struct PlacementArgs {
 
     /// Rebuild the replicas of a store on other stores after it has been down for this long; `off` also stops a store with an
     /// empty volume from replacing its predecessor. Use the same value on all stores
-    #[arg(long, value_name = "D|off", default_value = "5m", value_parser = rebuild_after)]
-    pub(crate) rebuild_after: RebuildAfter,
+    #[arg(long, value_name = "D|off", default_value = "5m", value_parser = duration_or_off)]
+    pub(crate) rebuild_after: DurationOrOff,
+
+    /// How often the store reads all its data from disk, to find and repair damage
+    #[arg(long, value_name = "D|off", default_value = "24h", value_parser = duration_or_off)]
+    pub(crate) scrub_interval: DurationOrOff,
 }
 
 fn zone(text: &str) -> Result<String, String> {
     check_zone(text).map(|()| text.to_owned())
 }
 
-fn rebuild_after(text: &str) -> Result<RebuildAfter, String> {
+fn duration_or_off(text: &str) -> Result<DurationOrOff, String> {
     if text.eq_ignore_ascii_case("off") {
-        return Ok(RebuildAfter(None));
+        return Ok(DurationOrOff(None));
     }
     match units::duration(text) {
-        Ok(after) if after >= Duration::from_secs(1) => Ok(RebuildAfter(Some(after))),
+        Ok(after) if after >= Duration::from_secs(1) => Ok(DurationOrOff(Some(after))),
         _ => Err("give a duration of 1s or more, such as `10m`, or `off`".into()),
     }
 }

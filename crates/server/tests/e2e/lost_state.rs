@@ -115,7 +115,7 @@ fn in_other<T>(message: T) -> Request<T> {
 /// The corrupt blocks are not read at startup, so the store detects them only later.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
-    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, "--scrub-interval=off"]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "other"]);
     assert_eq!(code, Some(0), "{out}{err}");
@@ -133,15 +133,14 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
         })
         .await;
         let began = Instant::now();
-        while !cluster.log(victim).contains("restarting after a back-off") {
+        while !cluster.log(victim).contains("the damaged state is repaired") {
             assert!(began.elapsed() < 3 * PATIENCE, "{met_by} finds nothing wrong");
             if met_by == "a read" {
                 let mut kv = cluster.kv(victim).await;
                 for revision in (2..).take(SOME) {
                     let key = format!("large/0/{}", (revision - 2) % 4).into();
                     let past = RangeRequest { key, revision, serializable: true, ..RangeRequest::default() };
-                    // Ignore the result: one of these reads hits the corruption and fails, either with a
-                    // corruption error or because the store is about to restart.
+                    // Ignore the result: one of these reads hits the corruption and fails.
                     let _ = kv.range(past).await;
                 }
             } else {
@@ -159,7 +158,7 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
             .await;
         }
         cluster.equal_hashes().await;
-        assert!(cluster.log(victim).contains("its files are quarantined"), "{met_by}");
+        assert!(!cluster.log(victim).contains("restarting after a back-off"), "{met_by}");
         assert_eq!(cluster.range(victim, "small/", true).await.kvs.len(), round + 1, "{met_by}");
         let there = cluster.kv(victim).await;
         retry("the other keyspace is back", || {

@@ -16,6 +16,7 @@ mod console;
 mod console_actions;
 mod control_planes;
 mod crash;
+mod damage;
 mod deletion;
 mod deploy;
 #[path = "../dev.rs"]

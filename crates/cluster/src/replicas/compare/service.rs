@@ -1,13 +1,15 @@
-//! The peer service for replica comparison: returns state hashes, and replaces a state that the leader has found to be
-//! wrong.
+//! The peer service for replica comparison: returns state hashes, says which states are intact, and replaces a state
+//! that the leader has found to be wrong.
 
 use std::sync::Arc;
 
 use pontoon_kv::{Engine, STATE_HASH_VERSION};
 use pontoon_node::{Need, Node};
+use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::peer::v1::replicas_server::Replicas;
 use pontoon_proto::peer::v1::{
-    ReplaceReply, ReplaceRequest, StateHashOutcome, StateHashReply, StateHashRequest,
+    IntactStatesReply, IntactStatesRequest, ReplaceReply, ReplaceRequest, StateHashOutcome, StateHashReply,
+    StateHashRequest,
 };
 use pontoon_raft_core::types::{GroupId, LogIndex};
 use tokio::sync::Semaphore;
@@ -15,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::{HashMiss, hashed, own_hash};
 use crate::net::rpc::check_cluster;
+use crate::replicas::repair::intact_here;
 
 /// The most concurrent requests to hash a replica's state. Each holds a read snapshot and uses part of a CPU
 /// core.
@@ -67,6 +70,19 @@ impl Replicas for ReplicasService {
         };
         let hash = hash.ok().flatten().unwrap_or_default();
         Ok(Response::new(StateHashReply { outcome: outcome.into(), hash, hash_version: STATE_HASH_VERSION }))
+    }
+
+    async fn intact_states(
+        &self,
+        request: Request<IntactStatesRequest>,
+    ) -> Result<Response<IntactStatesReply>, Status> {
+        let request = request.into_inner();
+        check_cluster(self.cluster, request.cluster)?;
+        let (node, engine) = (self.node.clone(), self.engine.clone());
+        let groups = spawn_blocking(move || intact_here(&node, &engine, &request)).await;
+        Ok(Response::new(IntactStatesReply {
+            groups: groups.map_err(|_| Status::unavailable("the store is stopping"))?,
+        }))
     }
 
     async fn replace(&self, request: Request<ReplaceRequest>) -> Result<Response<ReplaceReply>, Status> {

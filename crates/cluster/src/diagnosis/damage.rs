@@ -1,0 +1,52 @@
+//! Problems of damaged data.
+
+use pontoon_proto::v1::{GroupHealth, ReplicaHealth, StoreHealth};
+
+use super::facts::{Facts, counted, listed};
+use super::quorum::titled;
+use super::{Problem, Severity};
+
+/// Reports a group whose state is damaged on some store.
+pub(super) fn of_group(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
+    let damaged: Vec<_> = group.replicas.iter().filter(|replica| !replica.damage.is_empty()).collect();
+    if damaged.is_empty() {
+        return None;
+    }
+    let stores = facts.names(damaged.iter().map(|replica| replica.store));
+    let evidence = damaged.iter().map(|replica| format!("{}: {}", facts.name(replica.store), replica.damage));
+    let is_unfit = |replica: &&ReplicaHealth| !replica.damage.is_empty() || replica.without_state;
+    let has_no_good_copy = group.replicas.iter().filter(is_unfit).count() >= group.stores.len();
+    let (what, severity, next) = if has_no_good_copy {
+        (
+            format!("no store has an intact copy of {}: requests for the damaged part fail", titled(group)),
+            Severity::Down,
+            "stop the store, and list the lost keys with `pontoon verify DIR`; then overwrite or delete them and compact, \
+             or restore a backup or the output of `pontoon salvage`",
+        )
+    } else {
+        (
+            format!("{} is damaged on {}, and is being repaired", titled(group), listed(&stores)),
+            Severity::Risk,
+            "wait: the store replaces it from an intact replica; check that store's disk",
+        )
+    };
+    Some(Problem::new("data-damaged", severity, what, next).because(evidence).at(stores).of([&group.group]))
+}
+
+/// Reports a store's damaged files that belong to no single group, or else the damage that it has repaired.
+pub(super) fn of_store(facts: &Facts<'_>, report: &StoreHealth) -> Option<Problem> {
+    let (name, damage) = (&report.name, report.damage.as_ref().filter(|damage| damage.found > 0)?);
+    let next = format!("check the disk and the kernel log of {name}; replace the store if the number grows");
+    if !damage.files.is_empty() {
+        let what = format!("files of {name} are damaged, and are being repaired");
+        return Some(
+            Problem::new("data-damaged", Severity::Risk, what, next).because(damage.files.clone()).at([name]),
+        );
+    }
+    let mut replicas = facts.health.unwell.iter().flat_map(|group| &group.replicas);
+    if replicas.any(|replica| replica.store == report.store && !replica.damage.is_empty()) {
+        return None;
+    }
+    let what = format!("{name} has repaired {} since it started", counted(damage.found, "damaged page"));
+    Some(Problem::new("damage-repaired", Severity::Note, what, next).at([name]))
+}

@@ -1,0 +1,238 @@
+//! The one handler of damaged data on a store, whichever reader found it.
+//!
+//! For each damaged state it logs the files and the group, gives up the leadership, and starts the cheapest repair that is
+//! possible:
+//!
+//! 1. The engine mends the state from its other records.
+//! 2. The state is set aside, and the replica gets a new one from its own log, or from its leader. That happens only if
+//!    the log is complete, or a peer has confirmed that it holds an intact state.
+//! 3. Otherwise the replica keeps serving all that it can read, and a state that was set aside is taken back.
+//!
+//! A round never waits for a repair, so one that is stuck does not delay the others.
+
+mod peers;
+mod scrub;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join_all};
+use pontoon_kv::repair::{Damage, DamagedState};
+use pontoon_kv::{Engine, StoreError};
+use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
+use pontoon_node::{LogDigest, Node};
+use pontoon_platform::task::spawn_blocking;
+use pontoon_platform::time::Instant;
+use pontoon_raft_core::types::{GroupId, LogIndex};
+use pontoon_tls::ClientTls;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+
+pub(crate) use self::peers::intact_here;
+use crate::replicas::directory::{KeyspaceDirectory, Swap};
+use crate::replicas::reopen_backoff::ReopenBackoff;
+
+/// The pause after a round that has changed something. It doubles while nothing changes.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A damaged leader is replaced without a leader transfer if the transfer takes longer than this.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A state that is set aside is taken back after no peer has had an intact one for this long.
+const TAKE_BACK_DELAY: Duration = Duration::from_secs(5);
+/// The most states that are mended or verified at once. Each takes a thread and reads the whole state.
+const SCANS_MAX: usize = 4;
+
+static DAMAGED: LogDigest = LogDigest::new("more states on this store are damaged");
+static REPAIRED: LogDigest = LogDigest::new("more damaged states are repaired");
+
+/// The task that finds and repairs the damaged data of a store.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Repairer {
+    /// This store.
+    pub node: Node,
+    /// The key-value engine.
+    pub engine: Engine,
+    /// The registry, which names the groups and their voters.
+    pub registry: watch::Receiver<Arc<Registry>>,
+    /// The directory through which the reconciler is asked to swap a replica's state.
+    pub directory: Arc<KeyspaceDirectory>,
+    /// The cluster id.
+    pub cluster: u64,
+    /// The TLS settings for connections to peers.
+    pub links: Option<ClientTls>,
+    /// The time from the start of one scrub to the next; `None` disables the scrub.
+    pub scrub_interval: Option<Duration>,
+}
+
+/// The progress of one group's repair.
+struct Repair {
+    state: DamagedState,
+    /// The time at which `state` last changed.
+    since: Instant,
+    /// Whether the engine has tried to mend the state.
+    was_tried: bool,
+    /// The last time at which a peer had an intact state.
+    had_source: Instant,
+}
+
+/// The state that the handler keeps between its rounds.
+struct Rounds {
+    repairs: BTreeMap<GroupId, Repair>,
+    /// The blocking scans in flight, and their groups.
+    scans: JoinSet<GroupId>,
+    scanned: BTreeSet<GroupId>,
+    permits: Arc<Semaphore>,
+    backoff: ReopenBackoff,
+}
+
+impl Repairer {
+    /// Runs the handler and the scrub until the future is dropped.
+    #[must_use]
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        async move {
+            futures_util::future::join(self.handle(), self.scrub()).await;
+        }
+        .boxed()
+    }
+
+    async fn handle(&self) {
+        let damage = self.engine.damage();
+        let mut rounds = Rounds {
+            repairs: BTreeMap::new(),
+            scans: JoinSet::new(),
+            scanned: BTreeSet::new(),
+            permits: Arc::new(Semaphore::new(SCANS_MAX)),
+            backoff: ReopenBackoff::default(),
+        };
+        let mut pause = PAUSE_MAX;
+        loop {
+            let failing = damage.take_failing();
+            let has_work = self.engine.is_suspect() || !failing.is_empty() || !rounds.repairs.is_empty();
+            let has_changed = has_work && self.round(&mut rounds, failing).await;
+            pause = if has_changed { PAUSE_MIN } else { (2 * pause).min(PAUSE_MAX) };
+            pontoon_platform::select! {
+                () = damage.until_found() => tokio::time::sleep(PAUSE_MIN).await,
+                () = tokio::time::sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Advances every repair by one step. Returns whether anything has changed.
+    async fn round(&self, rounds: &mut Rounds, failing: BTreeSet<GroupId>) -> bool {
+        let log = self.node.log().clone();
+        let groups = move || log.groups().into_iter().filter(|group| *group != META_GROUP).collect();
+        blocking(self.engine.damage(), "check for damaged pages", move |damage| damage.review(groups)).await;
+        let registry = Arc::clone(&self.registry.borrow());
+        let mut has_changed = self.follow_states(rounds, &registry);
+        while let Some(Ok(group)) = rounds.scans.try_join_next() {
+            rounds.scanned.remove(&group);
+            if let Some(repair) = rounds.repairs.get_mut(&group) {
+                has_changed |= !std::mem::replace(&mut repair.was_tried, true);
+            }
+        }
+        if rounds.repairs.is_empty() && failing.is_empty() {
+            if self.has_all_states() {
+                blocking(self.engine.damage(), "delete lost states", |damage| damage.finish_all()).await;
+            }
+            return has_changed;
+        }
+        let sources =
+            self.intact_peers(&registry, rounds.repairs.keys().chain(&failing).copied().collect()).await;
+        let (now, lost) = (Instant::now(), BTreeSet::from_iter(self.node.lost_states()));
+        let mut transfers = Vec::new();
+        for (&group, repair) in &mut rounds.repairs {
+            let source = sources.get(&group).copied();
+            if source.is_some() {
+                repair.had_source = now;
+            }
+            let is_keyspace = registry.group(group).is_some_and(|record| record.kind() == GroupKind::Kv);
+            let mut scan = |what, scan: fn(&Damage, GroupId) -> Result<bool, StoreError>| {
+                if rounds.scanned.insert(group) {
+                    let (damage, permits) = (self.engine.damage(), Arc::clone(&rounds.permits));
+                    rounds.scans.spawn(async move {
+                        let _permit = permits.acquire().await;
+                        blocking(damage, what, move |damage| scan(damage, group).map(drop)).await;
+                        group
+                    });
+                }
+            };
+            if repair.state.is_set_aside {
+                if !lost.contains(&group) {
+                    scan("verify a repaired state", Damage::finish);
+                } else if now.duration_since(repair.had_source) >= TAKE_BACK_DELAY {
+                    self.directory.request_swap(group, Swap::TakeBack);
+                    repair.had_source = now;
+                }
+                continue;
+            }
+            let is_handing_over = source.is_some() && self.node.leads(group);
+            if is_handing_over {
+                transfers.push(self.node.try_transfer_leadership(group, source));
+            }
+            let has_complete_log =
+                self.node.log().group(group).is_some_and(|it| it.snapshot.index == LogIndex::ZERO);
+            if is_keyspace && !(repair.was_tried && (source.is_some() || has_complete_log)) {
+                scan("mend a damaged keyspace", Damage::mend_keyspace);
+            } else if (source.is_some() || has_complete_log)
+                && (!is_handing_over || now.duration_since(repair.since) >= TRANSFER_TIMEOUT)
+                && rounds.backoff.is_due(group, now)
+            {
+                let swap = if source.is_some() { Swap::Fetch } else { Swap::Replay };
+                self.directory.request_swap(group, swap);
+                has_changed = true;
+            }
+        }
+        // A transfer that is refused is tried again in the next round.
+        has_changed |= join_all(transfers).await.iter().any(Result::is_ok);
+        for group in failing.into_iter().filter(|group| sources.contains_key(group)) {
+            self.directory.request_swap(group, Swap::Failing);
+        }
+        has_changed
+    }
+
+    /// Updates the list of repairs from the engine's damaged states, and logs the changes. Returns whether there are any.
+    fn follow_states(&self, rounds: &mut Rounds, registry: &Registry) -> bool {
+        let (states, now, mut has_changed) = (self.engine.damage().states(), Instant::now(), false);
+        let name = |group| registry.group(group).map_or("", |record| record.name.as_str());
+        for (group, _) in rounds.repairs.extract_if(.., |group, _| !states.contains_key(group)) {
+            has_changed = true;
+            if REPAIRED.should_log() {
+                tracing::info!(%group, name = name(group), "the damaged state is repaired");
+            }
+        }
+        for (group, state) in states {
+            let before = rounds.repairs.get(&group).map(|repair| &repair.state);
+            if before == Some(&state) {
+                continue;
+            }
+            has_changed = true;
+            if !state.is_set_aside && DAMAGED.should_log() {
+                tracing::error!(%group, name = name(group), what = state.what, "this store's state of a group is damaged");
+            }
+            rounds.repairs.insert(group, Repair { state, since: now, was_tried: false, had_source: now });
+        }
+        has_changed
+    }
+
+    fn has_all_states(&self) -> bool {
+        crate::startup::states::is_complete(&self.engine, &self.node)
+    }
+}
+
+/// Runs a step of a repair on a blocking thread. A failure is logged, and the next round tries again.
+async fn blocking(
+    damage: Damage,
+    what: &str,
+    step: impl FnOnce(&Damage) -> Result<(), StoreError> + Send + 'static,
+) {
+    static FAILED: LogDigest = LogDigest::new("more steps of repairs have failed");
+    // The task fails only while the runtime shuts down.
+    if let Ok(Err(error)) = spawn_blocking(move || step(&damage)).await
+        && FAILED.should_log()
+    {
+        tracing::warn!(%error, "cannot {what}");
+    }
+}

@@ -1,0 +1,83 @@
+//! Asks the peers which states they hold intact. A state is replaced only if one of them does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pontoon_kv::Engine;
+use pontoon_node::Node;
+use pontoon_node::meta::Registry;
+use pontoon_proto::peer::v1::IntactStatesRequest;
+use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
+use pontoon_raft_core::types::{GroupId, StoreId};
+use tonic::Code;
+
+use super::Repairer;
+use crate::net::liveness::reached;
+use crate::net::rpc;
+
+/// The most groups in one request. It keeps the request below the peer listener's size limit.
+const GROUPS_PER_REQUEST_MAX: usize = 512;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the groups of a peer's request whose states this store could supply. Blocks.
+pub(crate) fn intact_here(node: &Node, engine: &Engine, request: &IntactStatesRequest) -> Vec<u64> {
+    let (damage, mut unfit) = (engine.damage(), node.stopped_replicas().borrow().clone());
+    unfit.extend(node.lost_states());
+    let is_intact = |group: GroupId, compacted: u64| {
+        (node.dormant_at(group).is_some() || node.progress(group).is_some())
+            && !unfit.contains(&group)
+            // A replica that is further behind needs a snapshot itself.
+            && node.log().group(group).is_some_and(|log| log.last_index.0 >= compacted)
+            && damage.of(group).is_none()
+    };
+    let asked = request.groups.iter().zip(&request.compacted_indexes);
+    asked
+        .filter(|(group, compacted)| is_intact(GroupId(**group), **compacted))
+        .map(|(group, _)| *group)
+        .collect()
+}
+
+impl Repairer {
+    /// Returns, for each of `groups` that has one, another voter's store that responds and holds an intact state.
+    pub(super) async fn intact_peers(
+        &self,
+        registry: &Registry,
+        groups: BTreeSet<GroupId>,
+    ) -> BTreeMap<GroupId, StoreId> {
+        let (reached, mut by_store) = (reached(&self.node.transport().links()), BTreeMap::<_, Vec<_>>::new());
+        for record in groups.into_iter().filter_map(|group| registry.group(group)) {
+            for voter in record.voters().filter(|voter| reached.contains(&voter.store)) {
+                by_store.entry(StoreId(voter.store)).or_default().push(record.id());
+            }
+        }
+        let asked = by_store.iter().map(|(store, groups)| async move {
+            self.ask(*store, groups).await.into_iter().map(move |group| (group, *store))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn ask(&self, store: StoreId, groups: &[GroupId]) -> Vec<GroupId> {
+        let address = self.node.transport().peer_address(store);
+        let Some(channel) = address.and_then(|address| rpc::channel(&address, self.links.clone())) else {
+            return Vec::new();
+        };
+        let (mut client, mut intact) = (ReplicasClient::new(channel), Vec::new());
+        for groups in groups.chunks(GROUPS_PER_REQUEST_MAX) {
+            let compacted =
+                |group: &GroupId| self.node.log().group(*group).map_or(0, |log| log.snapshot.index.0);
+            let request = IntactStatesRequest {
+                cluster: self.cluster,
+                groups: groups.iter().map(|group| group.0).collect(),
+                compacted_indexes: groups.iter().map(compacted).collect(),
+            };
+            match tokio::time::timeout(REQUEST_TIMEOUT, client.intact_states(request)).await {
+                Ok(Ok(reply)) => intact.extend(reply.into_inner().groups.into_iter().map(GroupId)),
+                // An earlier release cannot tell. It restarts when it finds damage, so its states are intact as far as it knows.
+                Ok(Err(status)) if status.code() == Code::Unimplemented => intact.extend(groups),
+                _ => break,
+            }
+        }
+        intact
+    }
+}

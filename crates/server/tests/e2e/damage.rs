@@ -1,0 +1,265 @@
+//! Damaged pages in `kv` cost one repair each, and never an outage while a good copy exists.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
+use serde_json::Value;
+
+use crate::cluster::{Cluster, KEEP_HISTORY, addressed, retry};
+use crate::keyspaces::{pontoon, pontoon_at};
+use crate::space::noise;
+
+const NO_SCRUB: &str = "--scrub-interval=off";
+/// A value of this size has a page of its own.
+const VALUE_BYTES: usize = 20_000;
+
+/// The value of the key `marked` in the keyspace with this number.
+fn marked(keyspace: usize) -> String {
+    noise((keyspace + 1) * VALUE_BYTES).split_off(keyspace * VALUE_BYTES)
+}
+
+fn name(keyspace: usize) -> String {
+    format!("tenant-{keyspace}")
+}
+
+async fn put(cluster: &Cluster, store: usize, keyspace: usize, key: &str, value: String) {
+    let (kv, put) = (
+        cluster.kv(store).await,
+        PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() },
+    );
+    retry("put", || async {
+        kv.clone().put(addressed(put.clone(), &name(keyspace))).await.map_err(|e| e.to_string())
+    })
+    .await;
+}
+
+async fn get(cluster: &Cluster, store: usize, keyspace: usize, key: &str) -> Result<Option<String>, String> {
+    let get = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
+    let found =
+        cluster.kv(store).await.range(addressed(get, &name(keyspace))).await.map_err(|e| e.to_string())?;
+    Ok(found.into_inner().kvs.pop().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
+}
+
+/// Creates keyspaces with the keys `marked` and `other`. The logs of the first `compacted` are compacted, so that no store
+/// can rebuild those states alone.
+async fn fill(cluster: &Cluster, keyspaces: usize, compacted: usize) {
+    for keyspace in 0..keyspaces {
+        let (code, out, err) = pontoon(cluster, &["keyspace", "create", &name(keyspace)]);
+        assert_eq!(code, Some(0), "{out}{err}");
+        put(cluster, 0, keyspace, "marked", marked(keyspace)).await;
+        put(cluster, 0, keyspace, "other", "there".to_owned()).await;
+    }
+    for keyspace in 0..compacted {
+        for _ in 0..24 {
+            put(cluster, 0, keyspace, "filler", "x".repeat(1 << 20)).await;
+        }
+    }
+}
+
+/// Flips a bit in each copy of a keyspace's marked value, as soon as a checkpoint has written one.
+async fn flip(data_dir: &Path, keyspace: usize) {
+    let value = marked(keyspace);
+    let needle = &value.as_bytes()[VALUE_BYTES / 2..][..24];
+    retry("a checkpoint", || async {
+        let mut copies = 0;
+        for entry in fs::read_dir(data_dir.join("kv/segments")).expect("a directory") {
+            // The cleaner may have deleted the file meanwhile.
+            let path = entry.expect("an entry").path();
+            let (Ok(bytes), Ok(file)) = (fs::read(&path), File::options().write(true).open(&path)) else {
+                continue;
+            };
+            for at in
+                (0..bytes.len()).filter(|at| bytes[*at] == needle[0] && bytes[*at..].starts_with(needle))
+            {
+                file.write_all_at(&[bytes[at] ^ 0x40], at as u64).expect("writes");
+                copies += 1;
+            }
+        }
+        if copies > 0 { Ok(()) } else { Err("the value is not on disk".to_owned()) }
+    })
+    .await;
+}
+
+/// Stops the first `stores` stores, damages the keyspaces that `victims` names for each, and starts them again. A running store
+/// may have the page in its cache, and would then only write it again.
+async fn flip_stopped(cluster: &mut Cluster, stores: usize, victims: impl Fn(usize) -> Vec<usize>) {
+    for store in 0..stores {
+        for keyspace in victims(store) {
+            cluster.catch_up(store, &name(keyspace)).await;
+        }
+    }
+    (0..stores).for_each(|store| cluster.signal(store, "TERM"));
+    for store in 0..stores {
+        assert_eq!(cluster.wait_exit(store), Some(0));
+        for keyspace in victims(store) {
+            flip(cluster.data_dir(store), keyspace).await;
+        }
+    }
+    cluster.restart_all();
+}
+
+fn problem(cluster: &Cluster, name: &str) -> Option<Value> {
+    let (_, out, _) = pontoon(cluster, &["status", "--problems", "--output", "json"]);
+    let status: Value = serde_json::from_str(&out).ok()?;
+    status["problems"].as_array()?.iter().find(|problem| problem["name"] == name).cloned()
+}
+
+async fn until_problem(cluster: &Cluster, name: &str, severity: &str) -> Value {
+    retry(name, || async {
+        problem(cluster, name).filter(|it| it["severity"] == severity).ok_or_else(|| cluster.log(0))
+    })
+    .await
+}
+
+async fn until_logged(cluster: &Cluster, store: usize, text: &str) {
+    retry(text, || async {
+        Some(()).filter(|()| cluster.log(store).contains(text)).ok_or_else(|| cluster.log(store))
+    })
+    .await;
+}
+
+async fn until_repaired(cluster: &Cluster) {
+    retry("the repair", || async {
+        problem(cluster, "data-damaged").map_or(Ok(()), |it| Err(it.to_string()))
+    })
+    .await;
+}
+
+/// Runs an offline command, and returns its exit code and all its output.
+fn offline(cluster: &Cluster, command: &str, more: &[&str]) -> (Option<i32>, String) {
+    let output = cluster.command().arg(command).arg(cluster.data_dir(0)).args(more).output().expect("runs");
+    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_on_every_store_stops_no_keyspace() {
+    let mut cluster = Cluster::start(3, &[KEEP_HISTORY, NO_SCRUB]);
+    fill(&cluster, 4, 3).await;
+    flip_stopped(&mut cluster, 3, |store| vec![store]).await;
+    for store in 0..3 {
+        retry("the undamaged keyspace", || get(&cluster, store, 3, "other")).await;
+    }
+    retry("all repairs", || async {
+        for store in 0..3 {
+            assert_eq!(
+                get(&cluster, store, 3, "marked").await,
+                Ok(Some(marked(3))),
+                "the undamaged keyspace"
+            );
+            // The read that finds the damage fails.
+            assert!(
+                get(&cluster, store, store, "marked").await.ok().is_none_or(|it| it == Some(marked(store)))
+            );
+        }
+        let is_repaired = |store| cluster.log(store).contains("the damaged state is repaired");
+        Some(()).filter(|()| (0..3).all(is_repaired)).ok_or_else(|| cluster.log(0))
+    })
+    .await;
+    for store in 0..3 {
+        for keyspace in 0..4 {
+            assert_eq!(
+                retry("get", || get(&cluster, store, keyspace, "marked")).await,
+                Some(marked(keyspace))
+            );
+        }
+        let log = cluster.log(store);
+        assert!(log.contains("fetching a new one from the leader") && log.contains(&name(store)), "{log}");
+        assert!(!log.contains("restarting") && !log.contains("quarantined"), "{log}");
+        assert_eq!(log.matches("state of a group is damaged").count(), 1, "{log}");
+    }
+    until_problem(&cluster, "damage-repaired", "note").await;
+    cluster.kill_and_check();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_scrub_repairs_two_copies_of_a_keyspace_that_no_client_reads() {
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, "--scrub-interval=1s"]);
+    fill(&cluster, 1, 1).await;
+    for store in 0..2 {
+        flip(cluster.data_dir(store), 0).await;
+    }
+    // The files that belong to no keyspace are written again.
+    fs::write(cluster.data_dir(2).join("kv/TABLES"), "damaged").expect("writes");
+    for store in 0..2 {
+        until_logged(&cluster, store, "found a damaged page").await;
+        let (_, metrics) = cluster.admin(store).page("/metrics").expect("metrics");
+        assert!(metrics.contains("pontoon_damage_found_total 1\n"), "{metrics}");
+        assert_eq!(retry("get", || get(&cluster, store, 0, "marked")).await, Some(marked(0)));
+    }
+    until_problem(&cluster, "damage-repaired", "note").await;
+    until_repaired(&cluster).await;
+    until_logged(&cluster, 2, "format markers again").await;
+    cluster.run_until(0, &["status"], |status| {
+        status
+            .and_then(|it| it["stores"].as_array())
+            .is_some_and(|all| all.iter().all(|it| it["scrub"]["bytes"].as_u64() > Some(0)))
+    });
+    cluster.kill_and_check();
+}
+
+/// Each store learns only from its own read that the copy which it counted on is damaged too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_without_a_good_copy_keeps_serving_what_is_readable() {
+    let mut cluster = Cluster::start(3, &[KEEP_HISTORY, NO_SCRUB]);
+    fill(&cluster, 1, 1).await;
+    flip_stopped(&mut cluster, 3, |_| vec![0]).await;
+    retry("every store knows", || async {
+        for store in 0..3 {
+            assert!(get(&cluster, store, 0, "marked").await.is_err());
+        }
+        problem(&cluster, "data-damaged").filter(|it| it["severity"] == "down").ok_or_else(|| cluster.log(0))
+    })
+    .await;
+    for store in 0..3 {
+        assert_eq!(retry("get", || get(&cluster, store, 0, "other")).await.as_deref(), Some("there"));
+        put(&cluster, store, 0, "new", "value".to_owned()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_store_reports_its_damage_and_can_be_salvaged_or_repaired() {
+    let mut cluster = Cluster::start(1, &[KEEP_HISTORY, NO_SCRUB]);
+    fill(&cluster, 2, 1).await;
+    flip_stopped(&mut cluster, 1, |_| vec![0, 1]).await;
+    let error = get(&cluster, 0, 0, "marked").await.expect_err("the page is damaged");
+    assert!(error.contains("copy of the data is damaged"), "{error}");
+    // The log of the second keyspace is complete, so the store rebuilds that state.
+    assert_eq!(retry("the replay", || get(&cluster, 0, 1, "marked")).await, Some(marked(1)));
+    until_logged(&cluster, 0, "the damaged state is repaired").await;
+    let damaged = until_problem(&cluster, "data-damaged", "down").await;
+    assert_eq!(damaged["groups"], serde_json::json!([name(0)]));
+    assert_eq!(get(&cluster, 0, 0, "other").await, Ok(Some("there".to_owned())));
+
+    cluster.signal(0, "TERM");
+    assert_eq!(cluster.wait_exit(0), Some(0));
+    for command in ["inspect", "check-cluster", "verify"] {
+        let (code, text) = offline(&cluster, command, &[]);
+        assert!(code == Some(1) && text.contains("tenant-0: damaged pages in"), "{command}: {text}");
+    }
+    let saved = cluster.beside("salvaged");
+    let (code, text) = offline(&cluster, "salvage", &["--to", saved.to_str().expect("UTF-8")]);
+    assert!(code == Some(1) && text.contains("lost: the key \"marked\""), "{text}");
+    cluster.restart(0);
+    let file = saved.join("tenant-0.save");
+    let (code, out, err) =
+        pontoon_at(&cluster, 0, &["keyspace", "restore", &name(2), "--from", file.to_str().expect("UTF-8")]);
+    assert_eq!(code, Some(0), "{out}{err}");
+    assert_eq!(get(&cluster, 0, 2, "other").await, Ok(Some("there".to_owned())));
+    assert_eq!(get(&cluster, 0, 2, "marked").await, Ok(None));
+
+    let mut kv = cluster.kv(0).await;
+    let delete = DeleteRangeRequest { key: "marked".into(), ..DeleteRangeRequest::default() };
+    let deleted = kv.delete_range(addressed(delete, &name(0))).await.expect("deletes").into_inner();
+    let compact = CompactionRequest { revision: deleted.header.expect("a header").revision, physical: true };
+    kv.compact(addressed(compact, &name(0))).await.expect("compacts");
+    until_repaired(&cluster).await;
+    let (code, out, err) =
+        pontoon(&cluster, &["backup", "--to", cluster.beside("backup").to_str().expect("UTF-8")]);
+    assert_eq!(code, Some(0), "{out}{err}");
+    cluster.signal(0, "TERM");
+    assert_eq!(cluster.wait_exit(0), Some(0));
+    let (code, text) = offline(&cluster, "verify", &[]);
+    assert_eq!(code, Some(0), "{text}");
+}
