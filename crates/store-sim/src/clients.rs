@@ -48,7 +48,7 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Starts the clients. All but the watcher that records the history end once `stop` is cancelled.
+    /// Starts the clients. All but the history's recorder and the availability check end once `stop` is cancelled.
     pub(crate) fn start(tenant: Arc<Tenant>, stop: &CancellationToken) -> Self {
         let world = tenant.world();
         // Some keyspaces are mostly idle, so that they quiesce or stay dormant.
@@ -75,6 +75,7 @@ impl Clients {
         repeat(10_000, |tenant| crate::backup::restore_any(tenant).boxed());
         let mut recorder = JoinSet::new();
         recorder.spawn(watches::record(Arc::clone(&tenant)));
+        recorder.spawn(crate::availability::monitor(Arc::clone(&tenant)));
         Self { tenant, workload, _recorder: recorder }
     }
 

@@ -16,6 +16,7 @@ use pontoon_platform::fs::Space;
 use pontoon_platform::simulation::{FileSystem, OpenFile};
 
 const ROOT: &str = "/simulated";
+const EIO: i32 = 5;
 const CAPACITY_BYTES: u64 = 16 << 30;
 
 #[derive(Default)]
@@ -23,7 +24,11 @@ pub(crate) struct Files {
     mounts: Mutex<Vec<(StoreId, Arc<Drive>, Life)>>,
     /// The directories of each store, relative to its data directory.
     directories: Mutex<BTreeMap<StoreId, BTreeSet<PathBuf>>>,
+    unreadable: Unreadable,
 }
+
+/// An offset in each of some files at which reads fail, until the file is replaced.
+type Unreadable = Arc<Mutex<BTreeMap<(StoreId, PathBuf), u64>>>;
 
 /// A path within a data directory.
 struct Resolved {
@@ -41,6 +46,37 @@ impl Files {
         let mut mounts = lock(&self.mounts);
         mounts.push((store, Arc::clone(drive), life.clone()));
         Path::new(ROOT).join((mounts.len() - 1).to_string())
+    }
+
+    /// Makes the reads of one byte of a file fail. `path` is relative to the store's data directory.
+    pub(crate) fn make_unreadable(&self, store: StoreId, path: &str, offset: u64) {
+        lock(&self.unreadable).insert((store, path.into()), offset);
+    }
+
+    fn identify(&self, path: &Path) -> io::Result<(StoreId, PathBuf)> {
+        self.resolve(path).map(|Resolved { store, path, .. }| (store, path))
+    }
+
+    fn wrap(&self, path: &Path, file: Arc<dyn DiskFile>) -> io::Result<Box<dyn OpenFile>> {
+        Ok(Box::new(File { file, id: self.identify(path)?, unreadable: Arc::clone(&self.unreadable) }))
+    }
+
+    /// Moves a file or a directory to another directory. The simulated drive has no such operation, so this one copies, and
+    /// is not atomic.
+    fn move_elsewhere(&self, from: &Path, to: &Path) -> io::Result<()> {
+        if self.is_dir(from) {
+            self.create_dir(to)?;
+            self.list(from)?
+                .iter()
+                .try_for_each(|name| self.move_elsewhere(&from.join(name), &to.join(name)))?;
+            return self.remove(from);
+        }
+        let ((source, name), (target, new_name)) = (self.locate(from)?, self.locate(to)?);
+        let (file, copy) = (source.open(name)?, target.create(new_name)?);
+        let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or_default()];
+        file.read_at(0, &mut bytes)?;
+        copy.write_some_at(0, &bytes)?;
+        self.remove(from)
     }
 
     fn resolve(&self, path: &Path) -> io::Result<Resolved> {
@@ -76,12 +112,13 @@ impl FileSystem for Files {
             return Ok(Box::new(Directory(directory)));
         }
         let (directory, name) = self.locate(path)?;
-        Ok(Box::new(File(directory.open(name)?)))
+        self.wrap(path, directory.open(name)?)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn OpenFile>> {
         let (directory, name) = self.locate(path)?;
-        Ok(Box::new(File(directory.create(name)?)))
+        lock(&self.unreadable).remove(&self.identify(path)?);
+        self.wrap(path, directory.create(name)?)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -105,8 +142,9 @@ impl FileSystem for Files {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         if from.parent() != to.parent() {
-            return Err(io::Error::other("the simulated drive cannot move files between directories"));
+            return self.move_elsewhere(from, to);
         }
+        lock(&self.unreadable).remove(&self.identify(to)?);
         let (directory, name) = self.locate(from)?;
         directory.open(name)?;
         directory.rename(name, self.locate(to)?.1)
@@ -133,23 +171,33 @@ impl FileSystem for Files {
 }
 
 #[derive(Debug)]
-struct File(Arc<dyn DiskFile>);
+struct File {
+    file: Arc<dyn DiskFile>,
+    id: (StoreId, PathBuf),
+    unreadable: Unreadable,
+}
 
 impl OpenFile for File {
     fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_at(offset, out)
+        if lock(&self.unreadable)
+            .get(&self.id)
+            .is_some_and(|at| (offset..offset + out.len() as u64).contains(at))
+        {
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
+        self.file.read_at(offset, out)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
-        self.0.write_some_at(offset, bytes)
+        self.file.write_some_at(offset, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync()
+        self.file.sync()
     }
 
     fn size(&self) -> io::Result<u64> {
-        self.0.len()
+        self.file.len()
     }
 }
 

@@ -5,7 +5,7 @@
 //! determines the configuration, the workload, the faults and the thread schedule.
 //!
 //! Clients write, read, compact, watch and hold leases. An operator creates, moves and deletes keyspaces, and adds and
-//! removes stores. The faults are those of `pontoon-node-sim`, and outages of the bucket.
+//! removes stores. The faults are those of `pontoon-node-sim`, outages of the bucket, and damaged files.
 //!
 //! # Properties
 //! One watcher per keyspace records its history. A sequential model checks that history, and every response against it.
@@ -17,23 +17,27 @@
 //! - No lease expires before its TTL has passed since its last renewal.
 //! - Replicas have the same hash at the same revision.
 //! - A keyspace that is restored from the bucket equals the history at its revision.
+//! - A keyspace takes a write within 30 seconds while a quorum of its replicas is running, connected and undamaged.
 //! - Nothing panics, and no store or state machine fails unless a fault causes that.
 //!
 //! After the faults end:
 //! - Every change of the registry completes, and the Raft configurations, logs and states match the registry.
 //! - Every replica serves writes and reads, abandoned leases expire, and the backup reaches the last revision.
+//! - Files are damaged on several stores at once, leaving a good copy of each keyspace. The cluster must repair itself.
 //! - With more than three stores, one is destroyed. Its replicas must be rebuilt, and the checks must pass again.
 //!
 //! # Limits
 //! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway, the admin API,
 //! authentication and rate limits do not run. The operator proposes registry changes directly. `store.rs` composes a
-//! store as `pontoon-server` does, and must follow changes there. The engine's files are never damaged, and its cache
-//! never evicts. A restore is assembled and parsed, but not loaded into a cluster.
+//! store as `pontoon-server` does, and must follow changes there. The log's files are never damaged, and the
+//! engine's cache never evicts. A restore is assembled and parsed, but not loaded into a cluster.
 
+mod availability;
 mod backup;
 mod bucket;
 mod clients;
 mod cluster;
+mod damage;
 mod files;
 mod history;
 mod host;

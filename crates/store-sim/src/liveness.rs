@@ -23,7 +23,9 @@ pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Repeats a check until it passes, and returns its last error after [`RECOVERY_TIMEOUT`].
-async fn eventually<'a>(check: impl Fn() -> BoxFuture<'a, anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(crate) async fn eventually<'a, T>(
+    check: impl Fn() -> BoxFuture<'a, anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         match timeout(RECOVERY_TIMEOUT, check()).await.context("a request does not end")? {
@@ -33,9 +35,8 @@ async fn eventually<'a>(check: impl Fn() -> BoxFuture<'a, anyhow::Result<()>>) -
     }
 }
 
-/// Checks that the cluster recovers. If it has a store to spare, destroys one and checks again.
-pub(crate) async fn check(cluster: &Cluster, operator: &mut Operator) -> anyhow::Result<()> {
-    check_recovery(cluster, operator).await?;
+/// If the cluster has a store to spare, destroys one and checks that the cluster recovers.
+pub(crate) async fn check_lost_store(cluster: &Cluster, operator: &mut Operator) -> anyhow::Result<()> {
     let stores = cluster.stores();
     let Some(lost) = cluster.world().pick(&stores).filter(|_| stores.len() > REPLICAS) else { return Ok(()) };
     cluster.world().event("store destroyed", format_args!("store {lost}"));

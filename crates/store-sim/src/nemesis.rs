@@ -11,8 +11,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
+use crate::damage::damage_files;
 
-/// The only store that discards states, so that each state survives on the other replicas.
+/// The only store that discards states or has its files damaged, so that each state survives on the other replicas.
 const STATE_LOSS_STORE: StoreId = StoreId(2);
 
 /// Injects faults until `stop` is cancelled, and returns when all of them have ended.
@@ -22,6 +23,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
     if profile.has_bucket_outages {
         active.spawn(bucket_outages(Arc::clone(&cluster), stop.clone()));
     }
+    if profile.has_damage {
+        active.spawn(damage_one_store(Arc::clone(&cluster), stop.clone()));
+    }
     while timeout(world.millis(0, profile.runtime.fault_interval_ms_max), stop.cancelled()).await.is_err() {
         // Membership changes are the operator's job.
         let kinds = profile.runtime.faults.iter().copied().filter(|fault| *fault != Fault::MembershipChange);
@@ -30,6 +34,13 @@ pub(crate) async fn run(cluster: Arc<Cluster>, stop: CancellationToken) {
         }
     }
     while active.join_next().await.is_some() {}
+}
+
+async fn damage_one_store(cluster: Arc<Cluster>, stop: CancellationToken) {
+    while timeout(cluster.world().millis(2_000, 12_000), stop.cancelled()).await.is_err() {
+        cluster.site.impairments.damage(STATE_LOSS_STORE, None);
+        damage_files(&cluster, STATE_LOSS_STORE).await;
+    }
 }
 
 async fn bucket_outages(cluster: Arc<Cluster>, stop: CancellationToken) {
@@ -49,6 +60,17 @@ async fn inject(cluster: Arc<Cluster>, fault: Fault, store: StoreId) {
     // Some faults end before an election timeout, and some outlast a request's timeout and a lease's TTL.
     let duration = world.millis(0, world.pick([300, 3_000, 10_000]).unwrap_or_default());
     world.event(fault.name(), format_args!("store {store} for {duration:?}"));
+    // A network fault heals all links when it ends, and can cut any of them.
+    let is_local = matches!(
+        fault,
+        Fault::Kill
+            | Fault::PowerCut
+            | Fault::Restart
+            | Fault::DiskError
+            | Fault::DiskFull
+            | Fault::DiskStall
+    );
+    let _impaired = cluster.site.impairments.begin(is_local.then_some(store));
     match fault {
         Fault::Kill => crash(&*cluster, store, Exit::Process, duration).await,
         Fault::PowerCut => {

@@ -1,12 +1,13 @@
 //! One run of a store's process, from its start to its crash or shutdown.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::anyhow;
 use pontoon_cluster::{fatal_errors, random_u64, shutdown};
 use pontoon_node::lineage::LineageError;
-use pontoon_node::{LogStore, StartError, StoreId};
+use pontoon_node::{GroupId, LogStore, StartError, StoreId};
 use pontoon_node_sim::disk::LOG;
 use pontoon_node_sim::world::{Life, lock};
 use pontoon_platform::task::{in_order, spawn_blocking};
@@ -132,12 +133,15 @@ impl Process {
             anyhow::Ok(())
         };
         let mut stopped_replicas = node.stopped_replicas();
+        let has_failed = |groups: &BTreeSet<GroupId>| {
+            !groups.is_empty() && !lock(&self.site.damaged).contains(&self.store)
+        };
         let ended = tokio::select! {
             biased;
             fenced = node.fenced() => self.fenced(fenced.removed, &fenced.reason),
             () = self.stop.cancelled() => Ok(()),
             reason = fatal_errors::until_failed(&node, &engine, &store.tasks) => Err(anyhow!(reason)),
-            _ = async { in_order(stopped_replicas.wait_for(|groups| !groups.is_empty())).await.is_ok() } => {
+            _ = async { in_order(stopped_replicas.wait_for(has_failed)).await.is_ok() } => {
                 Err(anyhow!("a state machine has failed"))
             }
             Err(error) = serve => Err(error),

@@ -25,6 +25,8 @@ pub(crate) struct Profile {
     pub(crate) backup_interval: Duration,
     pub(crate) backup_keep: Duration,
     pub(crate) has_bucket_outages: bool,
+    /// Whether the files of one store are damaged while the other faults go on.
+    pub(crate) has_damage: bool,
 }
 
 impl Profile {
@@ -51,6 +53,7 @@ impl Profile {
             backup_interval: Duration::from_millis(one_of(rng, [200, 1_000, 3_000])),
             backup_keep: Duration::from_secs(one_of(rng, [8, 7 * 24 * 3600])),
             has_bucket_outages: rng.chance(700),
+            has_damage: rng.chance(400),
         }
     }
 }

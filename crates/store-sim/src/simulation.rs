@@ -17,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::liveness::{self, RECOVERY_TIMEOUT};
-use crate::nemesis;
 use crate::operator::Operator;
 use crate::outcome::Failure;
 use crate::site::Site;
+use crate::{damage, nemesis};
 
 /// The settings of one run.
 #[derive(Clone, Copy, Debug)]
@@ -91,5 +91,8 @@ async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> anyhow::Result
         liveness::check_recovery(&cluster, &operator).await?;
         bail!("a request, a shutdown or a change of the registry does not end");
     }
-    liveness::check(&cluster, &mut operator).await
+    damage::until_repaired(&cluster).await?;
+    liveness::check_recovery(&cluster, &operator).await?;
+    damage::check(&cluster, &operator).await?;
+    liveness::check_lost_store(&cluster, &mut operator).await
 }

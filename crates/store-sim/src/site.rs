@@ -9,6 +9,7 @@ use pontoon_node_sim::disk::Drive;
 use pontoon_node_sim::network::Network;
 use pontoon_node_sim::world::World;
 
+use crate::availability::Impairments;
 use crate::bucket::ObjectService;
 use crate::files::Files;
 use crate::profile::{Profile, SPARE_STORES};
@@ -27,6 +28,9 @@ pub(crate) struct Site {
     pub(crate) stores: Mutex<BTreeSet<StoreId>>,
     /// The stores whose removal was requested, so that the cluster may fence them.
     pub(crate) leaving: Mutex<BTreeSet<StoreId>>,
+    /// The stores with damaged files, whose state machines may therefore fail.
+    pub(crate) damaged: Mutex<BTreeSet<StoreId>>,
+    pub(crate) impairments: Impairments,
 }
 
 impl Site {
@@ -42,6 +46,8 @@ impl Site {
             objects: ObjectService::new(Arc::clone(&world)),
             stores: Mutex::new((1..=profile.founders).map(StoreId).collect()),
             leaving: Mutex::default(),
+            damaged: Mutex::default(),
+            impairments: Impairments::default(),
             world,
             profile,
         }

@@ -11,7 +11,7 @@ use pontoon_cluster::fatal_errors::Tasks;
 use pontoon_cluster::placement::{Downtime, SiteReporter};
 use pontoon_cluster::{
     AddressBook, Comparer, Followed, Granted, KeyspaceDirectory, Members, MembershipService, NodeConsensus,
-    Reconciler, ReopenBackoff, ReplicasService, Schemes, states,
+    Reconciler, ReopenBackoff, Repairer, ReplicasService, Schemes, states,
 };
 use pontoon_kv::{Engine, EtcdServices, expire_leases, run_maintenance};
 use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, RegistryMachine, StoreRecord, StoreState};
@@ -36,6 +36,7 @@ use crate::startup::{ELECTION_TIMEOUT, Opened, Startup};
 
 /// How long the store's tasks may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The parts of a running store that clients, the operator and the checks use.
@@ -222,6 +223,16 @@ impl<'a> Store<'a> {
         };
         self.background(reporter.run());
         self.background(states::monitor_engine(engine.clone(), node.clone()));
+        let repairer = Repairer {
+            node: node.clone(),
+            engine: engine.clone(),
+            registry: registry.clone(),
+            directory: Arc::clone(directory),
+            cluster: CLUSTER_ID,
+            links: None,
+            scrub_interval: Some(SCRUB_INTERVAL),
+        };
+        self.background(repairer.run());
         let comparer = Comparer { node, engine, registry, cluster: CLUSTER_ID, links: None };
         self.tasks.spawn(comparer.run(self.stop.clone()));
         Ok(self.services.clone())

@@ -14,7 +14,7 @@
 //! | `workload`, `watch` | a tenant's clients |
 //! | `busy` | a tenant that overloads the stores |
 //! | `operator`, `restore` | the operator's actions |
-//! | `faults` | fault injection, and the checks of `status` and of progress |
+//! | `faults`, `damage` | fault injection, and the checks of `status` and of progress |
 //! | `history`, `audit`, `resources` | the checks of tenant data, of the audit log and of resource growth |
 //! | `recorder`, `report` | violations and the timeline; the HTML report |
 
@@ -23,6 +23,7 @@ mod busy;
 mod cli;
 mod context;
 mod credentials;
+mod damage;
 mod faults;
 mod history;
 mod operator;

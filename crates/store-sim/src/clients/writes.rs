@@ -1,5 +1,6 @@
 //! Puts, deletions and transactions.
 
+use bytes::Bytes;
 use pontoon_kv::outcome;
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -46,6 +47,15 @@ pub(super) async fn random(connection: &Connection<'_>) -> Result<(), Status> {
 pub(crate) async fn put(connection: &Connection<'_>) -> Result<(), Status> {
     let (key, value) = (random_key(connection.tenant.world()), connection.tenant.ledger().next_value(8));
     send(connection, Write { condition: None, changes: vec![Change::Put { key, value, lease: 0 }] }).await
+}
+
+/// Puts an incompressible value under a key that no other client writes, and returns the value.
+pub(crate) async fn put_noise(connection: &Connection<'_>, len: usize) -> Result<Bytes, Status> {
+    let mut value = connection.tenant.ledger().next_value(8).to_vec();
+    connection.tenant.world().random(|rng| value.resize_with(len, || rng.next_u64() as u8));
+    let value = Bytes::from(value);
+    let put = Change::Put { key: "/keys/noise".into(), value: value.clone(), lease: 0 };
+    send(connection, Write { condition: None, changes: vec![put] }).await.map(|()| value)
 }
 
 /// Submits a write whose values the ledger has just issued, and checks its response.

@@ -10,13 +10,13 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::busy;
 use super::cli::items;
 use super::context::{Context, shuffled};
 use super::recorder::{Check, lock, retry};
 use super::stores::{Binary, STORES, name};
 use super::tenant::Tenant;
 use super::watch::Watch;
+use super::{busy, damage};
 use crate::power::Cut;
 use crate::random::SplitMix64;
 
@@ -40,6 +40,8 @@ pub(super) enum Fault {
     Blackout,
     /// One store's disk is full.
     FullDisk,
+    /// Bits flip in the key-value engines of two stores.
+    Damage,
     /// Watchers at every store stop reading.
     StalledClients,
     /// One more tenant writes as fast as it can.
@@ -263,6 +265,19 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
                 Ok(())
             };
             recorder.span(true, format!("full disk of {victim}"), work).await
+        }
+        // An earlier release has no scrub, so its damage would stay until a later fault takes the last good copy.
+        Fault::Damage if !(0..STORES).all(|store| stores.binary(store).accepts(damage::SCRUB_FLAG)) => Ok(()),
+        Fault::Damage => {
+            let victims = [store, (store + 1 + random.below(STORES - 1)) % STORES];
+            let work = async {
+                for kv in victims.map(|victim| stores.engine_to_damage(victim)) {
+                    tokio::task::block_in_place(|| damage::flip_bits(&kv, &mut random))?;
+                }
+                damage::expect_scrubs(context, &victims, Instant::now()).await?;
+                hold(context, &["data-damaged", "damage-repaired"], store, extra).await
+            };
+            recorder.span(true, format!("damaged files of {victim} and {}", name(victims[1])), work).await
         }
         Fault::StalledClients => {
             let tenant = context.random_tenant(&mut random);

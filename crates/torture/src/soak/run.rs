@@ -26,7 +26,8 @@ use crate::random::SplitMix64;
 
 /// Flags of every store, in addition to those from `pontoon init`. The retentions and the cache are small, so that a run
 /// reaches a steady state within minutes.
-const STORE_FLAGS: [&str; 4] = [
+const STORE_FLAGS: [&str; 5] = [
+    super::damage::SCRUB_FLAG,
     "--auto-compaction-retention=30s",
     "--backup-keep=2m",
     "--memory-budget=32MiB",
@@ -298,9 +299,14 @@ fn check_recordings(context: &Context) -> anyhow::Result<()> {
         // Search the stores' logs for panics, divergence and damaged data. A store survives these by
         // restarting itself or by fetching its state again, so no other check would notice them.
         let is_bug = |line: &&str| {
-            // An injected power cut may tear the log's last record, which is not damage.
-            !line.contains("the log's last record was torn")
-                && ["panicked", "differs from the majority", "damaged"].iter().any(|text| line.contains(text))
+            // An injected power cut may tear the log's last record, which is not damage. A store also logs the errors of
+            // the requests that it forwards.
+            let is_explained = context.stores.was_damaged(store)
+                || ["the log's last record was torn", "this store's copy of the data"]
+                    .iter()
+                    .any(|text| line.contains(text));
+            ["panicked", "differs from the majority"].iter().any(|text| line.contains(text))
+                || (line.contains("damaged") && !is_explained)
         };
         for line in String::from_utf8_lossy(&log).lines().filter(is_bug) {
             context.recorder.violate(Check::Processes, format!("{}: {line}", name(store)));

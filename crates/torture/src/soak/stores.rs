@@ -71,6 +71,8 @@ struct Store {
     binary: Binary,
     /// Whether the store replaces a removed one, and therefore joins instead of bootstrapping.
     joins: bool,
+    /// Whether a fault has damaged the store's files.
+    was_damaged: bool,
 }
 
 #[derive(Debug)]
@@ -118,7 +120,13 @@ impl Stores {
             std::fs::create_dir(this.disk_dir(from))?;
             let disk = simulated_disks.then(|| Mount::new(&this.disk_dir(from), Rules::Posix)).transpose();
             let disk = disk.context("cannot mount a simulated disk; --real-disks needs none")?;
-            this.stores.push(Mutex::new(Store { process: None, disk, binary: binary.clone(), joins: false }));
+            this.stores.push(Mutex::new(Store {
+                process: None,
+                disk,
+                binary: binary.clone(),
+                joins: false,
+                was_damaged: false,
+            }));
         }
         Ok(this)
     }
@@ -142,6 +150,20 @@ impl Stores {
         self.launcher.dir.join(format!("{}.log", name(store)))
     }
 
+    /// Returns the directory of a store's engine, whose files the caller is going to damage.
+    pub(super) fn engine_to_damage(&self, store: usize) -> PathBuf {
+        self.store(store).was_damaged = true;
+        self.data_dir(store).join("kv")
+    }
+
+    pub(super) fn was_damaged(&self, store: usize) -> bool {
+        self.store(store).was_damaged
+    }
+
+    fn data_dir(&self, store: usize) -> PathBuf {
+        self.disk_dir(store).join("data")
+    }
+
     pub(super) fn pid(&self, store: usize) -> Option<u32> {
         self.store(store).process.as_ref().and_then(Child::id)
     }
@@ -154,7 +176,7 @@ impl Stores {
         let settings = store.binary.supported_settings(&std::fs::read_to_string(dir.join("pontoon.toml"))?);
         std::fs::write(dir.join("supported.toml"), settings)?;
         command.args(["serve", "--config"]).arg(dir.join("supported.toml"));
-        command.arg("--data-dir").arg(self.disk_dir(index).join("data"));
+        command.arg("--data-dir").arg(self.data_dir(index));
         command.args(self.flags.iter().filter(|flag| store.binary.accepts(flag)).chain(&self.user_flags));
         for (_, to, proxy) in self.links.iter().filter(|(from, ..)| *from == index) {
             command.arg(format!("--dial={}={}", name(*to), proxy.address));
@@ -262,7 +284,7 @@ impl Stores {
             store.disk = Some(Mount::new(&self.disk_dir(index), Rules::Posix)?);
             return Ok(());
         }
-        Ok(std::fs::remove_dir_all(self.disk_dir(index).join("data"))?)
+        Ok(std::fs::remove_dir_all(self.data_dir(index))?)
     }
 
     /// Blocks the peer links for which `is_cut(from, to)` holds, and unblocks all others.

@@ -1,0 +1,215 @@
+//! Damages the files of stores: flipped bits, truncated and missing files, and read errors.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use pontoon_node::StoreId;
+use pontoon_node::storage::disk::Disk;
+use pontoon_node_sim::machines::{Exit, Machines as _, crash};
+use pontoon_node_sim::world::{Life, lock};
+use pontoon_platform::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::clients::writes;
+use crate::cluster::Cluster;
+use crate::liveness::{self, eventually};
+use crate::operator::Operator;
+use crate::tenant::Tenant;
+
+const SEGMENTS: &str = "kv/segments";
+/// The files outside [`SEGMENTS`] that can be damaged, with their directories. The registry's second copy stays intact.
+const OTHER_FILES: [(&str, &str); 4] =
+    [("kv", "MANIFEST"), ("kv", "TABLES"), ("kv", "version"), ("meta", "registry")];
+/// A value of this size has a page of its own.
+const MARKED_VALUE_BYTES: usize = 20_000;
+const ROUNDS: usize = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Flip,
+    Truncation,
+    Removal,
+    ReadError,
+}
+
+fn read(directory: &dyn Disk, name: &str) -> io::Result<Vec<u8>> {
+    let file = directory.open(name)?;
+    let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or_default()];
+    file.read_at(0, &mut bytes).map(|()| bytes)
+}
+
+fn flip(directory: &dyn Disk, name: &str, bytes: &[u8], at: usize, bit: u64) -> io::Result<()> {
+    let file = directory.open(name)?;
+    file.write_some_at(at as u64, &[bytes[at] ^ (1 << bit)])?;
+    file.sync()
+}
+
+/// Damages one random file of a store. Blocks.
+fn damage_file(cluster: &Cluster, store: StoreId) -> io::Result<()> {
+    let (world, drive, life) = (cluster.world(), &cluster.site.drives[&store], Life::new());
+    let segment = world.pick(drive.open(SEGMENTS, &life).list()?).filter(|_| world.chance(800));
+    let other = world.pick(OTHER_FILES).map(|(path, name)| (path, name.to_owned()));
+    let Some((path, name)) = segment.map(|name| (SEGMENTS, name)).or(other) else { return Ok(()) };
+    let directory = drive.open(path, &life);
+    let bytes = read(&*directory, &name)?;
+    let kind =
+        world.pick([Kind::Flip, Kind::Flip, Kind::Flip, Kind::Truncation, Kind::Removal, Kind::ReadError]);
+    let Some((kind, at)) = kind.zip(world.pick(0..bytes.len())) else { return Ok(()) };
+    world.event(
+        "file damaged",
+        format_args!("store {store}, {path}/{name}: {kind:?} at {at} of {}", bytes.len()),
+    );
+    match kind {
+        Kind::Flip => flip(&*directory, &name, &bytes, at, world.random(|rng| rng.below(8))),
+        Kind::Truncation => directory
+            .create(&name)
+            .and_then(|file| file.write_some_at(0, &bytes[..at]).and_then(|_| file.sync()))
+            .and_then(|()| directory.sync_names()),
+        Kind::Removal => directory.remove(&name).and_then(|()| directory.sync_names()),
+        Kind::ReadError => {
+            cluster.site.files.make_unreadable(store, &format!("{path}/{name}"), at as u64);
+            Ok(())
+        }
+    }
+}
+
+/// Damages up to three random files of a store, which may be running.
+pub(crate) async fn damage_files(cluster: &Arc<Cluster>, store: StoreId) {
+    lock(&cluster.site.damaged).insert(store);
+    for _ in 0..cluster.world().random(|rng| rng.between(1, 3)) {
+        let cluster = Arc::clone(cluster);
+        // The store may have deleted the file meanwhile.
+        let _ = spawn_blocking(move || damage_file(&cluster, store)).await;
+    }
+}
+
+/// Flips a bit in every copy of `value` on a store. Returns whether there was one. Blocks.
+fn damage_value(cluster: &Cluster, store: StoreId, value: &[u8]) -> io::Result<bool> {
+    let (directory, needle) =
+        (cluster.site.drives[&store].open(SEGMENTS, &Life::new()), &value[value.len() / 2..][..16]);
+    let mut found = false;
+    for name in directory.list()? {
+        let bytes = read(&*directory, &name)?;
+        if let Some(at) = bytes.windows(needle.len()).position(|window| window == needle) {
+            cluster.world().event("value damaged", format_args!("store {store}, {name} at {at}"));
+            flip(&*directory, &name, &bytes, at, 0)?;
+            found = true;
+        }
+    }
+    Ok(found)
+}
+
+fn voters(tenant: &Tenant) -> Vec<StoreId> {
+    let registry = tenant.cluster.serving().first().map(|(_, services)| services.registry());
+    let group = registry.as_ref().and_then(|registry| registry.group(tenant.group));
+    group.into_iter().flat_map(|group| group.voters().map(|voter| StoreId(voter.store))).collect()
+}
+
+/// Damages a value of some keyspace on every store, and reads it there. Each keyspace is damaged on as few stores as
+/// possible, and never on all.
+async fn damage_values(cluster: &Arc<Cluster>, tenants: &[&Tenant]) -> anyhow::Result<()> {
+    let mut damaged = vec![BTreeSet::new(); tenants.len()];
+    for store in cluster.stores() {
+        let can_lose = |at: &usize| {
+            voters(tenants[*at]).contains(&store) && damaged[*at].len() + 1 < voters(tenants[*at]).len()
+        };
+        if let Some(at) = (0..tenants.len()).filter(can_lose).min_by_key(|at| damaged[*at].len()) {
+            damaged[at].insert(store);
+        }
+    }
+    for (tenant, stores) in tenants.iter().zip(&damaged).filter(|(_, stores)| !stores.is_empty()) {
+        let value = eventually(|| {
+            async { Ok(writes::put_noise(&tenant.connect().await, MARKED_VALUE_BYTES).await?) }.boxed()
+        })
+        .await?;
+        for &store in stores {
+            lock(&cluster.site.damaged).insert(store);
+            eventually(|| {
+                let (cluster, value) = (Arc::clone(cluster), value.clone());
+                async move {
+                    ensure!(
+                        spawn_blocking(move || damage_value(&cluster, store, &value)).await??,
+                        "no checkpoint"
+                    );
+                    Ok(())
+                }
+                .boxed()
+            })
+            .await?;
+            cluster.site.impairments.damage(store, Some(tenant.group));
+        }
+    }
+    for connection in tenants.iter().flat_map(|tenant| tenant.connections()) {
+        // The read fails on a store with a damaged value.
+        let _ = crate::clients::reads::all(&connection).await;
+    }
+    Ok(())
+}
+
+/// Damages any files of up to two stores, so that each keyspace keeps a good copy.
+async fn damage_stores(cluster: &Arc<Cluster>) {
+    let world = cluster.world();
+    let stores: BTreeSet<_> = (0..2).filter_map(|_| world.pick(cluster.stores())).collect();
+    for store in stores {
+        cluster.site.impairments.damage(store, None);
+        let is_stopped = world.chance(400);
+        if is_stopped {
+            cluster.end(store, Exit::Process);
+        }
+        damage_files(cluster, store).await;
+        cluster.start(store);
+    }
+}
+
+/// Damages several stores of a calm cluster at once, and checks that it repairs itself without a command. Some damaged
+/// stores also lose power during their repair.
+pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow::Result<()> {
+    let (world, tenants) =
+        (cluster.world(), operator.clients.iter().map(|it| &*it.tenant).collect::<Vec<_>>());
+    for _ in 0..ROUNDS {
+        if world.chance(500) {
+            damage_values(cluster, &tenants).await?;
+        } else {
+            damage_stores(cluster).await;
+        }
+        let victims = cluster.site.impairments.damaged_stores().into_iter().filter(|_| world.chance(200));
+        let cut_power = |store| async move {
+            sleep(world.millis(0, 2_000)).await;
+            let _impaired = cluster.site.impairments.begin(Some(store));
+            crash(&**cluster, store, Exit::PowerCut, world.millis(0, 1_000)).await;
+        };
+        join_all(victims.map(cut_power)).await;
+        until_repaired(cluster).await?;
+        liveness::check_recovery(cluster, operator).await.context("after the repair of damaged files")?;
+    }
+    Ok(())
+}
+
+/// Waits until every store has scrubbed all its data, and has no damage left.
+pub(crate) async fn until_repaired(cluster: &Cluster) -> anyhow::Result<()> {
+    let (began, damaged) = (Instant::now(), lock(&cluster.site.damaged).clone());
+    let is_repaired = || {
+        for store in cluster.stores().into_iter().filter(|store| damaged.contains(store)) {
+            let services = cluster.process(store).and_then(|process| process.services());
+            let services = services.with_context(|| format!("store {store} does not serve"))?;
+            let (engine, lost) = (&services.engine, services.node.lost_states());
+            let is_scrubbed =
+                engine.damage().last_scrub().is_some_and(|it| it.ended.elapsed() + it.took < began.elapsed());
+            ensure!(is_scrubbed, "store {store} has not scrubbed its data");
+            ensure!(!engine.is_suspect(), "store {store} has not repaired {:?}", engine.damage().states());
+            ensure!(
+                lost.is_empty() && !engine.has_quarantined_files(),
+                "store {store} lacks the states of {lost:?}"
+            );
+        }
+        Ok(())
+    };
+    eventually(|| async { is_repaired() }.boxed()).await.context("the cluster does not repair itself")?;
+    cluster.site.impairments.repaired();
+    lock(&cluster.site.damaged).clear();
+    Ok(())
+}
