@@ -1,6 +1,8 @@
 //! The encoding of commands in the Raft log and of their replies: a format byte, a kind byte, then etcd's request
 //! message. The entry id is in the log entry, not in the command.
 
+mod deletions;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
@@ -8,6 +10,7 @@ use pontoon_proto::etcdserverpb::{
 };
 use prost::Message;
 
+pub(crate) use self::deletions::Deletions;
 use crate::auth::{AuthChange, Caller};
 use crate::error::EtcdError;
 use crate::nesting;

@@ -23,6 +23,7 @@
 //! | `no_wait.rs` | reads that must not wait for the disk |
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
 //! | `worker.rs` | the thread that schedules those three |
+//! | `steps.rs` | backpressure for bulk work |
 //! | `shared.rs`, `health.rs` | the state that callers share with that thread; failures |
 
 mod batch;
@@ -36,8 +37,11 @@ mod no_wait;
 mod page;
 mod segments;
 mod shared;
+#[cfg(test)]
+pub(crate) mod simulated_disk;
 mod snapshot;
 mod space;
+mod steps;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -47,7 +51,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_platform::{fs, mpsc};
@@ -93,6 +97,18 @@ impl Database {
         database.commit(&Batch::default())?;
         database.persist()?;
         Ok(database)
+    }
+
+    /// Deletes the files of the closed database in `dir`, if there are any.
+    pub(crate) fn delete(dir: &Path) -> io::Result<()> {
+        let unless_missing = |removed: io::Result<()>| match removed {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        };
+        for file in [manifest::FILE, manifest::NEW_FILE, space::BALLAST] {
+            unless_missing(fs::remove_file(dir.join(file)))?;
+        }
+        unless_missing(fs::remove_dir_all(dir.join(segments::DIRECTORY)))
     }
 
     /// Opens the database in `dir` at its last checkpoint. Reads the manifest and no pages.
@@ -146,6 +162,19 @@ impl Database {
         Ok(commit)
     }
 
+    /// Commits one step of bulk work, such as a large deletion. Waits for checkpoints earlier than
+    /// [`commit`](Self::commit) does, so that the bulk work does not make other commits wait.
+    pub(crate) fn commit_step(&self, batch: &Batch) -> Result<u64, StoreError> {
+        let (before, steps) = (self.dirty_bytes(), &self.shared.steps);
+        let commit = self.commit(batch)?;
+        steps.charge(self.dirty_bytes().saturating_sub(before));
+        if steps.is_exhausted() {
+            self.wake();
+            self.shared.wait_while(|| steps.is_exhausted());
+        }
+        Ok(commit)
+    }
+
     /// Commits a batch of a bulk load. Unlike [`commit`](Self::commit), it fails on a full disk, so that
     /// dirty pages do not pile up in memory.
     pub(crate) fn load(&self, batch: &Batch) -> Result<u64, StoreError> {
@@ -189,6 +218,24 @@ impl Database {
     pub(crate) fn reclaim(&self, done: impl FnOnce(Result<(), StoreError>) + Send + 'static) {
         self.shared.requests().reclaims.push(Box::new(done));
         self.wake();
+    }
+
+    /// Starts to return about `bytes` of garbage to the file system, from the segment files with the largest share of
+    /// it. Copies at most fifteen times as much, plus one file.
+    pub(crate) fn reclaim_bytes(&self, bytes: u64) {
+        self.shared.requests().reclaim_bytes += bytes;
+        self.wake();
+    }
+
+    /// The total size of the records in the table of values that are obsolete, but not removed yet. Their owners keep
+    /// the counter up to date. The database treats them as garbage in its disk usage and in the cleaner's bound.
+    pub(crate) fn obsolete_bytes(&self) -> &Arc<AtomicU64> {
+        &self.shared.obsolete_bytes
+    }
+
+    /// Whether the free space is below the reserve.
+    pub(crate) fn is_low_on_space(&self) -> bool {
+        self.shared.is_low_on_space.load(Ordering::Relaxed)
     }
 
     /// From now on, reports the free space of the database's file system to the Raft log store through

@@ -3,7 +3,9 @@
 mod answers;
 mod compare;
 mod etcdctl;
+mod fuzz;
 mod golden;
+mod hostile;
 mod leases;
 mod locks;
 mod log;

@@ -155,11 +155,16 @@ impl ApplyPool {
             times: times.clone(),
         };
         for (n, work) in works.into_iter().enumerate() {
-            let (aside, thread) = slow_thread::start(format!("apply-aside-{n}"), true, applying.clone())?;
-            pool.threads.push(thread);
-            let (lagging, thread) =
-                slow_thread::start(format!("apply-lagging-{n}"), false, applying.clone())?;
-            pool.threads.push(thread);
+            let mut start = |name: &str, is_low_priority, long_running| {
+                let name = format!("apply-{name}-{n}");
+                let (queue, thread) =
+                    slow_thread::start(name, is_low_priority, long_running, applying.clone())?;
+                pool.threads.push(thread);
+                std::io::Result::Ok(queue)
+            };
+            let long_running = start("long", false, None)?;
+            let aside = start("aside", true, Some(long_running.clone()))?;
+            let lagging = start("lagging", false, Some(long_running.clone()))?;
             let worker = Worker {
                 applying: applying.clone(),
                 vitals: Arc::clone(vitals),
@@ -168,6 +173,7 @@ impl ApplyPool {
                 prepared: Vec::new(),
                 aside,
                 lagging,
+                long_running,
                 home: (Arc::downgrade(&pool.queues), n),
                 offloaded: GroupMap::default(),
                 light_at: None,
@@ -238,6 +244,8 @@ struct Worker {
     /// `lagging` the normal-priority thread for groups whose entries have waited too long.
     aside: Sender<Offloaded>,
     lagging: Sender<Offloaded>,
+    /// The queue of the thread that applies [long-running](StateMachine::is_long_running) batches.
+    long_running: Sender<Offloaded>,
     /// Locates this worker's own queue, as (the queues of all workers, this worker's index). The reference is
     /// weak, so that the worker does not keep its queue open.
     home: (Weak<[Sender<Work>]>, usize),
@@ -442,16 +450,26 @@ impl Worker {
             }
             return;
         }
-        let mut read = None;
+        let (mut read, mut is_long_running) = (None, false);
         if is_heavy {
             self.publish();
         }
         self.with(group, |worker, applier| {
-            if let Some(mut part) = worker.applying.read(applier, range)? {
-                read = Some((!is_heavy && part.prepare(applier)?, part));
+            if let Some(mut part) = worker.applying.read(applier, range.clone())? {
+                is_long_running = part.is_long_running(applier);
+                if !is_long_running {
+                    read = Some((!is_heavy && part.prepare(applier)?, part));
+                }
             }
             Ok(())
         });
+        if is_long_running
+            && let Some(home) = self.home.0.upgrade().map(|queues| queues[self.home.1].clone())
+            && let Some(applier) = self.groups.remove(&group)
+            && self.long_running.send(Offloaded { applier, range, home }).is_ok()
+        {
+            self.offloaded.insert(group, Vec::new());
+        }
         let Some((is_prepared, part)) = read else { return };
         // If the state machine does not support two-phase apply (`prepare`), its batch is applied
         // immediately, after the batches that other groups have prepared.

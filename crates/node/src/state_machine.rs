@@ -92,6 +92,14 @@ pub trait StateMachine: Send + 'static {
         Ok(())
     }
 
+    /// Whether applying `batch` will probably take more than a few milliseconds. The worker then calls
+    /// [`apply`](Self::apply) on another thread, so that its other groups do not wait. It asks before every batch, so
+    /// the estimate must be cheap. The default is `false`.
+    fn is_long_running(&self, batch: &[Committed]) -> bool {
+        let _ = batch;
+        false
+    }
+
     /// Makes the current state, or a recent one, durable, and returns its applied index. The log may then be
     /// compacted up to that index. State machines that share a disk can share a sync.
     ///

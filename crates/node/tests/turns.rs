@@ -20,6 +20,7 @@ const ME: ReplicaId = ReplicaId { store: StoreId(1), number: 1 };
 /// The number of commands in the backlog, which is several apply batches.
 const COMMANDS: usize = 40;
 const COMMAND_BYTES: usize = 60 << 10;
+const LONG_RUNNING: &[u8] = b"long";
 
 /// The groups whose state machines were called, in order.
 type Order = Arc<Mutex<Vec<GroupId>>>;
@@ -44,6 +45,9 @@ impl StateMachine for Counter {
         }
         self.index = batch.last().map_or(self.index, |entry| entry.index);
         Ok(vec![Bytes::new(); batch.len()])
+    }
+    fn is_long_running(&self, batch: &[Committed]) -> bool {
+        batch.iter().any(|entry| entry.command.as_deref() == Some(LONG_RUNNING))
     }
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
@@ -75,6 +79,32 @@ async fn open(node: &Node, group: GroupId, order: &Order, gate: Option<Receiver<
 
 async fn committed(node: &Node, group: GroupId) -> LogIndex {
     node.group_status(group).await.expect("it is open").core.commit_index
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_running_batch_does_not_block_other_groups() {
+    let (node, order) = (start(&MemoryDisk::new(), 1), Order::default());
+    let (go_on, gate) = channel();
+    // The leader's first entry, and one command.
+    (0..2).for_each(|_| go_on.send(()).expect("the gate exists"));
+    open(&node, QUIET, &order, None).await;
+    open(&node, BUSY, &order, Some(gate)).await;
+    let busy_calls = || {
+        let order = order.lock().unwrap_or_else(PoisonError::into_inner);
+        order.iter().filter(|group| **group == BUSY).count()
+    };
+    support::until("the first entry", || async { (busy_calls() > 0).then_some(()) }).await;
+    node.propose(BUSY, Bytes::new()).await.expect("it leads");
+    let long = tokio::spawn({
+        let node = node.clone();
+        async move { node.propose(BUSY, LONG_RUNNING.into()).await }
+    });
+    support::until("the long-running batch", || async { (busy_calls() > 2).then_some(()) }).await;
+    node.propose(QUIET, Bytes::new()).await.expect("the worker is free");
+    assert!(!long.is_finished());
+    drop(go_on);
+    long.await.expect("no panic").expect("it is applied");
+    node.shutdown().await;
 }
 
 /// After a restart, one group has a large backlog. The worker's other groups must not wait for all of it.

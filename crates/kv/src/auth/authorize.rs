@@ -9,14 +9,19 @@ use crate::command::Command;
 use crate::error::{EtcdError, Fault, StoreError};
 
 /// Returns the keys attached to a lease. Changing a lease affects all of them.
-type KeysOf<'a> = &'a mut dyn FnMut(i64) -> Result<Vec<Bytes>, StoreError>;
+type KeysOf<'a, K> = &'a mut dyn FnMut(i64) -> Result<K, StoreError>;
+
+/// The keys of a lease. There may be too many to hold in memory.
+pub(crate) trait Keys: IntoIterator<Item = Result<Bytes, StoreError>> {}
+
+impl<K: IntoIterator<Item = Result<Bytes, StoreError>>> Keys for K {}
 
 /// Authorizes a command at apply time.
 pub(crate) fn authorize_command(
     auth: &AuthStore,
     caller: &Caller,
     command: &Command,
-    keys_of: KeysOf<'_>,
+    keys_of: KeysOf<'_, impl Keys>,
 ) -> Result<(), Fault> {
     if !auth.is_enabled() {
         return Ok(());
@@ -39,7 +44,12 @@ pub(crate) fn authorize_command(
     }
 }
 
-fn put(auth: &AuthStore, caller: &Caller, r: &PutRequest, keys_of: KeysOf<'_>) -> Result<(), Fault> {
+fn put(
+    auth: &AuthStore,
+    caller: &Caller,
+    r: &PutRequest,
+    keys_of: KeysOf<'_, impl Keys>,
+) -> Result<(), Fault> {
     auth.permit(caller, Access::Write, &r.key, &[])?;
     if r.lease != 0 {
         // Revoking a lease deletes its keys, so attaching a key to a lease needs write permission on all keys
@@ -60,10 +70,15 @@ fn delete_range(auth: &AuthStore, caller: &Caller, r: &DeleteRangeRequest) -> Re
     Ok(())
 }
 
-fn lease_keys(auth: &AuthStore, caller: &Caller, lease: i64, keys_of: KeysOf<'_>) -> Result<(), Fault> {
+fn lease_keys(
+    auth: &AuthStore,
+    caller: &Caller,
+    lease: i64,
+    keys_of: KeysOf<'_, impl Keys>,
+) -> Result<(), Fault> {
     auth.permit_user(caller)?;
     for key in keys_of(lease)? {
-        auth.permit(caller, Access::Write, &key, &[])?;
+        auth.permit(caller, Access::Write, &key?, &[])?;
     }
     Ok(())
 }
@@ -73,7 +88,7 @@ pub(crate) fn authorize_txn(
     auth: &AuthStore,
     caller: &Caller,
     r: &TxnRequest,
-    keys_of: KeysOf<'_>,
+    keys_of: KeysOf<'_, impl Keys>,
 ) -> Result<(), Fault> {
     if !auth.is_enabled() {
         return Ok(());

@@ -72,6 +72,19 @@ impl Batch {
         }
     }
 
+    /// Moves the changes of `tables` into a new batch. Both batches keep their order.
+    pub(crate) fn take_tables(&mut self, tables: &[Table]) -> Self {
+        let (all, mut taken) = (std::mem::take(self), Self::default());
+        let mut rest = &all.arguments[..];
+        for (table, kind, first, second) in all.changes {
+            let (arguments, tail) = rest.split_at(first + second);
+            rest = tail;
+            let target = if tables.contains(&table) { &mut taken } else { &mut *self };
+            target.push(table, kind, &arguments[..first], &arguments[first..]);
+        }
+        taken
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }

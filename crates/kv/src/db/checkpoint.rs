@@ -69,7 +69,7 @@ impl<'a> Checkpoint<'a> {
         }
         let mut roots = self.frozen.roots.clone();
         for root in &mut roots {
-            let (address, totals) = self.write_tree(root, false)?;
+            let (address, totals) = self.write_tree(root)?;
             *root = Child { link: Link::Stored(address), totals };
         }
         self.writer.close()?;
@@ -102,13 +102,13 @@ impl<'a> Checkpoint<'a> {
 
     fn write_leaves(&mut self, child: &Child) -> io::Result<()> {
         match &child.link {
-            Link::Dirty(page) if page.is_leaf() => self.write_tree(child, true).map(drop),
+            Link::Dirty(page) if page.is_leaf() => self.write_tree(child).map(drop),
             Link::Dirty(page) => page.children.iter().try_for_each(|child| self.write_leaves(child)),
             Link::Stored(_) => Ok(()),
         }
     }
 
-    fn write_tree(&mut self, child: &Child, compress: bool) -> io::Result<(Address, Totals)> {
+    fn write_tree(&mut self, child: &Child) -> io::Result<(Address, Totals)> {
         let page = match &child.link {
             Link::Stored(address) => return Ok((*address, child.totals)),
             Link::Dirty(page) => page,
@@ -117,7 +117,7 @@ impl<'a> Checkpoint<'a> {
             return Ok(*written);
         }
         let children: Vec<_> =
-            page.children.iter().map(|child| self.write_tree(child, false)).collect::<io::Result<_>>()?;
+            page.children.iter().map(|child| self.write_tree(child)).collect::<io::Result<_>>()?;
         self.buffer.clear();
         page.encode_entries(&mut self.buffer);
         let mut stored = 0;
@@ -125,7 +125,7 @@ impl<'a> Checkpoint<'a> {
             Child::encode(address, totals, &mut self.buffer);
             stored += totals.stored;
         }
-        let address = self.writer.append(&self.buffer, compress)?;
+        let address = self.writer.append(&self.buffer, true)?;
         let totals = Totals { stored: stored + u64::from(address.len), dirty: 0, ..child.totals };
         self.written.insert(Arc::as_ptr(page), (address, totals));
         Ok((address, totals))

@@ -20,6 +20,9 @@ const SLACK_BYTES: u64 = 16 << 20;
 /// bytes for each that it frees.
 const ROUTINE_GARBAGE_DIVISOR: u64 = 4;
 
+/// Replaces [`ROUTINE_GARBAGE_DIVISOR`] while obsolete records take a part of the allowed garbage.
+const STRICT_GARBAGE_DIVISOR: u64 = 5;
+
 /// A full cleaning, as `Defragment` requests, rewrites all segment files that are at least a sixteenth
 /// garbage.
 const THOROUGH_GARBAGE_DIVISOR: u64 = 16;
@@ -43,14 +46,18 @@ pub(super) fn is_behind(segments: &BTreeMap<u64, Usage>) -> bool {
 }
 
 /// Picks the segments for the next pass of routine background cleaning; none if there is little garbage.
+/// `obsolete_bytes` of the live pages count as garbage.
 pub(super) fn routine_victims(
     segments: &BTreeMap<u64, Usage>,
+    obsolete_bytes: u64,
     is_eligible: impl Fn(u64) -> bool,
     copy_bytes_max: u64,
 ) -> BTreeSet<u64> {
     let (live, garbage) = sums(segments);
+    let (live, garbage) = (live.saturating_sub(obsolete_bytes), garbage + obsolete_bytes);
     if garbage > live / 2 + SLACK_BYTES {
-        let has_garbage = |usage: Usage| usage.garbage() >= usage.len / ROUTINE_GARBAGE_DIVISOR;
+        let divisor = if obsolete_bytes > 0 { STRICT_GARBAGE_DIVISOR } else { ROUTINE_GARBAGE_DIVISOR };
+        let has_garbage = |usage: Usage| usage.garbage() >= usage.len / divisor;
         return emptiest(
             segments,
             |id, usage| is_eligible(id) && has_garbage(usage),
@@ -71,8 +78,18 @@ pub(super) fn thorough_victims(
     is_eligible: impl Fn(u64) -> bool,
     copy_bytes_max: u64,
 ) -> BTreeSet<u64> {
+    victims_to_free(u64::MAX, segments, is_eligible, copy_bytes_max)
+}
+
+/// Like [`thorough_victims`], but stops once the picked segments hold `bytes` of garbage.
+pub(super) fn victims_to_free(
+    bytes: u64,
+    segments: &BTreeMap<u64, Usage>,
+    is_eligible: impl Fn(u64) -> bool,
+    copy_bytes_max: u64,
+) -> BTreeSet<u64> {
     let has_garbage = |usage: Usage| usage.garbage() > usage.len / THOROUGH_GARBAGE_DIVISOR;
-    emptiest(segments, |id, usage| is_eligible(id) && has_garbage(usage), copy_bytes_max, u64::MAX)
+    emptiest(segments, |id, usage| is_eligible(id) && has_garbage(usage), copy_bytes_max, bytes)
 }
 
 /// Picks segments to clean, highest share of garbage first. Stops once the picked segments hold

@@ -6,6 +6,12 @@ use bytes::{Bytes, BytesMut};
 
 use crate::varint::{put_varint, take_varint};
 
+/// A common prefix of a page's keys counts only once towards its size if it is at least this long.
+const LONG_PREFIX_BYTES_MIN: usize = 64;
+
+/// A page with a long common prefix may take this many times its size limit in memory.
+const LONG_PREFIX_FACTOR_MAX: usize = 16;
+
 /// The position of one record in [`Entries::data`]: its key, directly followed by its value.
 #[derive(Clone, Copy, Debug)]
 struct Span {
@@ -48,6 +54,19 @@ impl Entries {
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Whether a leaf or a branch is larger than `limit` on disk, where compression stores a long common prefix of its keys
+    /// only once. Counting each copy would leave few keys in a page, and little to compress.
+    pub(super) fn exceeds(&self, limit: usize) -> bool {
+        if self.bytes <= limit || self.bytes > limit * LONG_PREFIX_FACTOR_MAX || self.len() < 2 {
+            return self.bytes > limit;
+        }
+        // The first key of a branch may be empty.
+        let first = usize::from(self.key(0).is_empty());
+        let (low, high) = (self.key(first), self.key(self.len() - 1));
+        let prefix = low.iter().zip(high).take_while(|(a, b)| a == b).count();
+        prefix < LONG_PREFIX_BYTES_MIN || self.bytes.saturating_sub(prefix * (self.len() - first)) > limit
     }
 
     pub(super) fn heap_bytes(&self) -> usize {

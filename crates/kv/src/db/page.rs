@@ -35,6 +35,17 @@ pub(crate) struct Totals {
     pub(crate) dirty: u64,
 }
 
+impl Totals {
+    fn checked_add(self, other: Self) -> Option<Self> {
+        Some(Self {
+            records: self.records.checked_add(other.records)?,
+            bytes: self.bytes.checked_add(other.bytes)?,
+            stored: self.stored.checked_add(other.stored)?,
+            dirty: self.dirty.checked_add(other.dirty)?,
+        })
+    }
+}
+
 impl AddAssign for Totals {
     fn add_assign(&mut self, other: Self) {
         self.records += other.records;
@@ -137,6 +148,15 @@ impl Page {
         self.entries.encode(out);
     }
 
+    /// Decodes a page from its length (4 bytes, little-endian) and an LZ4 block.
+    pub(super) fn decompress(stored: &[u8]) -> Option<Self> {
+        let (len, block) = stored.split_first_chunk()?;
+        let len = u32::from_le_bytes(*len) as usize;
+        // One byte of an LZ4 block yields at most 255, which bounds the allocation.
+        let page = (len / 255 <= block.len()).then(|| lz4_flex::decompress(block, len).ok())??;
+        Self::decode(&Bytes::from(page), 0)
+    }
+
     /// Decodes the page that begins at `start` and ends with `buffer`.
     pub(super) fn decode(buffer: &Bytes, start: usize) -> Option<Self> {
         let (&height, mut rest) = buffer.get(start..)?.split_first()?;
@@ -145,9 +165,10 @@ impl Page {
         if !page.is_leaf() {
             page.children.reserve_exact(page.entries.len());
             for _ in 0..page.entries.len() {
-                page.children.push(Child::decode(&mut rest)?);
+                let child = Child::decode(&mut rest)?;
+                page.below = page.below.checked_add(child.totals)?;
+                page.children.push(child);
             }
-            page.recount();
         }
         (rest.is_empty() && page.is_leaf() == page.children.is_empty()).then_some(page)
     }

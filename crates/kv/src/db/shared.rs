@@ -14,6 +14,7 @@ use super::edit::Editor;
 use super::health::Health;
 use super::snapshot::State;
 use super::space::DiskUsage;
+use super::steps::StepBudget;
 use super::table::Table;
 use crate::error::StoreError;
 
@@ -36,6 +37,8 @@ pub(super) struct Requests {
     /// Whether a thread is blocked until a checkpoint completes and runs one of the callbacks in `syncs`.
     pub(super) is_urgent: bool,
     pub(super) reclaims: Vec<Callback>,
+    /// The bytes of garbage that the cleaner should return to the file system, although the total is within its bound.
+    pub(super) reclaim_bytes: u64,
     pub(super) space_report: Option<SpaceReport>,
     pub(super) stop: bool,
 }
@@ -49,7 +52,7 @@ pub(super) struct Shared {
     /// checkpoint began.
     released: Mutex<Released>,
     requests: Mutex<Requests>,
-    /// Signalled after each attempt at a checkpoint. Used with the mutex `requests`.
+    /// Signalled before and after each attempt at a checkpoint. Used with the mutex `requests`.
     pub(super) checkpointed: Condvar,
     /// The next checkpoint starts at this many dirty bytes.
     pub(super) checkpoint_bytes: AtomicU64,
@@ -57,6 +60,11 @@ pub(super) struct Shared {
     pub(super) is_worker_idle: AtomicBool,
     /// The last checkpoint failed because the disk is full.
     pub(super) is_out_of_space: AtomicBool,
+    /// Whether the free space is below the reserve.
+    pub(super) is_low_on_space: AtomicBool,
+    pub(super) steps: StepBudget,
+    /// See [`Database::obsolete_bytes`](super::Database::obsolete_bytes).
+    pub(super) obsolete_bytes: Arc<AtomicU64>,
     /// The disk usage as of the last checkpoint. Its `read_bytes` and `written_bytes` are not filled in.
     pub(super) usage: Mutex<DiskUsage>,
 }
@@ -78,6 +86,9 @@ impl Shared {
             checkpoint_bytes: AtomicU64::new(write_buffer_bytes),
             is_worker_idle: AtomicBool::default(),
             is_out_of_space: AtomicBool::default(),
+            is_low_on_space: AtomicBool::default(),
+            steps: StepBudget::new(write_buffer_bytes),
+            obsolete_bytes: Arc::default(),
             usage: Mutex::default(),
         }
     }
@@ -127,11 +138,21 @@ impl Shared {
     }
 
     pub(super) fn wait_for_write_buffer(&self) {
-        let must_wait = || {
-            self.latest().dirty_bytes() >= WRITE_BUFFERS_MAX * self.write_buffer_bytes
-                && !self.is_out_of_space.load(Ordering::Acquire)
-                && !self.health.has_failed()
-        };
+        self.wait_while(|| self.latest().dirty_bytes() >= WRITE_BUFFERS_MAX * self.write_buffer_bytes);
+    }
+
+    /// Lets bulk work dirty more pages.
+    pub(super) fn renew_steps(&self) {
+        // Hold the mutex of the condition variable, so that a step that is about to wait misses no signal.
+        let _requests = self.requests();
+        self.steps.renew();
+        self.checkpointed.notify_all();
+    }
+
+    /// Waits for checkpoints while `is_over_limit` holds, unless no checkpoint can succeed.
+    pub(super) fn wait_while(&self, is_over_limit: impl Fn() -> bool) {
+        let must_wait =
+            || is_over_limit() && !self.is_out_of_space.load(Ordering::Acquire) && !self.health.has_failed();
         if must_wait() {
             let mut requests = self.requests();
             while must_wait() {
@@ -151,9 +172,20 @@ impl Shared {
         }
     }
 
+    /// Estimates the bytes that the obsolete records take in segment files.
+    pub(super) fn obsolete_stored_bytes(&self) -> u64 {
+        let values = self.latest().roots[Table::History as usize].totals;
+        let obsolete = self.obsolete_bytes.load(Ordering::Relaxed).min(values.bytes);
+        (u128::from(obsolete) * u128::from(values.stored) / u128::from(values.bytes.max(1))) as u64
+    }
+
     pub(super) fn disk_usage(&self) -> DiskUsage {
         let (mut usage, latest) = (*lock(&self.usage), self.latest());
-        usage.logical_bytes = latest.roots[Table::History as usize].totals.bytes;
+        let values = latest.roots[Table::History as usize].totals;
+        usage.logical_bytes = values.bytes.saturating_sub(self.obsolete_bytes.load(Ordering::Relaxed));
+        let obsolete = self.obsolete_stored_bytes().min(usage.live_bytes);
+        usage.live_bytes -= obsolete;
+        usage.reclaimable_bytes += obsolete;
         usage.read_bytes = latest.segments.read_bytes.load(Ordering::Relaxed);
         usage.written_bytes = latest.segments.written_bytes.load(Ordering::Relaxed);
         usage

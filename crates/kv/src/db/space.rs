@@ -7,6 +7,8 @@ use pontoon_platform::fs::{self, File};
 use pontoon_storage::{Space, SpaceReport};
 use rustix::fs::{FallocateFlags, fallocate};
 
+use super::page::Totals;
+
 /// The name of the ballast file, which reserves disk space and is deleted when the disk is full. Deleting
 /// data needs a checkpoint, and a checkpoint needs free space.
 pub(super) const BALLAST: &str = "BALLAST";
@@ -15,6 +17,13 @@ const BALLAST_BYTES: u64 = 8 << 20;
 /// The store rejects writes when the free disk space is less than this plus the size of four write buffers. The
 /// reserve leaves space for the Raft log and for segment cleaning.
 const RESERVE_BYTES: u64 = 64 << 20;
+
+/// The part of [`RESERVE_BYTES`] that deletions may use, and the most by which the reserve grows for them.
+const DELETION_BYTES_INCLUDED: u64 = 32 << 20;
+const DELETION_BYTES_MAX: u64 = 1 << 30;
+
+/// The bytes that the records of a deletion take in addition to its key, after compression.
+const DELETION_OVERHEAD_BYTES: u64 = 16;
 
 /// With less free space than this, followers stop accepting entries.
 const CRITICAL_FREE_BYTES: u64 = 32 << 20;
@@ -50,6 +59,7 @@ pub struct DiskUsage {
 
 pub(super) struct FreeSpace {
     dir: PathBuf,
+    fixed_reserve_bytes: u64,
     pub(super) reserve_bytes: u64,
     pub(super) level: Space,
     pub(super) free_bytes: u64,
@@ -62,12 +72,22 @@ impl FreeSpace {
     pub(super) fn new(dir: &Path, write_buffer_bytes: u64) -> Self {
         Self {
             dir: dir.to_owned(),
+            fixed_reserve_bytes: RESERVE_BYTES + 4 * write_buffer_bytes,
             reserve_bytes: RESERVE_BYTES + 4 * write_buffer_bytes,
             level: Space::Enough,
             free_bytes: u64::MAX,
             capacity_bytes: 0,
             has_ballast: Some(fs::metadata(dir.join(BALLAST)).is_ok_and(|file| file.len() == BALLAST_BYTES)),
         }
+    }
+
+    /// Sizes the reserve so that all live keys can be deleted. A deletion writes its key twice, to the history and to the
+    /// index, and frees nothing before the next compaction. `keys` are the totals of the table of live keys.
+    pub(super) fn reserve_for_deleting(&mut self, keys: Totals) {
+        let bytes = keys.stored.saturating_mul(2);
+        let bytes = bytes.saturating_add(keys.records.saturating_mul(DELETION_OVERHEAD_BYTES));
+        self.reserve_bytes =
+            self.fixed_reserve_bytes + bytes.saturating_sub(DELETION_BYTES_INCLUDED).min(DELETION_BYTES_MAX);
     }
 
     pub(super) fn ballast_bytes(&self) -> u64 {

@@ -42,7 +42,7 @@ impl Table {
     /// The size at which a leaf page of this table is split. The table of values is read in ranges and
     /// compresses better in large leaves. The other tables are updated at random, and each update rewrites a
     /// whole leaf.
-    pub(super) fn leaf_bytes_max(self) -> usize {
+    pub(crate) fn leaf_bytes_max(self) -> usize {
         if self.holds_values() { 16 << 10 } else { 2 << 10 }
     }
 }

@@ -1,5 +1,7 @@
 //! Compares the database with a model, and tests its guarantees about space, memory and crashes.
 
+mod faults;
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::mpsc;

@@ -20,6 +20,7 @@ use super::segments::{Pin, Pins};
 use super::shared::{Callback, Shared, lock};
 use super::snapshot::State;
 use super::space::FreeSpace;
+use super::table::Table;
 use crate::engine::creation::sync;
 use crate::error::StoreError;
 
@@ -93,6 +94,8 @@ pub(super) struct Worker {
     unreadable: BTreeSet<u64>,
     thorough: Option<Thorough>,
     next_thorough: Instant,
+    /// The requested bytes of garbage (`Requests::reclaim_bytes`) for which no segments have been picked yet.
+    reclaim_bytes: u64,
 }
 
 impl Worker {
@@ -112,6 +115,7 @@ impl Worker {
             unreadable: BTreeSet::new(),
             thorough: None,
             next_thorough: now,
+            reclaim_bytes: 0,
         };
         worker.measure();
         worker
@@ -168,8 +172,14 @@ impl Worker {
     fn step(&mut self) -> io::Result<Duration> {
         self.shared.is_worker_idle.store(false, Ordering::SeqCst);
         self.begin_thorough();
+        let requested = std::mem::take(&mut self.shared.requests().reclaim_bytes);
+        if requested > 0 {
+            (self.wants_checkpoint, self.may_plan) = (true, true);
+            self.reclaim_bytes += requested;
+        }
         if !self.has_changes() {
             self.wants_checkpoint = false;
+            self.shared.renew_steps();
         } else if self.is_checkpoint_due() {
             // If garbage piles up in the segment files, run more cleaning steps before the next checkpoint.
             // The delayed checkpoint applies backpressure to writers.
@@ -212,7 +222,7 @@ impl Worker {
     }
 
     fn is_behind(&self) -> bool {
-        self.pass.is_some() && cleaner::is_behind(&self.segments)
+        self.pass.is_some() && (self.space.level != Space::Enough || cleaner::is_behind(&self.segments))
     }
 
     fn is_checkpoint_due(&mut self) -> bool {
@@ -231,6 +241,7 @@ impl Worker {
         }
         is_urgent
             || self.wants_checkpoint
+            || self.shared.steps.is_exhausted()
             || (has_syncs && since_last >= SYNC_INTERVAL)
             || changed.elapsed() >= CHECKPOINT_AGE_MAX
             || self.latest.1.elapsed() >= IDLE_CHECKPOINT_DELAY
@@ -246,6 +257,7 @@ impl Worker {
             let mut write_lock = shared.write_lock();
             (shared.latest(), std::mem::take(&mut *write_lock))
         };
+        shared.renew_steps();
         let mut checkpoint = Checkpoint::new(&frozen);
         let written = checkpoint.write(&shared.dir, &self.segments, &released).and_then(|manifest| {
             fs::rename(shared.dir.join(manifest::NEW_FILE), shared.dir.join(manifest::FILE))
@@ -315,7 +327,10 @@ impl Worker {
     /// Measures the free disk space, and publishes the database's disk usage.
     fn measure(&mut self) {
         let report = self.shared.requests().space_report.clone();
+        self.space.reserve_for_deleting(self.shared.latest().roots[Table::Current as usize].totals);
         self.space.check(self.shared.is_out_of_space.load(Ordering::Acquire), report.as_ref());
+        self.shared.is_low_on_space.store(self.space.level != Space::Enough, Ordering::Relaxed);
+        self.shared.steps.fit_into(self.space.free_bytes);
         let (live, garbage) = cleaner::sums(&self.segments);
         let garbage = garbage + self.retired.iter().map(|(_, len, _)| len).sum::<u64>();
         let mut usage = lock(&self.shared.usage);
@@ -368,12 +383,31 @@ impl Worker {
             }
         }
         if victims.is_empty() && is_low {
-            victims = cleaner::thorough_victims(&self.segments, is_readable, copy_max);
+            victims = self.victims_on_full_disk(is_readable, copy_max);
+        } else if victims.is_empty() && self.reclaim_bytes > 0 {
+            victims = cleaner::victims_to_free(self.reclaim_bytes, &self.segments, is_readable, copy_max);
+            let freed: u64 = victims.iter().map(|segment| self.segments[segment].garbage()).sum();
+            self.reclaim_bytes = if freed == 0 { 0 } else { self.reclaim_bytes.saturating_sub(freed) };
         }
-        if victims.is_empty() {
-            victims = cleaner::routine_victims(&self.segments, is_readable, copy_max);
+        if victims.is_empty() && !is_low {
+            let obsolete = self.shared.obsolete_stored_bytes();
+            victims = cleaner::routine_victims(&self.segments, obsolete, is_readable, copy_max);
         }
         self.pass = Pass::new(victims);
+    }
+
+    /// Picks segments whose cleaning frees space at once. A segment that an older snapshot pins stays on disk, so
+    /// copying its pages would only fill the disk further.
+    fn victims_on_full_disk(&self, is_eligible: impl Fn(u64) -> bool, copy_max: u64) -> BTreeSet<u64> {
+        let pins = Arc::clone(&self.shared.latest().pins);
+        let is_unpinned = |segment| pins.get(&segment).is_some_and(|pin| Arc::strong_count(pin) == 1);
+        let frees_space = |segment| is_eligible(segment) && is_unpinned(segment);
+        let victims = cleaner::thorough_victims(&self.segments, frees_space, copy_max);
+        if !victims.is_empty() {
+            return victims;
+        }
+        // No segment fits into the usual share of the free space, so one segment may take most of it.
+        cleaner::victims_to_free(1, &self.segments, frees_space, self.space.free_bytes / 4 * 3)
     }
 
     /// Does one step of the segment cleaning pass in progress, if there is one.

@@ -27,7 +27,14 @@ const RANGE_RECORDS_FACTOR: u64 = 64;
 
 /// If a deleted group's state took more than 1/N of the database's live bytes, the engine runs a full cleaning
 /// of the segment files to return the space to the file system.
-const THOROUGH_CLEANING_DIVISOR: u64 = 1024;
+const THOROUGH_CLEANING_DIVISOR: u64 = 16;
+
+/// For a smaller state above 1/N, the engine returns only as much space as the state took. A full cleaning would rewrite
+/// most files for the garbage of other groups.
+const PARTIAL_CLEANING_DIVISOR: u64 = 1024;
+
+/// The interval at which the background thread checks whether a parked job can continue.
+const PARKED_POLL: Duration = Duration::from_millis(100);
 
 /// A job that the engine's background thread runs in small steps, such as removing compacted versions.
 pub(crate) trait Job: fmt::Debug + Send {
@@ -43,6 +50,11 @@ pub(crate) trait Job: fmt::Debug + Send {
     /// Whether the job's backlog is growing: new work arrives before the old is done. The job then gets the
     /// shortest pause between steps.
     fn is_behind(&self) -> bool {
+        false
+    }
+
+    /// Whether the unfinished job has nothing to do for now. The thread polls this, so it must be cheap.
+    fn is_parked(&self, _tables: &Tables) -> bool {
         false
     }
 }
@@ -62,7 +74,7 @@ pub(crate) fn remove_first(
     let Some(last) = snapshot.nth_key(table, from, skip)? else { return Ok(false) };
     let mut batch = Batch::default();
     batch.remove_range(table, from, &last);
-    tables.db.commit(&batch).map(|_| true)
+    tables.db.commit_step(&batch).map(|_| true)
 }
 
 /// A job that deletes all records with one key prefix (slot), its metadata records last, and returns their
@@ -95,8 +107,11 @@ impl Job for Clear {
         batch.remove(Table::Meta, slot::cursor_key(self.slot));
         batch.remove(Table::Meta, slot::meta_key(self.slot));
         tables.db.commit(&batch)?;
-        if self.bytes > Some(tables.db.disk_usage().live_bytes / THOROUGH_CLEANING_DIVISOR) {
+        let (bytes, live_bytes) = (self.bytes.unwrap_or_default(), tables.db.disk_usage().live_bytes);
+        if bytes > live_bytes / THOROUGH_CLEANING_DIVISOR {
             tables.db.reclaim(|_| ());
+        } else if bytes > live_bytes / PARTIAL_CLEANING_DIVISOR {
+            tables.db.reclaim_bytes(bytes);
         }
         Ok(false)
     }
@@ -105,6 +120,9 @@ impl Job for Clear {
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Box<dyn Job>>,
+    parked: Vec<Box<dyn Job>>,
+    /// The time at which the parked jobs were last polled.
+    polled: Option<Instant>,
     stop: bool,
 }
 
@@ -177,6 +195,9 @@ impl Worker {
                 .unwrap_or_else(|_| Err(StoreError::damaged("the background job panicked")));
             own_commit = self.tables.db.last_commit();
             match unfinished {
+                Ok(true) if job.is_parked(&self.tables) => {
+                    self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).parked.push(job);
+                }
                 Ok(true) => {
                     let is_urgent = job.is_awaited();
                     let mut pause = self.pause;
@@ -206,10 +227,19 @@ impl Worker {
             if queue.stop {
                 return None;
             }
+            if !queue.parked.is_empty() && queue.polled.is_none_or(|at| at.elapsed() >= PARKED_POLL) {
+                let Queue { jobs, parked, polled, .. } = &mut *queue;
+                jobs.extend(parked.extract_if(.., |job| !job.is_parked(&self.tables)));
+                *polled = Some(Instant::now());
+            }
             if let Some(job) = queue.jobs.pop_front() {
                 return Some(job);
             }
-            queue = self.shared.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = if queue.parked.is_empty() {
+                self.shared.changed.wait(queue).unwrap_or_else(PoisonError::into_inner)
+            } else {
+                self.shared.changed.wait_timeout(queue, PARKED_POLL).unwrap_or_else(PoisonError::into_inner).0
+            };
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::mvcc::control::Control;
 use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{Cursor, SlotState};
+use crate::mvcc::writer::steps;
 use crate::mvcc::{compaction, keys};
 
 /// Returns the slots (key prefixes of states) that have records in a table. Reads one record per slot.
@@ -51,6 +52,7 @@ impl Engine {
             if meta.state != SlotState::Live
                 || leased.contains(&slot)
                 || keep.is_some_and(|keep| !keep.is_settled(meta.revision, compacted))
+                || (controlled.contains(&slot) && steps::is_unfinished(&snapshot, slot)?)
                 || (controlled.contains(&slot) && !Control::open(&snapshot, slot)?.is_idle())
             {
                 continue;

@@ -1,13 +1,15 @@
 //! Converts the fjall database of earlier releases to the current format, at the first start after an upgrade.
 //!
 //! The records are copied next to the old files. Replacing `TABLES` is the commit point: after a crash before it, the
-//! migration starts over from the old files; after it, the next start finishes deleting them.
+//! migration starts over from the old files; after it, the next start finishes deleting them. A migration that fails
+//! deletes its partial copy, so the previous release can run again.
 //!
 //! This is the only module that opens fjall. `journal.rs` reads its private journal format, so the workspace pins the
 //! exact version that the releases used.
 
 mod inventory;
 mod journal;
+mod space;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +24,7 @@ use fjall::{AbstractTree as _, Readable as _};
 
 use crate::db::{self, Batch, Database, Table};
 use crate::engine::creation::sync;
-use crate::engine::format;
+use crate::engine::format::{self, Format};
 use crate::error::StoreError;
 use crate::mvcc::keys;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
@@ -36,11 +38,12 @@ pub(crate) fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Re
     let last_batch = journal::prepare(dir)?;
     // fjall panics on damaged files, so treat a panic as an error.
     let copied = catch_unwind(AssertUnwindSafe(|| copy(dir, last_batch, limits)));
-    copied.unwrap_or_else(|_| Err(StoreError::damaged("fjall panicked while reading it"))).map_err(|error| {
+    copied.unwrap_or_else(|_| Err(panicked())).map_err(|error| {
         match &error {
             StoreError::Engine(fjall::Error::Io(e)) if e.kind() == ErrorKind::StorageFull => {
                 let help = "the upgrade of the data format needs free space for one copy of the live data; the old \
-                            files are intact, so free some space and start the store again";
+                            files are intact, so free some space and start the store again, or start the previous \
+                            release";
                 io::Error::new(ErrorKind::StorageFull, format!("{e}; {help}")).into()
             }
             _ => error,
@@ -70,46 +73,83 @@ fn copy(dir: &Path, last_batch: Option<u64>, limits: db::Options) -> Result<(), 
         }
         tables.push((table, source));
     }
-    let (snapshot, new) = (old.snapshot(), Database::create(dir, limits)?);
-    let (mut unused_slots, mut batch) = (BTreeSet::new(), Batch::default());
-    let (mut records, mut bytes, mut reported) = (0u64, 0, Instant::now());
-    for (number, (table, source)) in (1..).zip(tables) {
-        for record in snapshot.iter(&source) {
-            let (key, value) = record.into_inner()?;
-            if table != Table::Meta {
-                if unused_slots.contains(&keys::slot_of(&key)?) {
-                    continue;
-                }
-            } else if key.first() == Some(&slot::META_PREFIX)
-                && matches!(SlotMeta::decode(&value)?.state, SlotState::Dead | SlotState::Staging)
-            {
-                unused_slots.insert(slot::slot_of_meta_key(&key)?);
-            }
-            batch.insert(table, &key, &value);
-            (records, bytes) = (records + 1, bytes + key.len() + value.len());
-            if batch.bytes() >= BATCH_BYTES {
-                new.load(&std::mem::take(&mut batch))?;
-                if reported.elapsed() >= PROGRESS_INTERVAL {
-                    let table = format!("{} ({number} of {})", table.name(), Table::ALL.len());
-                    tracing::info!(
-                        table,
-                        records,
-                        copied_mib = bytes >> 20,
-                        "migrating the key-value engine"
-                    );
-                    reported = Instant::now();
-                }
-            }
+    // From here on, fjall's lock keeps other processes out. An interrupted migration may have left a partial copy.
+    Database::delete(dir)?;
+    let source = Source { snapshot: old.snapshot(), tables };
+    space::check(dir, &source, old.disk_space()?)?;
+    let copied = catch_unwind(AssertUnwindSafe(|| write_copy(dir, &source, limits)));
+    let (records, after_bytes) = copied.unwrap_or_else(|_| Err(panicked())).inspect_err(|_| {
+        // Delete the copy only if the old files still count: writing the marker may fail after its rename.
+        if matches!(format::read(dir), Ok(Format::Fjall(_)))
+            && let Err(error) = Database::delete(dir)
+        {
+            tracing::warn!(%error, "cannot delete the partial copy of a failed migration");
         }
-    }
-    new.load(&batch)?;
-    new.persist()?;
-    let (before_mib, after_mib) = (old.disk_space()? >> 20, new.disk_usage().physical_bytes >> 20);
-    drop(new);
-    // Write the new format marker while fjall's lock still keeps other processes out.
-    format::write_marker(dir)?;
+    })?;
+    let (before_mib, after_mib) = (old.disk_space()? >> 20, after_bytes >> 20);
     tracing::info!(records, before_mib, after_mib, elapsed = ?began.elapsed(), "migrated the key-value engine to format 2");
     Ok(())
+}
+
+fn panicked() -> StoreError {
+    StoreError::damaged("fjall panicked while reading it")
+}
+
+/// The records of a fjall database.
+struct Source {
+    snapshot: fjall::Snapshot,
+    tables: Vec<(Table, fjall::Keyspace)>,
+}
+
+impl Source {
+    /// Visits the records that the migration copies: all but those of obsolete and partly received states.
+    fn for_each(
+        &self,
+        mut visit: impl FnMut(Table, &[u8], &[u8]) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        let mut unused_slots = BTreeSet::new();
+        for (table, source) in &self.tables {
+            for record in self.snapshot.iter(source) {
+                let (key, value) = record.into_inner()?;
+                if *table != Table::Meta {
+                    if unused_slots.contains(&keys::slot_of(&key)?) {
+                        continue;
+                    }
+                } else if key.first() == Some(&slot::META_PREFIX)
+                    && matches!(SlotMeta::decode(&value)?.state, SlotState::Dead | SlotState::Staging)
+                {
+                    unused_slots.insert(slot::slot_of_meta_key(&key)?);
+                }
+                visit(*table, &key, &value)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes the new database and commits the new format. Returns the number of records, and the size of the new files.
+fn write_copy(dir: &Path, source: &Source, limits: db::Options) -> Result<(u64, u64), StoreError> {
+    let (new, mut batch) = (Database::create(dir, limits)?, Batch::default());
+    let (mut records, mut bytes, mut reported) = (0u64, 0, Instant::now());
+    source.for_each(|table, key, value| {
+        batch.insert(table, key, value);
+        (records, bytes) = (records + 1, bytes + key.len() + value.len());
+        if batch.bytes() >= BATCH_BYTES {
+            new.load(&std::mem::take(&mut batch))?;
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                let table = format!("{} ({} of {})", table.name(), table as usize + 1, Table::ALL.len());
+                tracing::info!(table, records, copied_mib = bytes >> 20, "migrating the key-value engine");
+                reported = Instant::now();
+            }
+        }
+        Ok(())
+    })?;
+    new.load(&batch)?;
+    new.persist()?;
+    let physical_bytes = new.disk_usage().physical_bytes;
+    drop(new);
+    format::write_marker(dir)?;
+    Ok((records, physical_bytes))
 }
 
 /// Deletes fjall's files from a directory whose migration is committed, if they are still there.

@@ -3,7 +3,7 @@
 //! Applying a command syncs nothing: the Raft log is durable, and what a crash takes from the database is applied again.
 
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
@@ -20,6 +20,7 @@ use crate::engine::quarantine;
 use crate::error::StoreError;
 use crate::limits::low_priority::LowPriority;
 use crate::limits::responses::ResponsePools;
+use crate::mvcc::compaction::deferrals::Deferrals;
 use crate::mvcc::slot::{self, SlotMeta};
 
 /// Limits of the embedded database. They hold for the store, not for each keyspace.
@@ -85,6 +86,8 @@ pub(crate) struct Tables {
     pub(crate) db: Database,
     pub(crate) common: SharedBatch,
     pub(crate) answers: ResponsePools,
+    /// The compacted versions whose removal is deferred.
+    pub(crate) deferrals: Arc<Deferrals>,
     pub(crate) dir: Box<Path>,
     /// Long-running operations on keyspaces, such as backups.
     pub(crate) works: Works,
@@ -121,6 +124,7 @@ impl Tables {
             db,
             common: SharedBatch::default(),
             answers: ResponsePools::new(options.answers_bytes_max),
+            deferrals: Arc::default(),
             dir: dir.into(),
             works: Works::default(),
             low_priority: LowPriority::default(),

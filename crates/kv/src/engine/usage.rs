@@ -46,6 +46,9 @@ impl Engine {
     /// The engine fails.
     pub fn usage(&self, group: GroupId) -> Result<Option<KeyspaceUsage>, StoreError> {
         let tables = self.tables();
+        if let Some(usage) = self.keyspace(group).and_then(|keyspace| keyspace.usage().ok()) {
+            return Ok(Some(usage));
+        }
         let Some((slot, meta)) = tables.live_slot(group)? else { return Ok(None) };
         usage(&ReadSnapshot { tables, snapshot: tables.snapshot(), slot, meta }).map(Some)
     }
@@ -72,7 +75,9 @@ impl Keyspace {
     /// # Errors
     /// The engine fails, or this replica lost its state and has not fetched it again yet.
     pub fn usage(&self) -> Result<KeyspaceUsage, StoreError> {
-        usage(&self.read_snapshot()?)
+        let stored = usage(&self.read_snapshot()?)?;
+        // The stored size includes compacted versions whose removal is deferred.
+        Ok(KeyspaceUsage { logical_bytes: stored.logical_bytes.min(self.size_bytes()), ..stored })
     }
 
     /// Waits until the versions that compactions discarded are removed, and their space is returned to the file system. Reads
@@ -85,6 +90,7 @@ impl Keyspace {
         if revision > 0 {
             self.compacted(revision).await;
         }
+        self.tables().deferrals.flush().await;
         let (done, reclaimed) = oneshot::channel();
         self.tables().db.reclaim(move |result| drop(done.send(result)));
         reclaimed.await.unwrap_or_else(|_| Err(StoreError::stopped()))

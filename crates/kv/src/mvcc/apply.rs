@@ -15,7 +15,7 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
 use crate::auth::{self, Caller};
-use crate::command::{Command, decode_wrapped, encode_reply};
+use crate::command::{Command, Deletions, decode_wrapped, encode_reply};
 use crate::engine::slots;
 use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
@@ -89,9 +89,16 @@ impl KeyspaceMachine {
     fn open(engine: &Engine, group: GroupId) -> Result<Self, StoreError> {
         let tables = engine.tables();
         let (slot, meta) = slots::live_or_new(engine, group)?;
-        let writer = Writer::open(tables.clone(), slot, meta)?;
+        let writer = Writer::open(tables.clone(), slot, meta, Arc::default())?;
         let freed = compaction::cursor(&tables.snapshot(), slot)?.freed_bytes;
-        let shared = Keyspace::new(tables.clone(), slot, &writer.meta, writer.once.floor(), freed);
+        let shared = Keyspace::new(
+            tables.clone(),
+            slot,
+            &writer.meta,
+            writer.once.floor(),
+            freed,
+            writer.view.clone(),
+        );
         let mut machine = Self {
             engine: engine.clone(),
             shared: Arc::new(shared),
@@ -406,7 +413,7 @@ impl KeyspaceMachine {
         let Some(activated) = activated else { return Ok(()) };
         let (tables, slot) = (self.engine.tables(), activated.slot);
         self.staging = None;
-        self.writer = Writer::open(tables.clone(), slot, activated.meta.clone())?;
+        self.writer = Writer::open(tables.clone(), slot, activated.meta.clone(), self.writer.view.clone())?;
         let freed = compaction::cursor(&tables.snapshot(), slot)?.freed_bytes;
         self.shared.physical.moved(slot, self.writer.meta.compact_revision, freed);
         self.load_leases(None)?;
@@ -426,7 +433,7 @@ impl KeyspaceMachine {
         let (slot, meta) = slots::reset_to_empty(&self.engine, self.writer.slot, &self.writer.meta)?;
         self.shared.forget_applied();
         self.shared.physical.moved(slot, meta.compact_revision, 0);
-        self.writer = Writer::open(self.engine.tables().clone(), slot, meta)?;
+        self.writer = Writer::open(self.engine.tables().clone(), slot, meta, self.writer.view.clone())?;
         Ok(())
     }
 }
@@ -484,6 +491,11 @@ impl StateMachine for KeyspaceMachine {
 
     fn publish(&mut self) -> Result<(), MachineError> {
         self.writer.settle().and_then(|()| self.committed()).map_err(|e| self.fail(e))
+    }
+
+    fn is_long_running(&self, batch: &[Entry]) -> bool {
+        let found = Deletions::of(batch.iter().filter_map(|entry| entry.command.as_deref()));
+        !found.is_empty() && self.writer.is_long_running(&found.ranges, &found.leases)
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
@@ -562,13 +574,7 @@ fn lease_revoke(w: &mut Writer, id: i64) -> Result<LeaseRevokeResponse, Fault> {
     if !w.lease_exists(id)? {
         return Err(EtcdError::LeaseNotFound.into());
     }
-    for key in w.attached(id)? {
-        if let Some(old) = w.find(&key)?
-            && old.lease == id
-        {
-            w.delete(&key, old);
-        }
-    }
+    w.delete_attached(id)?;
     w.revoke(id);
     w.commit_soon = true;
     Ok(LeaseRevokeResponse { header: header(w.revision()) })

@@ -4,10 +4,18 @@
 //! before C. A scan of the changes up to C finds both, because each change points to the version that it superseded.
 //!
 //! The deletions of revision C itself stay on disk until the next compaction, because a watch may start at C and must
-//! receive them. The cursor therefore stops before C, as if that revision had not been scanned.
+//! receive them. The cursor therefore stops before C, as if that revision had not been scanned. The exception is a large
+//! deletion on a nearly full disk, whose records may be all that is left to free. A watch from C is then canceled.
 //!
 //! The removal also stops before the first revision that the watch hub has not read. A compaction therefore never cancels
 //! a watcher that is caught up, as in etcd.
+//!
+//! `window.rs` orders and batches the removals, and `deferrals.rs` accounts for those that wait.
+
+pub(crate) mod deferrals;
+#[cfg(test)]
+mod tests;
+mod window;
 
 use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -17,22 +25,62 @@ use std::time::Duration;
 use pontoon_platform::task::in_order;
 use pontoon_platform::thread;
 
-use crate::db::{Batch, Snapshot, Table};
+use self::window::{Outcome, Window};
+use crate::db::{Snapshot, Table};
 use crate::engine::background::Job;
 use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::keys::{self, ShortKey};
 use crate::mvcc::observable::Observable;
-use crate::mvcc::records::{HISTORY_KEY_BYTES, Revision, Version, is_milestone};
-use crate::mvcc::slot::{self, Cursor, SlotMeta, SlotState};
-
-/// Bounds one step of removing compacted versions when values are large: a step that may scan N records also
-/// ends after reading N times this many bytes.
-const STEP_BYTES_PER_RECORD: usize = 4 << 10;
+use crate::mvcc::records::Revision;
+use crate::mvcc::slot::{self, Cursor, SlotMeta};
 
 /// The time for which the removal of compacted versions pauses when it reaches revisions whose events have not
 /// been read for the up-to-date watchers yet.
 const HUB_WAIT: Duration = Duration::from_millis(1);
+
+/// A revision that only grows, and that tasks can wait for.
+#[derive(Debug)]
+struct Watermark {
+    revision: Observable<i64>,
+    waiters: AtomicUsize,
+}
+
+impl Watermark {
+    fn new() -> Self {
+        Self { revision: Observable::new(i64::MIN), waiters: AtomicUsize::new(0) }
+    }
+
+    fn raise(&self, revision: i64) {
+        self.revision.update(|old| old.max(revision));
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.waiters.load(Ordering::Relaxed) > 0
+    }
+
+    async fn wait(&self, revision: i64) {
+        let _waiting = Counted::new(&self.waiters);
+        // The wait cannot fail, because `self` holds the watch channel's sender.
+        let _ = in_order(self.revision.subscribe().wait_for(|reached| *reached >= revision)).await;
+    }
+}
+
+/// Adds one to a counter until it is dropped.
+struct Counted<'a>(&'a AtomicUsize);
+
+impl<'a> Counted<'a> {
+    fn new(counter: &'a AtomicUsize) -> Self {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Self(counter)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// The compaction state of a keyspace that is shared with the background thread.
 #[derive(Debug)]
@@ -43,13 +91,16 @@ pub(crate) struct CompactionProgress {
     pub(crate) wanted: AtomicI64,
     /// The first revision that the watch hub has not read yet; `i64::MAX` while the hub has no watchers.
     pub(crate) unread: AtomicI64,
+    /// The revision up to which old versions have been subtracted from the keyspace's size.
+    settled: Watermark,
     /// The revision up to which old versions have been removed.
-    done: Observable<i64>,
-    awaited: AtomicUsize,
-    /// A slot (key prefix), and the bytes of the versions that were removed from it.
+    removed: Watermark,
+    /// The removal in progress. The background thread takes it out during a step.
+    window: Mutex<Option<Box<Window>>>,
+    /// A slot (key prefix), and the bytes of the compacted versions that no longer count towards its size.
     freed: Mutex<(u64, u64)>,
-    /// The progress of the scan for removable versions: the slot, the target revision, and the position
-    /// reached. That position may be beyond the cursor that is stored in the database.
+    /// The progress of the scan for removable versions: the slot, the first revision whose deletions stay, and the
+    /// position reached. That position may be beyond the cursor that is stored in the database.
     seen: Mutex<(u64, i64, Revision)>,
 }
 
@@ -61,8 +112,9 @@ impl CompactionProgress {
             slot: AtomicU64::new(slot),
             wanted: AtomicI64::new(wanted),
             unread: AtomicI64::new(i64::MAX),
-            done: Observable::new(i64::MIN),
-            awaited: AtomicUsize::new(0),
+            settled: Watermark::new(),
+            removed: Watermark::new(),
+            window: Mutex::default(),
         }
     }
 
@@ -74,12 +126,12 @@ impl CompactionProgress {
         self.wanted.store(wanted, Ordering::Release);
     }
 
-    /// The bytes of the compacted versions that have been removed from the live state.
+    /// The bytes of the compacted versions that no longer count towards the size of the live state.
     pub(crate) fn freed_bytes(&self) -> u64 {
         self.freed.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
-    /// Adds to the bytes that compaction has freed. `slot` is the key prefix under which the removed versions
+    /// Sets the bytes that compaction has freed. `slot` is the key prefix under which the removed versions
     /// were stored. The call is ignored if a snapshot has since replaced the keyspace's data, which then has
     /// another prefix.
     fn note_freed(&self, slot: u64, bytes: u64) {
@@ -89,29 +141,31 @@ impl CompactionProgress {
         }
     }
 
-    fn seen(&self, slot: u64, wanted: i64) -> Revision {
+    fn seen(&self, slot: u64, kept: i64) -> Revision {
         let (of, for_what, revision) = *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if (of, for_what) == (slot, wanted) { revision } else { Revision::default() }
+        if (of, for_what) == (slot, kept) { revision } else { Revision::default() }
     }
 
     /// The revision up to which old versions have been removed.
     pub(crate) fn done(&self) -> i64 {
-        self.done.get()
+        self.removed.revision.get()
     }
 
-    /// Waits until the versions discarded by a compaction to `revision` have been removed.
+    /// Waits until the versions discarded by a compaction to `revision` no longer count towards the keyspace's size.
     pub(crate) async fn wait(&self, revision: i64) {
-        struct Waiting<'a>(&'a AtomicUsize);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.fetch_sub(1, Ordering::Relaxed);
-            }
-        }
-        self.awaited.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(&self.awaited);
-        // The wait cannot fail, because `self` holds the watch channel's sender.
-        let _ = in_order(self.done.subscribe().wait_for(|done| *done >= revision)).await;
+        self.settled.wait(revision).await;
     }
+
+    /// Ends a deferral, and waits until the versions that no longer count towards the keyspace's size are removed.
+    pub(crate) async fn flush(&self) {
+        self.removed.wait(self.settled.revision.get()).await;
+    }
+}
+
+/// The first revision whose events are all retained; -1 if the keyspace was never compacted.
+pub(crate) fn first_watchable(reader: &Snapshot, slot: u64, meta: &SlotMeta) -> Result<i64, StoreError> {
+    let compacted = meta.compact_revision;
+    Ok(compacted + i64::from(compacted > 0 && cursor(reader, slot)?.revision.main >= compacted))
 }
 
 pub(crate) fn cursor(reader: &Snapshot, slot: u64) -> Result<Cursor, StoreError> {
@@ -147,94 +201,60 @@ pub(crate) struct Removal {
     physical: Arc<CompactionProgress>,
     /// The revision of the compaction that started this job.
     revision: i64,
+    /// Whether the last step found that the versions must be removed without delay.
+    is_urgent: bool,
 }
 
 impl Removal {
     pub(crate) fn new(physical: &Arc<CompactionProgress>, revision: i64) -> Self {
         physical.wanted.store(revision, Ordering::Release);
-        Self { physical: Arc::clone(physical), revision }
+        Self { physical: Arc::clone(physical), revision, is_urgent: false }
+    }
+
+    fn must_flush(&self, tables: &Tables) -> bool {
+        tables.db.is_low_on_space() || tables.deferrals.is_flushing() || self.physical.removed.is_awaited()
+    }
+
+    /// Whether the keyspace is open. Only the job of a closed one holds its progress alone.
+    fn is_open(&self) -> bool {
+        Arc::strong_count(&self.physical) > 1
     }
 }
 
 impl Job for Removal {
     fn step(&mut self, tables: &Tables, records_max: usize) -> Result<bool, StoreError> {
-        let unread = self.physical.unread.load(Ordering::Acquire);
-        let more = remove_some(tables, &self.physical, unread, records_max)?;
-        let waits_for_hub = !more && unread < self.revision;
-        if waits_for_hub {
-            thread::sleep(HUB_WAIT);
-        }
-        Ok(more || waits_for_hub)
+        self.is_urgent = self.must_flush(tables);
+        let (physical, may_defer) = (&*self.physical, !self.is_urgent && self.is_open());
+        let unread = physical.unread.load(Ordering::Acquire);
+        let held = || physical.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = held().take();
+        let outcome = window::step(&mut window, tables, physical, unread, may_defer, records_max)?;
+        *held() = window;
+        Ok(match outcome {
+            Outcome::More => true,
+            _ if unread < self.revision => {
+                thread::sleep(HUB_WAIT);
+                true
+            }
+            // The job of the latest compaction stays to end the deferral.
+            Outcome::Deferred => physical.wanted.load(Ordering::Acquire) <= self.revision,
+            Outcome::Done => false,
+        })
     }
 
     fn is_awaited(&self) -> bool {
-        self.physical.awaited.load(Ordering::Relaxed) > 0
+        self.is_urgent || self.physical.settled.is_awaited()
     }
 
     fn is_behind(&self) -> bool {
         self.physical.wanted.load(Ordering::Relaxed) > self.revision
     }
-}
 
-/// Runs one step of removing compacted versions, up to the compacted revision or `revision_max`, whichever is
-/// lower. Returns whether more remain.
-fn remove_some(
-    tables: &Tables,
-    physical: &CompactionProgress,
-    revision_max: i64,
-    records_max: usize,
-) -> Result<bool, StoreError> {
-    let slot = physical.slot.load(Ordering::Acquire);
-    let wanted = physical.wanted.load(Ordering::Acquire).min(revision_max);
-    let snapshot = tables.snapshot();
-    let mut cursor = cursor(&snapshot, slot)?;
-    let mut batch = Batch::default();
-    let mut index_key = Vec::new();
-    let mut more = false;
-    // Stop if this state has been replaced and is being deleted. Writing its cursor would leave a stale
-    // record under a key prefix that may be reused after a restart.
-    let is_live = meta_in(&snapshot, slot)?.is_some_and(|meta| meta.state == SlotState::Live);
-    let mut at = cursor.revision.max(physical.seen(slot, wanted));
-    if let Some(left) = left(slot, at, wanted).filter(|_| is_live) {
-        let (mut changes, mut records, mut bytes) = (snapshot.range(Table::History, left), 0, 0);
-        while let Some((key, record)) = changes.next_ref()? {
-            if records == records_max || bytes >= records_max * STEP_BYTES_PER_RECORD {
-                more = true;
-                break;
-            }
-            (records, bytes) = (records + 1, bytes + record.len());
-            let revision = keys::revision_of(key)?;
-            let version = Version::decode(record)?;
-            let mut remove = |r: Revision, bytes: usize, indexed: bool| {
-                batch.remove(Table::History, &keys::history_key(slot, r)[..]);
-                if indexed {
-                    keys::index_key(&mut index_key, slot, version.key, r);
-                    batch.remove(Table::Index, &index_key[..]);
-                }
-                cursor.freed_bytes += (bytes + HISTORY_KEY_BYTES) as u64;
-            };
-            if let Some(old) = version.superseded
-                && let Some(record) = snapshot.get(Table::History, keys::history_key(slot, old))?
-            {
-                bytes += record.len();
-                remove(old, record.len(), is_milestone(Version::decode(&record)?.version));
-            }
-            if version.deletion && revision.main < wanted {
-                remove(revision, record.len(), true);
-            }
-            at = revision;
-        }
-        if !more {
-            at = end(wanted);
-        }
-        cursor.revision = cursor.revision.max(at.min(end(wanted - 1)));
-        batch.insert(Table::Meta, slot::cursor_key(slot), cursor.encode());
-        tables.db.commit(&batch)?;
-        physical.note_freed(slot, cursor.freed_bytes);
-        *physical.seen.lock().unwrap_or_else(PoisonError::into_inner) = (slot, wanted, at);
+    fn is_parked(&self, tables: &Tables) -> bool {
+        let window = self.physical.window.lock().unwrap_or_else(PoisonError::into_inner);
+        window.as_ref().is_some_and(|window| window.is_deferred(&self.physical))
+            && self.is_open()
+            && !self.is_behind()
+            && !self.must_flush(tables)
     }
-    if !more {
-        physical.done.update(|done| done.max(wanted));
-    }
-    Ok(more)
 }

@@ -86,10 +86,7 @@ pub(crate) fn delete_range(w: &mut Writer, r: &DeleteRangeRequest) -> Result<Del
         if r.prev_kv && w.wants_reply {
             prev_kvs = w.replying(|w, meter| range::all(&w.working(), range, meter))?.unwrap_or_default();
         }
-        for (key, old) in w.keys_in(range)? {
-            w.delete(&key, old);
-            deleted += 1;
-        }
+        deleted = w.delete_range(range)?;
     }
     Ok(DeleteRangeResponse { header: header(w.revision()), deleted, prev_kvs })
 }

@@ -20,6 +20,10 @@ use crate::mvcc::{compaction, keys};
 /// The size limit of one batch (page) of new events, which is read once for all up-to-date watchers.
 const PAGE_BYTES: usize = 512 << 10;
 
+/// A revision whose events take more memory than this is not read for all up-to-date watchers at once. Each watch stream
+/// reads the events that it wants, within the memory budget for responses.
+const SHARED_REVISION_BYTES_MAX: usize = 16 << 20;
+
 /// A read for lagging watchers ends after skipping this many bytes of changes to unwatched keys. That bounds
 /// the time of one read.
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
@@ -40,15 +44,20 @@ impl Keyspace {
     }
 
     /// Reads the next batch of new events for the up-to-date watchers. Compacted revisions stay readable here
-    /// until the background removal reaches them, so a compaction does not cancel those watchers.
-    fn new_events(&self, from: i64, prev_kv: bool) -> Result<Page, StoreError> {
-        let read_snapshot = self.read_snapshot()?;
-        let mut page = page(&read_snapshot, from, PAGE_BYTES, prev_kv, &|_| true, usize::MAX, &mut |_| true)?;
+    /// until the background removal reaches them, so a compaction does not cancel those watchers. Returns `None` if the
+    /// first revision exceeds [`SHARED_REVISION_BYTES_MAX`].
+    fn new_events(&self, from: i64, prev_kv: bool) -> Result<Option<Page>, StoreError> {
+        let (read_snapshot, mut is_whole) = (self.read_snapshot()?, true);
+        let mut page =
+            page(&read_snapshot, from, PAGE_BYTES, prev_kv, &|_| true, usize::MAX, &mut |bytes| {
+                is_whole = bytes <= SHARED_REVISION_BYTES_MAX;
+                is_whole
+            })?;
         if page.compact_revision > from {
             let removed = compaction::cursor(&read_snapshot.snapshot, read_snapshot.slot)?.revision.main;
             page.compact_revision = page.compact_revision.min(removed + 1);
         }
-        Ok(page)
+        Ok(is_whole.then_some(page))
     }
 
     /// Like [`events`](Self::events), but may leave out changes that match none of `interests`. The first
@@ -114,7 +123,7 @@ fn page(
         events: Vec::new(),
         next: meta.revision + 1,
         revision: meta.revision,
-        compact_revision: meta.compact_revision,
+        compact_revision: compaction::first_watchable(&read_snapshot.snapshot, read_snapshot.slot, meta)?,
     };
     let after = Revision { main: from.max(1) - 1, sub: u32::MAX };
     // `whole` is the number of events that belong to completely read revisions.
@@ -185,14 +194,14 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
         let (reads, (done, handed_out)) = (Arc::clone(&keyspace), tokio::sync::oneshot::channel());
         // Distributing a page to thousands of watchers takes milliseconds, too long for a runtime thread.
         keyspace.run_long_read(move || {
-            if let Ok(page) = reads.new_events(from, with_prev) {
+            if let Ok(Some(page)) = reads.new_events(from, with_prev) {
                 reads.hub.distribute(from, with_prev, &page);
                 let _ = done.send(());
             }
         });
         if handed_out.await.is_err() {
-            // The read failed. Hand the watchers back to their streams, which will hit the same error and
-            // report it to their clients.
+            // The revision is too large, or the read failed. Hand the watchers back to their streams, which read
+            // it themselves and report any error to their clients.
             keyspace.hub.drop_all_watchers(from);
         }
     }

@@ -46,3 +46,5 @@ pub(crate) mod writer;
 mod cost_test;
 #[cfg(test)]
 mod model_test;
+#[cfg(test)]
+mod test_store;

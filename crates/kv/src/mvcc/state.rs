@@ -36,6 +36,7 @@ use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{SlotMeta, SlotState};
 use crate::mvcc::snapshot_records::KeyspaceSource;
 use crate::mvcc::view::{Now, Past};
+use crate::mvcc::writer::steps::StableView;
 use crate::mvcc::{hash, once, txn, writer};
 
 use limits::LimitState;
@@ -47,6 +48,7 @@ pub struct Keyspace {
     tables: Arc<Tables>,
     group: GroupId,
     pub(crate) physical: Arc<CompactionProgress>,
+    view: Arc<StableView>,
     applied: AtomicU64,
     /// Reads fail until this entry is applied, because the state was lost and is still incomplete.
     withheld_until: AtomicU64,
@@ -88,8 +90,10 @@ impl Keyspace {
         meta: &SlotMeta,
         floor: LogIndex,
         freed_bytes: u64,
+        view: Arc<StableView>,
     ) -> Self {
         Self {
+            view,
             tables,
             group: meta.group,
             physical: Arc::new(CompactionProgress::new(slot, meta.compact_revision, freed_bytes)),
@@ -276,7 +280,7 @@ impl Keyspace {
     /// applied index.
     pub(crate) fn unguarded_read_snapshot(&self) -> Result<ReadSnapshot<'_>, StoreError> {
         let tables = &self.tables;
-        let snapshot = tables.snapshot();
+        let snapshot = self.view.snapshot(tables);
         let slot = self.physical.slot.load(Ordering::Acquire);
         if let Some(meta) = compaction::meta_in(&snapshot, slot)?.filter(|m| m.state == SlotState::Live) {
             return Ok(ReadSnapshot { tables, snapshot, slot, meta });
@@ -374,7 +378,8 @@ impl Keyspace {
         Ok(self.read_snapshot()?.meta.compact_revision)
     }
 
-    /// Waits until this store has removed the versions discarded by a compaction to `revision`.
+    /// Waits until the versions discarded by a compaction to `revision` no longer count towards this replica's size. If they
+    /// are few and scattered, the engine removes them later; [`reclaim`](Self::reclaim) waits for that too.
     pub async fn compacted(&self, revision: i64) {
         self.physical.wait(revision).await;
     }

@@ -1,6 +1,8 @@
 //! The write side of a keyspace: collects a batch of changes and commits it atomically with the applied
 //! index.
 
+pub(crate) mod steps;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,6 +10,7 @@ use pontoon_platform::time::Instant;
 use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
+use self::steps::StableView;
 use crate::db::{Batch, Snapshot, Table};
 use crate::engine::group_commit::Ticket;
 use crate::engine::tables::Tables;
@@ -18,9 +21,9 @@ use crate::mvcc::control::{Control, Restore, Write};
 use crate::mvcc::keys;
 use crate::mvcc::once::{Deduplicator, Verdict};
 use crate::mvcc::overlay::{Overlay, Working};
-use crate::mvcc::records::{self, Current, HISTORY_KEY_BYTES, KeyRange, Revision, Version, is_milestone};
+use crate::mvcc::records::{self, Current, HISTORY_KEY_BYTES, Revision, Version, is_milestone};
 use crate::mvcc::slot::{self, SlotMeta};
-use crate::mvcc::view::{Committed, View};
+use crate::mvcc::view::Committed;
 
 pub(crate) struct Writer {
     tables: Arc<Tables>,
@@ -56,6 +59,10 @@ pub(crate) struct Writer {
     pub(crate) lease_deadlines: Vec<(i64, Instant)>,
     /// The number of the database commit that includes all changes of this keyspace so far.
     pub(crate) last_commit: u64,
+    /// The state that the keyspace's readers see.
+    pub(crate) view: Arc<StableView>,
+    /// Whether the database holds a part of the current command (`steps.rs`).
+    is_stepping: bool,
 }
 
 /// The changes of a keyspace that have been applied, but not committed to the database yet.
@@ -65,6 +72,9 @@ struct Pending {
     batch: Batch,
     /// A read snapshot of the committed state, taken when a command of the batch first reads a range of keys.
     snapshot: Option<Snapshot>,
+    /// The number and the total length of the deleted keys.
+    deleted_keys: usize,
+    deleted_bytes: usize,
     /// Scratch buffers for encoding keys and records.
     key: Vec<u8>,
     record: Vec<u8>,
@@ -115,14 +125,21 @@ pub(crate) fn attached(
     snapshot: &Snapshot,
     slot: u64,
     id: i64,
-) -> impl Iterator<Item = Result<Bytes, StoreError>> {
+) -> impl Iterator<Item = Result<Bytes, StoreError>> + use<> {
     let prefix = keys::lease_key(slot, ATTACHED, id);
     let found = snapshot.prefix(Table::Lease, prefix);
     found.map(move |item| Ok(Bytes::copy_from_slice(&item?.0[prefix.len()..])))
 }
 
 impl Writer {
-    pub(crate) fn open(tables: Arc<Tables>, slot: u64, meta: SlotMeta) -> Result<Self, StoreError> {
+    pub(crate) fn open(
+        tables: Arc<Tables>,
+        slot: u64,
+        meta: SlotMeta,
+        view: Arc<StableView>,
+    ) -> Result<Self, StoreError> {
+        steps::roll_back(&tables, slot, meta.revision)?;
+        view.pin(None);
         let control = Control::open(&tables.snapshot(), slot)?;
         let reply = Reply::new(tables.answers.of(meta.group));
         let mut writer = Self {
@@ -142,6 +159,8 @@ impl Writer {
             reply,
             commit_soon: false,
             lease_deadlines: Vec::new(),
+            view,
+            is_stepping: false,
         };
         writer.lease_count = writer.leases()?.len() as u64;
         Ok(writer)
@@ -220,22 +239,10 @@ impl Writer {
         records::key_value(revision, &self.record_of(revision)?, true)
     }
 
-    /// Returns the live keys in a range.
-    pub(crate) fn keys_in(&mut self, range: KeyRange<'_>) -> Result<Vec<(Bytes, Current)>, StoreError> {
-        let mut keys = Vec::new();
-        self.working().walk(range, &mut |key, found| {
-            if let Some(current) = found.current {
-                keys.push((Bytes::copy_from_slice(key), current));
-            }
-            Ok(true)
-        })?;
-        Ok(keys)
-    }
-
     fn next_revision(&mut self) -> Revision {
         let revision = Revision { main: self.meta.revision + 1, sub: self.changes };
         self.changes += 1;
-        if self.changes.is_multiple_of(CHANGES_PER_YIELD) {
+        if self.changes.is_multiple_of(CHANGES_PER_YIELD) && !self.is_stepping {
             std::thread::yield_now();
         }
         revision
@@ -279,6 +286,12 @@ impl Writer {
 
     /// Deletes a live key.
     pub(crate) fn delete(&mut self, key: &Bytes, old: Current) {
+        self.add_deletion(key, old);
+        self.pending.get_or_insert_default().overlay.keys.insert(key.clone(), None);
+    }
+
+    /// Records the deletion of a live key. The caller removes the key from the table `current`.
+    fn add_deletion(&mut self, key: &Bytes, old: Current) {
         let revision = self.next_revision();
         let superseded = Some(old.revision);
         self.add_history(
@@ -295,7 +308,9 @@ impl Writer {
             },
         );
         self.attach(old.lease, key, false);
-        self.pending.get_or_insert_default().overlay.keys.insert(key.clone(), None);
+        let pending = self.pending.get_or_insert_default();
+        pending.deleted_keys += 1;
+        pending.deleted_bytes += key.len();
     }
 
     fn attach(&mut self, lease: i64, key: &Bytes, attached: bool) {
@@ -342,17 +357,15 @@ impl Writer {
         leases.collect()
     }
 
-    /// Returns the committed keys attached to a lease, in order.
-    pub(crate) fn attached(&self, id: i64) -> Result<Vec<Bytes>, StoreError> {
-        attached(&self.tables.snapshot(), self.slot, id).collect()
-    }
-
     /// Returns the keys attached to a lease, including the batch's changes so far.
-    pub(crate) fn attached_now(&mut self, id: i64) -> Result<Vec<Bytes>, StoreError> {
+    pub(crate) fn attached_now(
+        &mut self,
+        id: i64,
+    ) -> Result<impl Iterator<Item = Result<Bytes, StoreError>> + use<>, StoreError> {
         if self.pending.as_ref().is_some_and(|pending| !pending.overlay.attachments.is_empty()) {
             self.commit()?;
         }
-        self.attached(id)
+        Ok(attached(&self.tables.snapshot(), self.slot, id))
     }
 
     /// Gives mutable access to the in-memory alarms, users and roles. Pass each change to
@@ -463,7 +476,7 @@ impl Writer {
         Ok(())
     }
 
-    fn take_changes(&mut self) -> Batch {
+    fn add_overlay_to_batch(&mut self) {
         let Pending { overlay, batch, key: stored, record, .. } = &mut **self.pending.get_or_insert_default();
         for (key, current) in &overlay.keys {
             keys::current_key(stored, self.slot, key);
@@ -486,12 +499,23 @@ impl Writer {
                 batch.remove(Table::Lease, &stored[..]);
             }
         }
+    }
+
+    fn take_changes(&mut self) -> Batch {
+        self.add_overlay_to_batch();
+        let batch = &mut self.pending.get_or_insert_default().batch;
+        if self.is_stepping {
+            batch.remove(Table::Control, steps::marker_key(self.slot));
+        }
         self.once.finish(batch);
         batch.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());
         std::mem::take(batch)
     }
 
     fn written(&mut self) {
+        if std::mem::take(&mut self.is_stepping) {
+            self.view.pin(None);
+        }
         self.once.committed();
         self.pending = None;
     }

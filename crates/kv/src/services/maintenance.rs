@@ -139,6 +139,8 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         keyspace.permit_admin()?;
         let format = snapshot::Format::wanted(request.metadata())?;
         let place = self.take_snapshot_permit(&keyspace)?;
+        // Keep the versions of an earlier physical compaction out of the snapshot. It is valid with them too.
+        let _ = tokio::time::timeout(snapshot::REMOVAL_WAIT_MAX, keyspace.physical.flush()).await;
         let header = self.header(&keyspace, keyspace.revision());
         Ok(Response::new(snapshot::stream(keyspace, header, STORAGE_VERSION, format, place)))
     }

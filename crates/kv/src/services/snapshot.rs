@@ -41,6 +41,9 @@ const QUEUED_CHUNKS_MAX: usize = 4;
 /// A client that reads nothing for this long is disconnected.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
+/// The longest time that a snapshot waits for the removal of compacted versions that the engine had deferred.
+pub(super) const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// The length of a snapshot stream without its trailing hash is a multiple of this.
 pub(super) const BLOCK_BYTES: u64 = 512;
 

@@ -67,6 +67,10 @@ impl ApplyBatch {
         Ok(self.prepared.is_some())
     }
 
+    pub(super) fn is_long_running(&self, applier: &Applier) -> bool {
+        applier.machine.is_long_running(&self.entries)
+    }
+
     pub(super) fn entries(&self) -> usize {
         self.entries.len()
     }

@@ -1,6 +1,7 @@
-//! A worker's slow-apply thread. An entry cannot be applied in parts, so a transaction of 128 puts would block all of
-//! the worker's other groups. The worker therefore offloads a slow state machine to this thread for one call at a
-//! time.
+//! A worker's slow-apply threads. An entry cannot be applied in parts, so a transaction of 128 puts would block all of
+//! the worker's other groups. The worker therefore offloads a slow state machine to such a thread for one call at a
+//! time. [Long-running](crate::StateMachine::is_long_running) batches, which may take seconds, have a thread of their
+//! own, so that they do not block the merely slow state machines either.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -77,10 +78,11 @@ pub(super) struct Offloaded {
 }
 
 /// Starts the thread on which an apply worker runs its slow state machines. It exits when the returned sender
-/// is dropped.
+/// is dropped. It forwards long-running batches to `long_running`, if that is given.
 pub(super) fn start(
     name: String,
     is_low_priority: bool,
+    long_running: Option<Sender<Offloaded>>,
     applying: Applying,
 ) -> std::io::Result<(Sender<Offloaded>, thread::JoinHandle<()>)> {
     let (queue, offloaded) = channel();
@@ -91,9 +93,17 @@ pub(super) fn start(
             let _ = rustix::process::nice(NICE);
         }
         while let Ok(Offloaded { mut applier, range, home }) = offloaded.recv() {
-            let remainder = call(|| applying.apply(&mut applier, range));
-            // Fails only if the worker panicked.
-            let _ = home.send(Work::Returned(applier, remainder));
+            let mut forward_to = None;
+            let remainder = call(|| {
+                let Some(part) = applying.read(&mut applier, range.clone())? else { return Ok(None) };
+                forward_to = long_running.as_ref().filter(|_| part.is_long_running(&applier));
+                if forward_to.is_some() { Ok(None) } else { applying.finish(&mut applier, part) }
+            });
+            // A send fails only if the receiving thread panicked, which fails the store.
+            match forward_to {
+                Some(thread) => drop(thread.send(Offloaded { applier, range, home })),
+                None => drop(home.send(Work::Returned(applier, remainder))),
+            }
         }
     })?;
     Ok((queue, thread))

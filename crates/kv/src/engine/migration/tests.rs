@@ -8,6 +8,7 @@ use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 
 use super::*;
+use crate::db::simulated_disk::Disk;
 use crate::{Command, Engine, EngineOptions};
 
 const LIMITS: db::Options = db::Options { cache_bytes: 1 << 20, write_buffer_bytes: 0, open_files_max: 10 };
@@ -112,5 +113,35 @@ fn a_missing_file_is_damage_and_not_an_empty_table() {
         let path = dir.path().join(name);
         fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).unwrap();
         assert!(open(dir.path()).is_err_and(|error| error.is_damage()), "{name}");
+    }
+}
+
+/// `TABLES.new` is a link to `/dev/full`, so that the last write of the migration fails as on a full disk.
+#[test]
+fn a_migration_that_runs_out_of_space_leaves_no_copy() {
+    let (dir, hashes) = old_directory(true);
+    let dir = dir.path();
+    std::os::unix::fs::symlink("/dev/full", dir.join("TABLES.new")).unwrap();
+    let error = open(dir).unwrap_err();
+    assert!(!error.is_damage() && error.to_string().contains("the old files are intact"), "{error}");
+    for name in ["segments", "MANIFEST", "BALLAST", "TABLES"] {
+        assert!(!dir.join(name).exists(), "{name}");
+    }
+    fs::remove_file(dir.join("TABLES.new")).unwrap();
+    assert_eq!(open(dir).unwrap(), (PUTS, hashes[PUTS as usize]));
+}
+
+/// fjall reads the real directory, and the copy goes to a simulated disk.
+#[test]
+fn a_migration_checks_the_free_space_before_it_writes() {
+    for (capacity_mib, fits) in [(4, false), (5, true)] {
+        let (dir, _) = old_directory(true);
+        Disk::run(move |disk| {
+            disk.state().capacity_bytes = capacity_mib << 20;
+            pontoon_platform::fs::create_dir(dir.path()).unwrap();
+            let error = migrate(dir.path(), None, LIMITS).err().map(|error| error.to_string());
+            assert_eq!((error.is_none(), disk.state().used_bytes() > 0), (fits, fits), "{error:?}");
+            assert!(error.is_none_or(|error| error.contains("4 MiB are free, and 5 MiB are needed")));
+        });
     }
 }
