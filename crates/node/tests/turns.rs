@@ -16,11 +16,12 @@ use pontoon_transport::TransportConfig;
 
 const BUSY: GroupId = GroupId(1);
 const QUIET: GroupId = GroupId(2);
+/// The group whose batches are all long-running.
+const LONG: GroupId = GroupId(3);
 const ME: ReplicaId = ReplicaId { store: StoreId(1), number: 1 };
 /// The number of commands in the backlog, which is several apply batches.
 const COMMANDS: usize = 40;
 const COMMAND_BYTES: usize = 60 << 10;
-const LONG_RUNNING: &[u8] = b"long";
 
 /// The groups whose state machines were called, in order.
 type Order = Arc<Mutex<Vec<GroupId>>>;
@@ -46,8 +47,8 @@ impl StateMachine for Counter {
         self.index = batch.last().map_or(self.index, |entry| entry.index);
         Ok(vec![Bytes::new(); batch.len()])
     }
-    fn is_long_running(&self, batch: &[Committed]) -> bool {
-        batch.iter().any(|entry| entry.command.as_deref() == Some(LONG_RUNNING))
+    fn is_long_running(&self, _: &[Committed]) -> bool {
+        self.group == LONG
     }
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
@@ -85,25 +86,15 @@ async fn committed(node: &Node, group: GroupId) -> LogIndex {
 async fn a_long_running_batch_does_not_block_other_groups() {
     let (node, order) = (start(&MemoryDisk::new(), 1), Order::default());
     let (go_on, gate) = channel();
-    // The leader's first entry, and one command.
-    (0..2).for_each(|_| go_on.send(()).expect("the gate exists"));
+    open(&node, LONG, &order, Some(gate)).await;
+    support::until("the long-running batch", || async {
+        (!order.lock().unwrap_or_else(PoisonError::into_inner).is_empty()).then_some(())
+    })
+    .await;
     open(&node, QUIET, &order, None).await;
-    open(&node, BUSY, &order, Some(gate)).await;
-    let busy_calls = || {
-        let order = order.lock().unwrap_or_else(PoisonError::into_inner);
-        order.iter().filter(|group| **group == BUSY).count()
-    };
-    support::until("the first entry", || async { (busy_calls() > 0).then_some(()) }).await;
-    node.propose(BUSY, Bytes::new()).await.expect("it leads");
-    let long = tokio::spawn({
-        let node = node.clone();
-        async move { node.propose(BUSY, LONG_RUNNING.into()).await }
-    });
-    support::until("the long-running batch", || async { (busy_calls() > 2).then_some(()) }).await;
     node.propose(QUIET, Bytes::new()).await.expect("the worker is free");
-    assert!(!long.is_finished());
     drop(go_on);
-    long.await.expect("no panic").expect("it is applied");
+    node.propose(LONG, Bytes::new()).await.expect("the state machine is back");
     node.shutdown().await;
 }
 

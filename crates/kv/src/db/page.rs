@@ -148,6 +148,15 @@ impl Page {
         self.entries.encode(out);
     }
 
+    /// Whether all children were written before this page, which is stored at `address`. A checkpoint writes them in that
+    /// order, so a page that passes is not part of a cycle.
+    pub(super) fn follows_its_children(&self, address: Address) -> bool {
+        self.children.iter().all(|child| match child.link {
+            Link::Stored(child) => (child.segment, child.offset) < (address.segment, address.offset),
+            Link::Dirty(_) => false,
+        })
+    }
+
     /// Decodes a page from its length (4 bytes, little-endian) and an LZ4 block.
     pub(super) fn decompress(stored: &[u8]) -> Option<Self> {
         let (len, block) = stored.split_first_chunk()?;

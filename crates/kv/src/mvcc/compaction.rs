@@ -25,6 +25,7 @@ use std::time::Duration;
 use pontoon_platform::task::in_order;
 use pontoon_platform::thread;
 
+use self::deferrals::Counted;
 use self::window::{Outcome, Window};
 use crate::db::{Snapshot, Table};
 use crate::engine::background::Job;
@@ -63,22 +64,6 @@ impl Watermark {
         let _waiting = Counted::new(&self.waiters);
         // The wait cannot fail, because `self` holds the watch channel's sender.
         let _ = in_order(self.revision.subscribe().wait_for(|reached| *reached >= revision)).await;
-    }
-}
-
-/// Adds one to a counter until it is dropped.
-struct Counted<'a>(&'a AtomicUsize);
-
-impl<'a> Counted<'a> {
-    fn new(counter: &'a AtomicUsize) -> Self {
-        counter.fetch_add(1, Ordering::Relaxed);
-        Self(counter)
-    }
-}
-
-impl Drop for Counted<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

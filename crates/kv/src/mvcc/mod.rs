@@ -3,7 +3,7 @@
 //! | topic | modules |
 //! |---|---|
 //! | stored records | `records`, `keys`, `slot`, `author`; `control` (alarms, users, roles) |
-//! | applying commands | `apply`, `edit`, `txn`, `writer`, `overlay`, `once` (idempotent writes) |
+//! | applying commands | `apply`, `edit`, `txn`, `writer` (with large deletions), `overlay`, `once` (idempotent writes) |
 //! | reads | `state` (the handle, and per-keyspace limits), `read_snapshot`, `view`, `range`, `list`, `parts`, `counts` |
 //! | watches | `hub`, `interest`, `events`, `next_change` |
 //! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `follow` |

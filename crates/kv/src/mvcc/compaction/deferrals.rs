@@ -5,12 +5,26 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use pontoon_platform::task::in_order;
 
-use super::Counted;
-use crate::engine::tables::Tables;
 use crate::mvcc::observable::Observable;
 
 /// The most versions that wait in all keyspaces together. Each takes 16 bytes of memory.
 const VERSIONS_MAX: usize = 256 << 10;
+
+/// Adds one to a counter until it is dropped.
+pub(super) struct Counted<'a>(&'a AtomicUsize);
+
+impl<'a> Counted<'a> {
+    pub(super) fn new(counter: &'a AtomicUsize) -> Self {
+        counter.fetch_add(1, Ordering::Relaxed);
+        Self(counter)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Deferrals {
@@ -54,10 +68,9 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    pub(super) fn new(tables: &Tables) -> Self {
-        tables.deferrals.keyspaces.update(|count| count + 1);
-        let (all, obsolete_bytes) = (Arc::clone(&tables.deferrals), Arc::clone(tables.db.obsolete_bytes()));
-        Self { all, obsolete_bytes, versions: 0, bytes: 0 }
+    pub(super) fn new(all: &Arc<Deferrals>, obsolete_bytes: &Arc<AtomicU64>) -> Self {
+        all.keyspaces.update(|count| count + 1);
+        Self { all: Arc::clone(all), obsolete_bytes: Arc::clone(obsolete_bytes), versions: 0, bytes: 0 }
     }
 
     pub(super) fn set(&mut self, versions: usize, bytes: u64) {

@@ -333,7 +333,9 @@ impl Window {
             self.begin_sweep();
             return Ok(());
         }
-        let deferral = self.deferral.get_or_insert_with(|| Deferral::new(step.tables));
+        let deferral = self
+            .deferral
+            .get_or_insert_with(|| Deferral::new(&step.tables.deferrals, step.tables.db.obsolete_bytes()));
         deferral.set(self.processed, self.obsolete_bytes);
         step.physical.note_freed(self.slot, self.start.freed_bytes + self.obsolete_bytes);
         step.physical.settled.raise(self.wanted);
