@@ -238,7 +238,7 @@ fuzz-storage seconds="300":
 fuzz-transport seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run gate -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 
-# Fuzzes another parser, with the same requirements and limits: http2, hpack, json, etcd_file or backup.
+# Fuzzes another parser, with the same requirements and limits: http2, hpack, json, etcd_file, backup or engine.
 fuzz target seconds="300":
     RUSTC_BOOTSTRAP=1 cargo fuzz run {{target}} -- -max_total_time={{seconds}} -rss_limit_mb=1024 -malloc_limit_mb=64
 

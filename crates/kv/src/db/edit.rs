@@ -100,7 +100,7 @@ impl Editor<'_> {
             };
             adopt(page, at + 1, siblings);
             let count = page.children.len();
-            let is_full = count > CHILDREN_MAX || (count >= 4 && page.entries.bytes() > BRANCH_KEY_BYTES_MAX);
+            let is_full = count > CHILDREN_MAX || (count >= 4 && page.entries.exceeds(BRANCH_KEY_BYTES_MAX));
             Ok(if is_full { vec![split(page, count / 2)] } else { Vec::new() })
         })
     }
@@ -123,6 +123,9 @@ impl Editor<'_> {
             return Ok(None);
         }
         let full = self.page(child)?;
+        if !self.table.holds_values() && !full.entries.exceeds(self.table.leaf_bytes_max() / 8 * 7) {
+            return Ok(None);
+        }
         let last = full.entries.key(full.entries.len() - 1);
         Ok((last < key).then(|| {
             let mut leaf = Page::default();
@@ -149,7 +152,7 @@ impl Editor<'_> {
                     siblings.insert(0, split(leaf, cut));
                 }
             }
-        } else if is_full(leaf) {
+        } else if is_full(leaf) && leaf.entries.exceeds(self.table.leaf_bytes_max()) {
             let middle = leaf.entries.middle();
             siblings.push(split(leaf, middle));
         }

@@ -64,7 +64,12 @@ impl Manifest {
             segments
                 .insert(take_varint(input)?, Usage { len: take_varint(input)?, live: take_varint(input)? });
         }
-        Some(Self { next_segment, roots: roots.try_into().ok()?, segments })
+        let is_valid = |(segment, usage): (&u64, &Usage)| *segment < next_segment && usage.live <= usage.len;
+        segments.iter().all(is_valid).then_some(Self {
+            next_segment,
+            roots: roots.try_into().ok()?,
+            segments,
+        })
     }
 
     /// Writes the manifest to the temporary file [`NEW_FILE`] and syncs it. The caller renames it into place.

@@ -130,6 +130,11 @@ impl Segments {
     pub(super) fn read(&self, address: Address) -> Result<Arc<Page>, StoreError> {
         let Address { segment, offset, len, crc } = address;
         let file = self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
+        // Only a page with a huge value is larger than a segment, so check such a length before allocating it.
+        let is_past_end = |file: fs::Metadata| file.len() < len.into();
+        if u64::from(len) > SEGMENT_BYTES && fs::metadata(self.path(segment)).is_ok_and(is_past_end) {
+            return Err(StoreError::at(&self.path(segment), &io::ErrorKind::UnexpectedEof.into()));
+        }
         let mut stored = vec![0; len as usize];
         file.and_then(|file| no_wait::read_exact_at(&file, &mut stored, offset.into()))
             .map_err(|error| StoreError::at(&self.path(segment), &error))?;
@@ -137,12 +142,10 @@ impl Segments {
         let page = match stored.first() {
             _ if crc32c::crc32c(&stored) != crc => None,
             Some(&PLAIN) => Page::decode(&Bytes::from(stored), 1),
-            Some(&LZ4) => lz4_flex::decompress_size_prepended(&stored[1..])
-                .ok()
-                .and_then(|page| Page::decode(&Bytes::from(page), 0)),
+            Some(&LZ4) => Page::decompress(&stored[1..]),
             _ => None,
         };
-        page.map(Arc::new).ok_or_else(|| {
+        page.filter(|page| page.follows_its_children(address)).map(Arc::new).ok_or_else(|| {
             let path = self.path(segment);
             StoreError::damaged(format!(
                 "the page at offset {offset} of {} fails its checksum",
