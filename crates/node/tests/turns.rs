@@ -16,6 +16,8 @@ use pontoon_transport::TransportConfig;
 
 const BUSY: GroupId = GroupId(1);
 const QUIET: GroupId = GroupId(2);
+/// The group whose batches are all long-running.
+const LONG: GroupId = GroupId(3);
 const ME: ReplicaId = ReplicaId { store: StoreId(1), number: 1 };
 /// The number of commands in the backlog, which is several apply batches.
 const COMMANDS: usize = 40;
@@ -44,6 +46,9 @@ impl StateMachine for Counter {
         }
         self.index = batch.last().map_or(self.index, |entry| entry.index);
         Ok(vec![Bytes::new(); batch.len()])
+    }
+    fn is_long_running(&self, _: &[Committed]) -> bool {
+        self.group == LONG
     }
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
@@ -75,6 +80,22 @@ async fn open(node: &Node, group: GroupId, order: &Order, gate: Option<Receiver<
 
 async fn committed(node: &Node, group: GroupId) -> LogIndex {
     node.group_status(group).await.expect("it is open").core.commit_index
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_running_batch_does_not_block_other_groups() {
+    let (node, order) = (start(&MemoryDisk::new(), 1), Order::default());
+    let (go_on, gate) = channel();
+    open(&node, LONG, &order, Some(gate)).await;
+    support::until("the long-running batch", || async {
+        (!order.lock().unwrap_or_else(PoisonError::into_inner).is_empty()).then_some(())
+    })
+    .await;
+    open(&node, QUIET, &order, None).await;
+    node.propose(QUIET, Bytes::new()).await.expect("the worker is free");
+    drop(go_on);
+    node.propose(LONG, Bytes::new()).await.expect("the state machine is back");
+    node.shutdown().await;
 }
 
 /// After a restart, one group has a large backlog. The worker's other groups must not wait for all of it.

@@ -74,7 +74,9 @@ impl Manifest {
                 .insert(take_varint(input)?, Usage { len: take_varint(input)?, live: take_varint(input)? });
         }
         let holes = if version == WITH_HOLES { Holes::decode(input)? } else { Holes::default() };
-        Some(Self { next_segment, roots: roots.try_into().ok()?, segments, holes })
+        let is_valid = |(segment, usage): (&u64, &Usage)| *segment < next_segment && usage.live <= usage.len;
+        let roots = roots.try_into().ok()?;
+        segments.iter().all(is_valid).then_some(Self { next_segment, roots, segments, holes })
     }
 
     /// Writes the manifest to the temporary file [`NEW_FILE`] and syncs it. The caller renames it into place.

@@ -17,6 +17,7 @@ use crate::mvcc::control::Control;
 use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::slot::{Cursor, SlotState};
+use crate::mvcc::writer::steps;
 
 impl Engine {
     /// Selects the keyspaces and logs that stay dormant (unopened until first use). Calls `stays_closed` with
@@ -39,6 +40,7 @@ impl Engine {
             if meta.state != SlotState::Live
                 || leased.contains(&slot)
                 || keep.is_some_and(|keep| !keep.is_settled(meta.revision, compacted))
+                || (controlled.contains(&slot) && steps::is_unfinished(&snapshot, slot)?)
                 || (controlled.contains(&slot) && !Control::open(&snapshot, slot)?.is_idle())
             {
                 continue;

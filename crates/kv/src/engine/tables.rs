@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
@@ -20,6 +20,7 @@ use crate::engine::{layout, migration, quarantine};
 use crate::error::StoreError;
 use crate::limits::low_priority::LowPriority;
 use crate::limits::responses::ResponsePools;
+use crate::mvcc::compaction::deferrals::Deferrals;
 use crate::mvcc::slot::{self, SlotMeta};
 
 /// Limits of the embedded database. They hold for the store, not for each keyspace.
@@ -85,6 +86,8 @@ pub(crate) struct Tables {
     pub(crate) db: Database,
     pub(crate) common: SharedBatch,
     pub(crate) answers: ResponsePools,
+    /// The compacted versions whose removal is deferred.
+    pub(crate) deferrals: Arc<Deferrals>,
     pub(crate) dir: Box<Path>,
     /// Long-running operations on keyspaces, such as backups.
     pub(crate) works: Works,
@@ -123,6 +126,7 @@ impl Tables {
             db,
             common: SharedBatch::default(),
             answers: ResponsePools::new(options.answers_bytes_max),
+            deferrals: Arc::default(),
             dir: dir.into(),
             works: Works::default(),
             low_priority: LowPriority::default(),
