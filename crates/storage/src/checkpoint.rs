@@ -4,6 +4,9 @@
 //!
 //! The order of the steps makes a crash at any point safe: copy the state as of a durable batch, sync the
 //! cold tier, advance the journal's start in the `MARKER` file, and only then release the segment.
+//!
+//! The thread also repairs: it checkpoints the journal past a damaged segment, and rewrites a damaged cold
+//! tier.
 
 use std::mem;
 use std::ops::Range;
@@ -15,16 +18,19 @@ use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::codec;
-use crate::cold::{self, Changes, Meta, Tombstone};
+use crate::cold::{self, Changes, Meta, Tombstone, tier};
+use crate::damage::{Finding, Part};
 use crate::index::{CLEAN, ColdGarbage, EntryLocation, GroupIndex};
-use crate::journal::segment::Segment;
+use crate::journal::segment::{self, Segment};
 use crate::state::Shared;
 use crate::stats::Counters;
 
 mod rewrite;
+mod salvage;
 mod schedule;
 
-use schedule::{Oldest, Scheduler};
+use salvage::Salvage;
+use schedule::{Job, Oldest, Scheduler};
 
 /// Number of bytes copied from the journal to sled in one write. The rate limit is enforced between such
 /// writes.
@@ -49,12 +55,29 @@ pub(crate) fn run(shared: &Shared) {
         let _ = rustix::process::setpriority_process(None, NICE);
     }
     let mut choice = Scheduler::default();
-    while let Some(oldest) = choice.wait(shared) {
-        let outcome = Checkpoint::new(shared, oldest).run().and_then(|()| rewrite::if_bloated(shared));
+    // Whether the cold tier was replaced after a failed checkpoint, and no checkpoint has succeeded since.
+    let mut was_replaced = false;
+    while let Some(job) = choice.wait(shared) {
+        let outcome = match job {
+            Job::Rewrite => rewrite::on_request(shared),
+            Job::Checkpoint(oldest) => match Checkpoint::new(shared, oldest).run() {
+                // The checkpoint has marked changes as copied that sled lacks, so no other checkpoint may run
+                // before the rewrite.
+                Err(Failure::Damaged(what)) if !mem::replace(&mut was_replaced, true) => {
+                    let file = shared.cold.place.name(shared.cold.generation());
+                    shared.part_damaged(&mut shared.lock(), Part::Cold, Finding { file, what });
+                    rewrite::now(shared)
+                }
+                outcome => outcome.and_then(|()| {
+                    was_replaced = false;
+                    rewrite::if_bloated(shared)
+                }),
+            },
+        };
         match outcome {
             Ok(()) => {}
             Err(Failure::Stopped) => return,
-            Err(Failure::Io(what)) => {
+            Err(Failure::Io(what) | Failure::Damaged(what)) => {
                 shared.fail(&format!("the checkpoint failed: {what}"));
                 return;
             }
@@ -65,6 +88,8 @@ pub(crate) fn run(shared: &Shared) {
 enum Failure {
     Stopped,
     Io(String),
+    /// The cold tier is corrupt or unreadable.
+    Damaged(String),
 }
 
 impl From<Stopped> for Failure {
@@ -74,7 +99,27 @@ impl From<Stopped> for Failure {
 }
 
 fn io(action: &'static str) -> impl Fn(std::io::Error) -> Failure {
-    move |e| Failure::Io(format!("{action}: {e}"))
+    move |e| {
+        let what = format!("{action}: {e}");
+        if is_damage(&e) { Failure::Damaged(what) } else { Failure::Io(what) }
+    }
+}
+
+/// Returns whether an error means that stored data is corrupt or truncated, so that a retry cannot help.
+fn is_damage(e: &std::io::Error) -> bool {
+    matches!(e.kind(), std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof)
+}
+
+/// Waits until the write batch `batch` is durable.
+fn wait_durable(shared: &Shared, batch: u64) -> Result<(), Stopped> {
+    let mut state = shared.lock();
+    while state.durable < batch {
+        if state.failed.is_some() || state.writer_gone {
+            return Err(Stopped);
+        }
+        state = shared.progress.wait(state);
+    }
+    Ok(())
 }
 
 struct Checkpoint<'a> {
@@ -88,6 +133,7 @@ struct Checkpoint<'a> {
     as_of: u64,
     /// The entries that this checkpoint copies from the journal to sled, ordered by group.
     moved: Vec<(GroupId, LogIndex, EntryLocation)>,
+    salvage: Salvage,
     wrote: bool,
     limiter: RateLimiter,
 }
@@ -110,6 +156,7 @@ impl<'a> Checkpoint<'a> {
             changes: Changes::default(),
             as_of: 0,
             moved: Vec::new(),
+            salvage: Salvage::default(),
             wrote: false,
             limiter: RateLimiter::new(),
         }
@@ -195,14 +242,14 @@ impl<'a> Checkpoint<'a> {
         place: EntryLocation,
         at: u64,
     ) -> Result<(), Failure> {
-        let mut bytes = vec![0; place.shape.encoded_len()];
-        self.oldest.file.read_at(at, &mut bytes).map_err(io("reading the journal"))?;
-        // Verify the checksum, so that a corrupt entry is not silently copied.
-        codec::checked_entry(&bytes, id, index).map_err(|e| {
-            Failure::Io(format!("{}, offset {at}, group {id}, entry {index}: {e}", self.oldest.name))
-        })?;
-        cold::put_entry(&mut self.changes, id, index, &bytes);
-        self.moved.push((id, index, place));
+        let read = || {
+            let mut bytes = vec![0; place.shape.encoded_len()];
+            self.oldest.file.read_at(at, &mut bytes).map(|()| bytes)
+        };
+        if let Some(bytes) = self.salvage.entry(self.shared, (id, index, place), read)? {
+            cold::put_entry(&mut self.changes, id, index, &bytes);
+            self.moved.push((id, index, place));
+        }
         Ok(())
     }
 
@@ -294,7 +341,7 @@ impl<'a> Checkpoint<'a> {
         let to = cold::entry_key(group, LogIndex(range.end), 0);
         loop {
             let keys = self.shared.cold.current().keys(&from, &to, CHUNK_KEYS);
-            let keys = keys.map_err(io("reading the cold tier"))?;
+            let keys = keys.map_err(tier::unreadable).map_err(io("reading the cold tier"))?;
             let Some(last) = keys.last() else { return Ok(()) };
             from.clone_from(last);
             from.push(0);
@@ -312,14 +359,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     fn wait_durable(&self) -> Result<(), Stopped> {
-        let mut state = self.shared.lock();
-        while state.durable < self.as_of {
-            if state.failed.is_some() || state.writer_gone {
-                return Err(Stopped);
-            }
-            state = self.shared.progress.wait(state);
-        }
-        Ok(())
+        wait_durable(self.shared, self.as_of)
     }
 
     fn finish(mut self) -> Result<(), Failure> {
@@ -372,12 +412,23 @@ impl<'a> Checkpoint<'a> {
                 group.shrink();
             }
         }
+        state.damage.entries_repaired(|id, index| {
+            self.moved.binary_search_by_key(&(id, index), |(id, index, _)| (*id, *index)).is_ok()
+                && !self.salvage.lost.contains(&(id, index))
+        });
         let entries = self.moved.len() as u64;
         self.moved = Vec::new();
-        if let Some(live) = state.segments.remove(&self.oldest.id) {
-            state.retired.push(live.segment);
-        }
+        let is_damaged = state.damage.has(Part::Segment(segment));
+        let live = state.segments.remove(&segment);
+        state.retired.extend(live.filter(|_| !is_damaged).map(|live| live.segment));
         drop(guard);
+        // A damaged file is never recycled, because its blocks may be bad.
+        if is_damaged {
+            if let Err(e) = segment::remove(&*shared.disk, &self.oldest) {
+                tracing::warn!(error = %e, "cannot remove an old journal file");
+            }
+            shared.lock().damage.part_repaired(Part::Segment(segment));
+        }
         Counters::add(&shared.counters.checkpoints, 1);
         Counters::add(&shared.counters.checkpoint_entries, entries);
         // Drop this reference before notifying the thread that prepares spare segments, because it recycles

@@ -73,9 +73,6 @@ pub(crate) trait Cold: Send + Sync + fmt::Debug {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
     /// Returns the first `max` keys in `from..to`.
     fn keys(&self, from: &[u8], to: &[u8], max: usize) -> io::Result<Vec<Vec<u8>>>;
-    /// Returns the key-value pairs that follow `after`, up to `bytes_max` in total, but at least one if any
-    /// exists.
-    fn page(&self, after: &[u8], bytes_max: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>>;
     /// Visits all keys in order.
     fn scan(&self, visit: Visit<'_>) -> io::Result<()>;
     /// Returns the database's size on disk, in bytes.

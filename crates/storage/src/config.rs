@@ -55,6 +55,12 @@ pub struct Options {
     /// space ([`LogStore::space`](crate::LogStore::space)), but keeps working with the segments it has. If
     /// the reserve is too small, a disk that fills quickly leaves no time to reject writes.
     pub space_reserve_bytes: u64,
+    /// Whether opening the store repairs a damaged directory, where no vote, term or log position can have
+    /// been lost. Default: `false`, which rejects the directory unchanged.
+    ///
+    /// The store may then open with [damaged entries](crate::LogStore::damaged_entries) or
+    /// [in doubt](crate::RecoveryReport::doubt). It also keeps a copy of its `HEADER` file.
+    pub repair: bool,
 }
 
 impl Default for Options {
@@ -69,6 +75,7 @@ impl Default for Options {
             cold_slack_bytes: 64 << 20,
             checkpoint_bytes_per_second: 32 << 20,
             space_reserve_bytes: 64 << 20,
+            repair: false,
         }
     }
 }

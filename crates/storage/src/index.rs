@@ -403,7 +403,7 @@ impl GroupIndex {
 
     /// Returns the number of entries that checkpoints have moved from the journal to sled. They always form a
     /// prefix of the log.
-    fn cold_len(&self) -> u64 {
+    pub(crate) fn cold_len(&self) -> u64 {
         self.places.partition_point(|p| p.is_cold()) as u64
     }
 

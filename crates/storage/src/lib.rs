@@ -73,7 +73,10 @@
 //! - **Recovery.** A torn last record is truncated and reported ([`RecoveryReport::torn_tail`]). Corruption
 //!   of the last acknowledged record can look the same, so [`RecoveryReport::doubt`] flags a possibly lost
 //!   log tail until the caller clears it. Any other inconsistency is an [`OpenError`] that names the file,
-//!   the failed check and the remedy.
+//!   the failed check and the remedy, unless [`Options::repair`] is set and can repair it.
+//! - **Damage at run time.** A failed read or a [scrub](LogStore::scrub) records [`Damage`] and does not fail
+//!   the store. The store writes the file's live data again and deletes the file. The caller compacts the
+//!   [entries](LogStore::damaged_entries) that were lost with it.
 //!
 //! # Modules
 //!
@@ -85,6 +88,7 @@
 //! - `cold`: the cold tier.
 //! - `metadata`: the files `HEADER`, `MARKER` and `LOCK`.
 //! - `recovery`: opening a store.
+//! - `damage`, `scrub`: the record of damage, and the search for it.
 //! - [`records`]: read-only access to a stopped store.
 //! - [`check`]: checks the records of several stores against Raft's safety properties.
 //! - `codec`: the binary encoding.
@@ -93,8 +97,8 @@
 //! # Non-goals
 //!
 //! The store does not limit submitted bytes; the caller must apply backpressure (see
-//! [`Stats::pending_bytes`]). It does not store state machines or their snapshots. It does not repair
-//! corruption: a replica that lost acknowledged data is rebuilt from its peers.
+//! [`Stats::pending_bytes`]). It does not store state machines or their snapshots. It does not restore
+//! lost data: a replica that lost acknowledged data is rebuilt from its peers.
 
 mod batch;
 pub mod check;
@@ -102,6 +106,7 @@ mod checkpoint;
 mod codec;
 mod cold;
 mod config;
+mod damage;
 pub mod disk;
 mod error;
 mod index;
@@ -111,15 +116,18 @@ mod metadata;
 mod reader;
 pub mod records;
 mod recovery;
+mod scrub;
 mod space;
 mod state;
 mod stats;
 
 pub use batch::{Batch, BatchSeq, GroupState, GroupWrite};
 pub use config::Options;
+pub use damage::Damage;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
 pub use log_store::{GroupLog, LogStore};
 pub use metadata::header::Header;
 pub use recovery::{RecoveryReport, TornTail};
+pub use scrub::Scrub;
 pub use space::{NoSpace, Space, SpaceReport};
 pub use stats::Stats;

@@ -34,6 +34,8 @@ use crate::space::{NoSpace, Space, SpaceReport};
 use crate::state::{Done, Note, Pending, Shared, State};
 use crate::stats::Stats;
 
+mod repair;
+
 /// Maximum size of the key of a note, a small metadata record (`LogStore::put_note`).
 const NOTE_KEY_BYTES_MAX: usize = 256;
 /// Maximum size of the value of a note, a small metadata record (`LogStore::put_note`). It must fit in a
@@ -57,8 +59,6 @@ struct Inner {
     threads: Mutex<Threads>,
     /// The directory lock. `None` for a store opened with `open_on`.
     _lock: Option<Lock>,
-    /// Serializes calls to `initialize`.
-    initialize: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -101,7 +101,7 @@ impl LogStore {
         options: Options,
         lock: Option<Lock>,
     ) -> Result<(Self, RecoveryReport), OpenError> {
-        let recovered = recovery::open(disk, options.bounded())?;
+        let recovered = recovery::repair::open(&disk, &options.bounded())?;
         let shared = Arc::new(recovered.shared);
         let spawn = |name: &'static str, f: Box<dyn FnOnce() + Send>| {
             let shared = Arc::clone(&shared);
@@ -127,7 +127,7 @@ impl LogStore {
             spawn("log-checkpoint", Box::new(move || checkpoint::run(&for_checkpoint)))?,
         ];
         let threads = Mutex::new(Threads { writer: Some(writer), others });
-        let inner = Inner { shared, committer, threads, _lock: lock, initialize: Mutex::new(()) };
+        let inner = Inner { shared, committer, threads, _lock: lock };
         Ok((Self { inner: Arc::new(inner) }, recovered.report))
     }
 
@@ -200,7 +200,8 @@ impl LogStore {
     /// small payload before keeping it for long, or it pins the entire buffer.
     ///
     /// # Errors
-    /// Fails if an entry of the range is not in the log or cannot be read.
+    /// Fails if an entry of the range is not in the log or cannot be read. The latter is recorded as
+    /// [damage](Self::damage).
     pub fn entries(
         &self,
         group: GroupId,
@@ -298,7 +299,7 @@ impl LogStore {
     /// # Errors
     /// The directory belongs to another cluster or store, or cannot be written.
     pub fn initialize(&self, header: Header) -> Result<(), InitializeError> {
-        let _one_at_a_time = self.inner.initialize.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.inner.shared.header_writes.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = &self.inner.shared;
         let present = {
             let state = shared.lock();
@@ -309,7 +310,7 @@ impl LogStore {
         };
         header.check(present.as_ref())?;
         if present.as_ref() != Some(&header) {
-            header.write(&*shared.disk)?;
+            header.write(&*shared.disk, shared.options.repair)?;
             shared.lock().header = Some(header);
         }
         Ok(())
@@ -461,7 +462,7 @@ impl LogStore {
 
     /// Returns a view of one group's log for `raft-core`.
     pub fn reader(&self, group: GroupId) -> GroupLog {
-        GroupLog { store: self.clone(), group }
+        GroupLog { store: self.clone(), group, is_outline: false }
     }
 
     /// Writes all queued batches and closes the store. Later submissions through other handles fail.
@@ -596,11 +597,14 @@ impl Drop for Inner {
 pub struct GroupLog {
     store: LogStore,
     group: GroupId,
+    /// See [`LogStore::outline_reader`].
+    is_outline: bool,
 }
 
 impl LogView for GroupLog {
     fn entries(&self, range: Range<LogIndex>, bytes_max: u64) -> Result<Vec<Entry>, LogReadError> {
-        self.store.entries(self.group, range, bytes_max)
+        let read = if self.is_outline { reader::outline } else { reader::entries };
+        read(&self.store.inner.shared, self.group, range, bytes_max)
     }
 
     fn extent(&self, range: Range<LogIndex>, bytes_max: u64) -> LogIndex {

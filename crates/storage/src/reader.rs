@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_raft_core::log_view::LogReadError;
-use pontoon_raft_core::types::{Entry, GroupId, LogIndex};
+use pontoon_raft_core::types::{Entry, EntryId, GroupId, LogIndex, Payload};
 
-use crate::codec;
+use crate::codec::{self, Kind};
 use crate::cold;
 use crate::journal::segment::Segment;
 use crate::state::{Shared, State};
@@ -79,6 +79,21 @@ pub(crate) fn entries(
     range: Range<LogIndex>,
     bytes_max: u64,
 ) -> Result<Vec<Entry>, LogReadError> {
+    read_with_retries(shared, group, range, bytes_max).inspect_err(|error| {
+        if let LogReadError::Storage { index, reason } = error {
+            let is_placeholder = reason == codec::PLACEHOLDER.0;
+            shared.entry_damaged(&mut shared.lock(), group, *index, reason, is_placeholder);
+        }
+    })
+}
+
+/// Like [`entries`], but does not record damage.
+pub(crate) fn read_with_retries(
+    shared: &Shared,
+    group: GroupId,
+    range: Range<LogIndex>,
+    bytes_max: u64,
+) -> Result<Vec<Entry>, LogReadError> {
     let mut failure = None;
     for _ in 0..ATTEMPTS_MAX {
         let sources = plan(&shared.lock(), group, &range, bytes_max)?;
@@ -91,6 +106,34 @@ pub(crate) fn entries(
         }
     }
     Err(failure.expect("the loop ran"))
+}
+
+/// Like [`entries`], but returns a no-op in place of each damaged command or no-op.
+pub(crate) fn outline(
+    shared: &Shared,
+    group: GroupId,
+    range: Range<LogIndex>,
+    bytes_max: u64,
+) -> Result<Vec<Entry>, LogReadError> {
+    match entries(shared, group, range.clone(), bytes_max) {
+        Err(LogReadError::Storage { .. }) => {}
+        outcome => return outcome,
+    }
+    let end = shared.lock().groups.get(&group).map_or(range.end, |g| g.extent(&range, bytes_max));
+    let mut outline = Vec::new();
+    for index in (range.start.0..end.0).map(LogIndex) {
+        match entries(shared, group, index..index.next(), bytes_max) {
+            Ok(entry) => outline.extend(entry),
+            Err(error) => {
+                let known = shared.lock().groups.get(&group).and_then(|g| g.place(index).zip(g.term(index)));
+                let (_, term) = known
+                    .filter(|(place, _)| matches!(place.shape.kind(), Kind::Command | Kind::Noop))
+                    .ok_or(error)?;
+                outline.push(Entry { index, term, id: EntryId::NONE, payload: Payload::Noop });
+            }
+        }
+    }
+    Ok(outline)
 }
 
 /// Reads a range of a group's entries only if all are cached; see `LogStore::cached_entries`.

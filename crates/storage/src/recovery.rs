@@ -2,7 +2,7 @@
 //!
 //! The only repair is truncating a torn last record. At most one record is in flight at a time, so only the
 //! last one can be incomplete. Any other inconsistency is returned as an error, and the data is left
-//! unchanged.
+//! unchanged. `repair` handles some of these errors if the caller allows it.
 
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
@@ -10,10 +10,12 @@ use std::sync::Arc;
 use pontoon_platform::hash::{RandomState, process_salt};
 use pontoon_platform::time::Instant;
 
+use crate::codec;
 use crate::cold::contents::Contents;
 use crate::cold::tier::{self, ColdLocation, ColdTier};
 use crate::cold::{self, Changes, Cold};
 use crate::config::Options;
+use crate::damage::DamageTracker;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::journal::batch_cache::BatchCache;
@@ -23,6 +25,7 @@ use crate::metadata::header::Header;
 use crate::metadata::marker::{self, Marker, MarkerFile, Unreadable};
 use crate::state::{LiveSegment, Shared, State};
 
+pub(crate) mod repair;
 pub(crate) mod replay;
 pub(crate) mod scan;
 
@@ -87,7 +90,7 @@ pub(crate) struct Recovered {
     pub(crate) report: RecoveryReport,
 }
 
-pub(crate) fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, OpenError> {
+fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, OpenError> {
     let opened = Instant::now();
     let header = Header::read(&*disk)?;
     let found = read_marker(&*disk)?;
@@ -198,7 +201,8 @@ fn finish(
             reason = torn.reason,
             "truncated a torn last record"
         );
-        erase(&scanned.active, scanned.offset)
+        // Zero the rest of the segment, so that no part of the torn record is ever parsed again.
+        segment::zero(&*scanned.active.file, scanned.offset..scanned.active.bytes)
             .map_err(OpenError::io("truncate the torn record of", &name))?;
     }
     for name in files.unfinished() {
@@ -247,25 +251,18 @@ fn finish(
         retired: scanned.retired,
         recent: BatchCache::new(scanned.next_batch),
         garbage: replayed.garbage,
+        damage: DamageTracker::default(),
+        wants_rewrite: false,
         failed: None,
         stopping: false,
         writer_gone: false,
     };
     let marker = MarkerFile::new(marker);
     let shared = Shared::new(options, disk, tier, marker, journal, opened, report.seconds, state);
-    Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, next_file, report })
-}
-
-/// Zeroes the rest of a segment, so that no part of a torn record is ever parsed again.
-fn erase(segment: &Segment, from: u64) -> std::io::Result<()> {
-    let zeroes = vec![0; 1 << 20];
-    let mut at = from;
-    while at < segment.bytes {
-        let n = (segment.bytes - at).min(zeroes.len() as u64);
-        segment.file.write_at(at, &zeroes[..n as usize])?;
-        at += n;
+    for (group, index) in replayed.placeholders {
+        shared.entry_damaged(&mut shared.lock(), group, index, codec::PLACEHOLDER.0, true);
     }
-    segment.file.sync()
+    Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, next_file, report })
 }
 
 /// Opens the sled database. A missing database is an error if `must_be_there`, and is created otherwise.

@@ -17,6 +17,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId};
 use crate::codec::Change;
 use crate::cold::tier::ColdTier;
 use crate::config::Options;
+use crate::damage::{DamageTracker, Finding, Part};
 use crate::disk::Disk;
 use crate::error::StoreFailed;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex};
@@ -77,6 +78,11 @@ impl LiveSegment {
         self.batches.push(offset);
     }
 
+    /// Returns the offset of the last durable batch in this segment, or 0 if there is none.
+    pub(crate) fn last_batch_at(&self) -> u64 {
+        self.batches.last().map_or(0, |at| u64::from(*at))
+    }
+
     /// Returns the segment and offset of `batch`, if it was written to this segment.
     pub(crate) fn location(&self, batch: u64) -> Option<(&Arc<Segment>, u64)> {
         let at = self.batches.get(usize::try_from(batch.checked_sub(self.first_batch)?).ok()?)?;
@@ -124,6 +130,9 @@ pub(crate) struct State {
     pub(crate) retired: Vec<Arc<Segment>>,
     pub(crate) recent: BatchCache,
     pub(crate) garbage: Vec<ColdGarbage>,
+    pub(crate) damage: DamageTracker,
+    /// Set from a scrub's request to rewrite the cold tier until the attempt has ended.
+    pub(crate) wants_rewrite: bool,
     pub(crate) failed: Option<StoreFailed>,
     pub(crate) stopping: bool,
     pub(crate) writer_gone: bool,
@@ -183,6 +192,8 @@ pub(crate) struct Shared {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) cold: ColdTier,
     pub(crate) marker: MarkerFile,
+    /// Serializes access to the `HEADER` file.
+    pub(crate) header_writes: Mutex<()>,
     pub(crate) journal: u64,
     pub(crate) counters: Counters,
     pub(crate) space: AtomicSpace,
@@ -220,6 +231,7 @@ impl Shared {
             disk,
             cold,
             marker,
+            header_writes: Mutex::new(()),
             journal,
             counters: Counters::default(),
             space: AtomicSpace::default(),
@@ -249,6 +261,37 @@ impl Shared {
         tracing::error!(reason, "the log store has failed and accepts no more writes");
         self.wake_all();
         failed
+    }
+
+    /// Records a damaged file, and wakes the checkpoint thread to repair it.
+    pub(crate) fn part_damaged(&self, state: &mut State, part: Part, finding: Finding) {
+        state.damage.add_part(part, finding);
+        self.checkpoint_work.notify();
+    }
+
+    /// Records a failed read of an entry, unless the entry has left the log. Its file is replaced too, unless
+    /// `is_file_intact`.
+    pub(crate) fn entry_damaged(
+        &self,
+        state: &mut State,
+        group: GroupId,
+        index: LogIndex,
+        what: &str,
+        is_file_intact: bool,
+    ) {
+        let entry = state.groups.get(&group).and_then(|g| g.place(index).zip(g.term(index)));
+        let Some((place, term)) = entry else { return };
+        let (part, file) = if place.is_cold() {
+            (Part::Cold, self.cold.place.name(self.cold.generation()))
+        } else {
+            let Some((segment, _)) = state.location(place.batch_and_offset(state.next_batch).0) else {
+                return;
+            };
+            (Part::Segment(segment.id), segment.name.clone())
+        };
+        let finding = Finding { file, what: format!("entry {index} of group {group}: {what}") };
+        state.damage.add_entry((group, index, term), (!is_file_intact).then_some(part), finding);
+        self.checkpoint_work.notify();
     }
 
     pub(crate) fn wake_all(&self) {
@@ -377,6 +420,19 @@ impl State {
     /// Returns the memory used by the segments' batch offset tables, in bytes.
     pub(crate) fn batch_table_bytes(&self) -> usize {
         self.segments.values().map(|live| live.batches.capacity() * size_of::<u32>()).sum()
+    }
+
+    /// Returns the live or spare segment with this id.
+    pub(crate) fn segment(&self, id: u32) -> Option<&Arc<Segment>> {
+        let live = self.segments.get(&id).map(|live| &live.segment);
+        live.or_else(|| self.spares.iter().find(|spare| spare.id == id))
+    }
+
+    /// Returns whether the writer should switch segments now, because its segment is damaged and an intact
+    /// spare is ready.
+    pub(crate) fn leaves_segment(&self) -> bool {
+        self.damage.has(Part::Segment(self.newest_segment().segment.id))
+            && self.spares.front().is_some_and(|spare| !self.damage.has(Part::Segment(spare.id)))
     }
 
     /// Returns the id of the next segment to preallocate.

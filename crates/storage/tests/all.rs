@@ -13,3 +13,5 @@ mod model;
 mod power_cut;
 mod power_cut_sled;
 mod recovery;
+mod repair;
+mod repair_at_open;

@@ -3,22 +3,34 @@
 //! up.
 //!
 //! A leader that retains its log for a follower keeps most of each segment live. Such segments stay in the
-//! journal, up to `Options::kept_segments_max`.
+//! journal, up to `Options::kept_segments_max`. A damaged segment never stays: the writer leaves it, and it is
+//! checkpointed at once, after all older ones.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use pontoon_platform::sync::MutexGuard;
 use pontoon_platform::time::Instant;
 
+use crate::codec;
+use crate::damage::Part;
 use crate::journal::segment::Segment;
-use crate::state::Shared;
+use crate::state::{Pending, Shared, State};
 
-/// Retry interval for a checkpoint that is blocked by a full disk.
+/// Retry interval for a checkpoint or a repair that is blocked by a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for re-checking a segment whose live data is shrinking. The segment is checkpointed unless its
 /// live bytes fell by at least an eighth during the interval.
 const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The next job of the checkpoint thread.
+pub(super) enum Job {
+    Checkpoint(Oldest),
+    /// Rewrite the cold tier, because it is damaged or a scrub has requested it.
+    Rewrite,
+}
 
 /// The oldest segment, which the next checkpoint frees, and the range of batches in it.
 pub(super) struct Oldest {
@@ -32,22 +44,53 @@ pub(super) struct Scheduler {
     /// The last measurement of the oldest segment's live data, taken by `shrinks`: segment id, live bytes,
     /// and time.
     last: Option<(u32, usize, Instant)>,
+    /// The start of the last rewrite.
+    rewrite_at: Option<Instant>,
+}
+
+/// Makes the writer leave a damaged segment even if the store is idle, by queueing an empty batch.
+fn leave_damaged_segment(shared: &Shared, state: &mut State) {
+    if state.leaves_segment() && state.queue.is_empty() && !state.committing {
+        let mut bytes = Vec::new();
+        codec::encode_batch_begin(&mut bytes);
+        let bytes = Bytes::from(bytes);
+        let number = state.number(&bytes);
+        state.queue.push_back(Pending { number, bytes, entries: 0, done: Box::new(|_| ()) });
+        shared.work.notify();
+    }
+}
+
+/// Waits for a notification. While a repair is pending, the wait has a timeout, because nothing signals that
+/// disk space or a spare segment has become available.
+fn wait_for_work<'a>(shared: &'a Shared, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+    if state.damage.has_parts() || state.wants_rewrite {
+        shared.checkpoint_work.wait_for(state, RETRY_INTERVAL).0
+    } else {
+        shared.checkpoint_work.wait(state)
+    }
 }
 
 impl Scheduler {
-    /// Blocks until a checkpoint is due and returns the oldest segment, or `None` if the store is closing or
-    /// has failed.
-    pub(super) fn wait(&mut self, shared: &Shared) -> Option<Oldest> {
+    /// Blocks until a job is due. Returns `None` if the store is closing or has failed.
+    pub(super) fn wait(&mut self, shared: &Shared) -> Option<Job> {
         let mut state = shared.lock();
         loop {
             if state.stopping || state.failed.is_some() {
                 return None;
             }
+            let may_retry = self.rewrite_at.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL);
+            if state.wants_rewrite || (state.damage.has(Part::Cold) && may_retry) {
+                self.rewrite_at = Some(Instant::now());
+                return Some(Job::Rewrite);
+            }
+            leave_damaged_segment(shared, &mut state);
+            let is_damaged =
+                state.segments.keys().rev().skip(1).any(|id| state.damage.has(Part::Segment(*id)));
             let options = &shared.options;
             let beyond = state.segments.len().saturating_sub(options.live_segments_max);
-            if beyond == 0 {
+            if beyond == 0 && !is_damaged {
                 state.kept_segments = 0;
-                state = shared.checkpoint_work.wait(state);
+                state = wait_for_work(shared, state);
                 continue;
             }
             let mut live = state.segments.values();
@@ -63,8 +106,9 @@ impl Scheduler {
             if state.stopping || state.failed.is_some() {
                 return None;
             }
-            let may_keep =
-                state.segments.len() < options.kept_segments_max && free >= 4 * options.space_reserve_bytes;
+            let may_keep = !is_damaged
+                && state.segments.len() < options.kept_segments_max
+                && free >= 4 * options.space_reserve_bytes;
             if may_keep {
                 let much = options.segment_bytes as usize / 4;
                 let needed = state.needed_bytes(&oldest.batches, much);
@@ -76,7 +120,7 @@ impl Scheduler {
                     state.kept_segments = state.segments.len() - options.live_segments_max;
                     tracing::debug!(beyond, needed, "segments are kept");
                     state = if is_kept {
-                        shared.checkpoint_work.wait(state)
+                        wait_for_work(shared, state)
                     } else {
                         shared.checkpoint_work.wait_for(state, SHRINK_CHECK_INTERVAL).0
                     };
@@ -85,12 +129,12 @@ impl Scheduler {
             }
             // The segments that were retained for a lagging follower are now checkpointed one by one. Keep
             // counting the rest as retained, so that they do not trigger write throttling.
-            state.kept_segments = state.kept_segments.min(beyond - 1);
+            state.kept_segments = state.kept_segments.min(beyond.saturating_sub(1));
             drop(state);
             // A checkpoint grows the sled database, and a write error there is fatal, so do not start one on
             // a full disk.
             if free >= options.space_reserve_bytes / 4 {
-                return Some(oldest);
+                return Some(Job::Checkpoint(oldest));
             }
             tracing::warn!(free, "not enough disk space for a checkpoint; will retry");
             shared.space.at_best_low();

@@ -4,11 +4,17 @@ use bytes::{Buf, Bytes};
 use pontoon_raft_core::types::{ENTRY_OVERHEAD_BYTES, Entry, EntryId, GroupId, LogIndex, Payload, Term};
 
 use super::primitive::{DecodeError, Decoder, put_configuration, put_u64};
+use super::syndrome::correct_bit;
 
 /// Size of an entry's header: crc u32, data length u32, term u64, id u128, kind u8.
 pub(crate) const ENTRY_HEAD: usize = 33;
 /// Exclusive limit on an entry's encoded size. The index stores the length in 30 bits.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 30;
+/// The size of the largest entry in which a flipped bit is corrected. Other damage in such an entry passes
+/// for one bit with a probability of about 2^-20, and a bad sector does not fit in it.
+pub(crate) const CORRECTABLE_BYTES_MAX: usize = 512;
+/// The error for an entry that [`make_placeholder`] has encoded.
+pub(crate) const PLACEHOLDER: DecodeError = DecodeError("the entry was lost with a damaged file");
 
 /// The kind of an entry's payload (no-op, command, configuration or election timer), which is stored in two
 /// bits.
@@ -47,6 +53,10 @@ impl LenAndKind {
 
     pub(crate) fn encoded_len(self) -> usize {
         (self.0 >> 2) as usize
+    }
+
+    pub(crate) fn kind(self) -> Kind {
+        Kind::from_bits((self.0 & 3) as u8).expect("two bits")
     }
 
     pub(crate) fn is_configuration(self) -> bool {
@@ -122,14 +132,41 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> 
     LenAndKind::new(ENTRY_HEAD + data.len(), kind)
 }
 
+/// Returns the XOR of an encoded entry's stored and computed checksums, which is 0 if it is intact.
+pub(crate) fn entry_syndrome(bytes: &[u8], group: GroupId, index: LogIndex) -> Result<u32, DecodeError> {
+    Ok(Decoder::new(bytes).u32()? ^ entry_crc(group, index, &bytes[4..]))
+}
+
 /// Verifies an encoded entry against its checksum, `group` and `index`, and returns the checksum.
 pub(crate) fn checked_entry(bytes: &[u8], group: GroupId, index: LogIndex) -> Result<u32, DecodeError> {
-    let crc = Decoder::new(bytes).u32()?;
-    if crc == entry_crc(group, index, &bytes[4..]) {
-        Ok(crc)
-    } else {
-        Err(DecodeError("the entry's checksum does not match"))
+    match entry_syndrome(bytes, group, index)? {
+        0 => Decoder::new(bytes).u32(),
+        u32::MAX => Err(PLACEHOLDER),
+        _ => Err(DecodeError("the entry's checksum does not match")),
     }
+}
+
+/// Corrects a single flipped bit in a small entry. Returns whether it did.
+pub(crate) fn correct_entry(bytes: &mut [u8], group: GroupId, index: LogIndex) -> bool {
+    bytes.len() <= CORRECTABLE_BYTES_MAX
+        && correct_bit(bytes, |bytes| checked_entry(bytes, group, index).is_ok())
+}
+
+/// Turns the remains of a damaged entry into a placeholder: an entry with the right length, term and kind, and
+/// an inverted checksum.
+pub(crate) fn make_placeholder(
+    bytes: &mut Vec<u8>,
+    group: GroupId,
+    index: LogIndex,
+    term: Term,
+    shape: LenAndKind,
+) {
+    bytes.resize(shape.encoded_len(), 0);
+    bytes[4..8].copy_from_slice(&((shape.encoded_len() - ENTRY_HEAD) as u32).to_le_bytes());
+    bytes[8..16].copy_from_slice(&term.0.to_le_bytes());
+    bytes[ENTRY_HEAD - 1] = shape.kind() as u8;
+    let crc = !entry_crc(group, index, &bytes[4..]);
+    bytes[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Verifies and decodes `bytes`, which must hold exactly the entry of `group` at `index`.
@@ -171,5 +208,8 @@ pub(crate) fn entry_slot(bytes: &[u8]) -> Result<Slot, DecodeError> {
     }
     let term = Term(u64::from_le_bytes(bytes[8..16].try_into().expect("eight bytes")));
     let kind = Kind::from_bits(bytes[32]).ok_or(DecodeError("the entry is of an unknown kind"))?;
+    if kind == Kind::Configuration && bytes.len() < ENTRY_HEAD + 9 {
+        return Err(DecodeError("a configuration entry is too short"));
+    }
     Ok(Slot { term, offset: 0, shape: LenAndKind::new(bytes.len(), kind) })
 }

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::codec::{self, Decoder};
@@ -114,19 +113,6 @@ impl Cold for PlainCold {
     fn keys(&self, from: &[u8], to: &[u8], max: usize) -> io::Result<Vec<Vec<u8>>> {
         let state = self.lock();
         Ok(state.map.range(from.to_vec()..to.to_vec()).take(max).map(|(key, _)| key.clone()).collect())
-    }
-
-    fn page(&self, after: &[u8], bytes_max: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let state = self.lock();
-        let behind = (Bound::Excluded(after.to_vec()), Bound::Unbounded);
-        let mut bytes = 0;
-        let fits = |(key, value): &(&Vec<u8>, &Vec<u8>)| {
-            let before = bytes;
-            bytes += key.len() + value.len();
-            before == 0 || bytes <= bytes_max
-        };
-        let page = state.map.range::<Vec<u8>, _>(behind).take_while(fits);
-        Ok(page.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
     fn scan(&self, visit: Visit<'_>) -> io::Result<()> {

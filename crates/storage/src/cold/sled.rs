@@ -22,7 +22,6 @@
 //! - This module uses one tree, and neither `flush_async` nor transactions.
 
 use std::io;
-use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -60,19 +59,19 @@ pub(crate) struct SledCold {
     unsynced: AtomicUsize,
 }
 
-/// Runs `f` and converts a panic into an error that contains the panic message.
+/// Runs `f` and converts a panic into an error that contains the panic message. Corruption is `InvalidData`.
 fn guarded<T>(f: impl FnOnce() -> Result<T, sled::Error>) -> io::Result<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(sled::Error::Io(e))) => Err(e),
-        Ok(Err(e)) => Err(io::Error::other(e.to_string())),
+        Ok(Err(e)) => Err(io::Error::new(io::ErrorKind::InvalidData, e.to_string())),
         Err(panic) => {
             let words = panic
                 .downcast_ref::<String>()
                 .map(String::as_str)
                 .or_else(|| panic.downcast_ref::<&str>().copied())
                 .unwrap_or("no reason given");
-            Err(io::Error::other(format!("sled panicked: {words}")))
+            Err(io::Error::new(io::ErrorKind::InvalidData, format!("sled panicked: {words}")))
         }
     }
 }
@@ -175,21 +174,6 @@ impl Cold for SledCold {
 
     fn keys(&self, from: &[u8], to: &[u8], max: usize) -> io::Result<Vec<Vec<u8>>> {
         guarded(|| self.db.range(from..to).keys().take(max).map(|key| key.map(|k| k.to_vec())).collect())
-    }
-
-    fn page(&self, after: &[u8], bytes_max: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        guarded(|| {
-            let (mut page, mut bytes) = (Vec::new(), 0);
-            for pair in self.db.range::<&[u8], _>((Bound::Excluded(after), Bound::Unbounded)) {
-                let (key, value) = pair?;
-                bytes += key.len() + value.len();
-                if bytes > bytes_max && !page.is_empty() {
-                    break;
-                }
-                page.push((key.to_vec(), value.to_vec()));
-            }
-            Ok(page)
-        })
     }
 
     fn scan(&self, visit: Visit<'_>) -> io::Result<()> {

@@ -114,6 +114,14 @@ impl ColdLocation {
         Self::new(disk, self.cache_bytes).open(0)
     }
 
+    /// Creates the generation `to` from only the data of the generation `from`. When sled opens it, it rebuilds
+    /// its other files, `conf` and `snap.*`, and syncs the data.
+    pub(crate) fn copy_data(&self, from: u64, to: u64) -> io::Result<()> {
+        let (from, to) = self.path(from).zip(self.path(to)).ok_or(io::ErrorKind::Unsupported)?;
+        std::fs::create_dir(&to)?;
+        std::fs::copy(from.join("db"), to.join("db")).map(drop)
+    }
+
     /// Removes the sled database with this generation number (its rewrite count). It must not be open.
     pub(crate) fn remove(&self, generation: u64) -> io::Result<()> {
         match self.path(generation) {
@@ -195,11 +203,20 @@ impl ColdTier {
     }
 }
 
+/// Classifies a failed read of the database as damage, which a rewrite repairs. After a failed write, sled
+/// also fails reads, so a full disk keeps its kind.
+pub(crate) fn unreadable(e: io::Error) -> io::Error {
+    match e.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => e,
+        _ => io::Error::new(io::ErrorKind::InvalidData, e),
+    }
+}
+
 /// Applies `changes` to a database whose digest is `contents`, and returns the new digest.
 pub(crate) fn apply_to(cold: &dyn Cold, contents: Contents, mut changes: Changes) -> io::Result<Contents> {
     let mut next = contents;
     for (key, value) in changes.iter() {
-        if let Some(old) = cold.get(key)? {
+        if let Some(old) = cold.get(key).map_err(unreadable)? {
             next.remove(key, &old);
         }
         if let Some(value) = value {

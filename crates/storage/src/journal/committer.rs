@@ -158,16 +158,16 @@ impl Committer {
 
     fn commit(&mut self, round: &[Pending]) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
-        let (failed, too_many) = {
+        let (failed, too_many, leaves_segment) = {
             let state = shared.lock();
-            (state.failed.clone(), state.excess_segments(&shared.options))
+            (state.failed.clone(), state.excess_segments(&shared.options), state.leaves_segment())
         };
         // Sleep before starting to time the write, so that throttling is not mistaken for a slow disk.
         if let Some(rest) = throttle_delay(&shared.options, too_many, round) {
             thread::sleep(rest);
         }
         shared.counters.round_began.store(shared.micros() + 1, Relaxed);
-        let outcome = failed.map_or_else(|| self.write(round), Err);
+        let outcome = failed.map_or_else(|| self.write(round, leaves_segment), Err);
         shared.counters.round_began.store(0, Relaxed);
         let mut state = shared.lock();
         state.committing = false;
@@ -180,8 +180,8 @@ impl Committer {
     }
 
     /// Writes and syncs the batches in `round` as one journal record, then publishes their locations to
-    /// readers.
-    fn write(&mut self, round: &[Pending]) -> Result<(), StoreFailed> {
+    /// readers. With `leaves_segment`, the record starts the next segment.
+    fn write(&mut self, round: &[Pending], leaves_segment: bool) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
         let body_len: usize = round.iter().map(|pending| pending.bytes.len()).sum();
         if body_len > u32::MAX as usize / 2 {
@@ -190,7 +190,7 @@ impl Committer {
         let stride = record::stride(body_len);
         let needed = (stride + HEAD_BYTES) as u64;
         let first_batch = round[0].number;
-        if self.offset + needed > self.segment.bytes {
+        if leaves_segment || self.offset + needed > self.segment.bytes {
             self.next_segment(RECORDS_AT + needed, first_batch)?;
         }
         self.encode(round, first_batch, body_len);

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -94,7 +95,7 @@ pub(crate) fn file_number(name: &str) -> Option<u64> {
     (number < u64::MAX && file_name(number) == name).then_some(number)
 }
 
-fn encode_header(journal: u64, id: u32, bytes: u64) -> Vec<u8> {
+pub(crate) fn encode_header(journal: u64, id: u32, bytes: u64) -> Vec<u8> {
     let mut inside = Vec::with_capacity(HEADER_BYTES);
     inside.extend_from_slice(MAGIC);
     codec::put_u32(&mut inside, FORMAT);
@@ -168,6 +169,34 @@ pub(crate) fn make(
     // direct I/O.
     drop(file);
     Ok(Segment::new(id, name.to_owned(), disk.open(name)?, bytes))
+}
+
+/// Durably overwrites a range of a file with zeroes.
+///
+/// # Errors
+/// Returns any file system error.
+pub(crate) fn zero(file: &dyn DiskFile, range: Range<u64>) -> io::Result<()> {
+    let zeroes = vec![0; FILL_BYTES];
+    for at in range.clone().step_by(FILL_BYTES) {
+        file.write_at(at, &zeroes[..(range.end - at).min(FILL_BYTES as u64) as usize])?;
+    }
+    file.sync()
+}
+
+/// Returns whether the segment's file still has its name and its size.
+pub(crate) fn is_in_place(disk: &dyn Disk, segment: &Segment) -> bool {
+    disk.open(&segment.name).and_then(|file| file.len()).is_ok_and(|len| len == segment.bytes)
+}
+
+/// Durably deletes a segment's file, which may be missing already.
+///
+/// # Errors
+/// Returns any file system error.
+pub(crate) fn remove(disk: &dyn Disk, segment: &Segment) -> io::Result<()> {
+    match disk.remove(&segment.name) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => disk.sync_names(),
+    }
 }
 
 /// Recycles the file of a segment that is no longer needed as segment `id`.

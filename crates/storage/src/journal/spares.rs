@@ -1,12 +1,13 @@
 //! A background thread keeps one preallocated journal segment, a *spare*, ready. The writer thus never
 //! zero-fills a file, and a full disk is detected while there is still space to write. The thread also polls
-//! free space, because other processes can fill the disk.
+//! free space, because other processes can fill the disk, and replaces damaged spares and metadata files.
 
 use std::io;
 use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use crate::damage::Part;
 use crate::journal::segment::{self, Segment};
 use crate::space::{self, Space};
 use crate::state::{Shared, SpareError, State};
@@ -44,6 +45,9 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
         if job.make {
             make_one(shared, &job, &mut next_file);
         }
+        if let Err(e) = repair_metadata(shared) {
+            tracing::warn!(error = %e, "cannot replace a metadata file of the log; will retry");
+        }
         if let Err(e) = drop_surplus(shared) {
             tracing::warn!(error = %e, "cannot remove an old journal file");
         }
@@ -69,7 +73,7 @@ fn wait_for_work(shared: &Shared, newest: &mut u32) -> Option<Job> {
         }
         let active = state.newest_segment().segment.id;
         let wanted = state.spare_wanted.filter(|bytes| state.spares.front().is_none_or(|s| s.bytes < *bytes));
-        let make = wanted.is_some() || state.spares.len() < SPARES;
+        let make = wanted.is_some() || state.spares.len() < SPARES || has_damaged_spare(&state);
         let reached = (active != *newest && *newest != 0).then_some(state.durable);
         *newest = active;
         let retry_later = make && state.spare_error.is_some() && wanted.is_none();
@@ -92,6 +96,25 @@ fn wait_for_work(shared: &Shared, newest: &mut u32) -> Option<Job> {
     }
 }
 
+fn has_damaged_spare(state: &State) -> bool {
+    state.spares.iter().any(|spare| state.damage.has(Part::Segment(spare.id)))
+}
+
+/// Writes damaged metadata files again from memory.
+fn repair_metadata(shared: &Shared) -> io::Result<()> {
+    if shared.lock().damage.has(Part::Marker) {
+        shared.marker.inspect(|marker| marker.write(&*shared.disk))?;
+        shared.lock().damage.part_repaired(Part::Marker);
+    }
+    if shared.lock().damage.has(Part::Header) {
+        let _not_replaced = shared.header_writes.lock().unwrap_or_else(PoisonError::into_inner);
+        let header = shared.lock().header.clone();
+        header.map_or(Ok(()), |header| header.write(&*shared.disk, shared.options.repair))?;
+        shared.lock().damage.part_repaired(Part::Header);
+    }
+    Ok(())
+}
+
 /// Takes a segment file for recycling: one of the given size that a checkpoint has freed and no reader
 /// references.
 fn take_retired(state: &mut State, bytes: u64) -> Option<Arc<Segment>> {
@@ -103,20 +126,27 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
     let (small, retired): (Vec<Arc<Segment>>, _) = {
         let mut state = shared.lock();
         // If the writer is blocked, any existing spare segments are too small for its oversized write.
-        // Discard them. The new segment reuses the id of the first discarded one.
-        let small = if job.urgent { mem::take(&mut state.spares).into() } else { Vec::new() };
+        // Discard them, and likewise damaged ones. The new segment reuses the id of the first discarded one.
+        let discards = job.urgent || has_damaged_spare(&state);
+        let small = if discards { mem::take(&mut state.spares).into() } else { Vec::new() };
         (small, take_retired(&mut state, job.bytes))
     };
     let made = (|| {
         // Remove the spare segments newest first: after a crash, a gap in the ids would look like a lost
         // segment.
         for small in small.iter().rev() {
-            shared.disk.remove(&small.name)?;
-            shared.disk.sync_names()?;
+            segment::remove(&*shared.disk, small)?;
+            shared.lock().damage.part_repaired(Part::Segment(small.id));
         }
         let id = shared.lock().next_segment();
         match retired {
-            Some(old) => segment::reuse(&old, shared.journal, id),
+            Some(old) if segment::is_in_place(&*shared.disk, &old) => {
+                segment::reuse(&old, shared.journal, id)
+            }
+            // The scrub skips freed segments, so one may have been truncated or deleted unnoticed.
+            Some(old) => {
+                segment::remove(&*shared.disk, &old).and_then(|()| make_new(shared, job, id, next_file))
+            }
             None => make_new(shared, job, id, next_file),
         }
     })();
@@ -170,10 +200,7 @@ fn drop_surplus(shared: &Shared) -> io::Result<()> {
         state.retired = keep;
         drop
     };
-    for old in &surplus {
-        shared.disk.remove(&old.name)?;
-    }
-    if surplus.is_empty() { Ok(()) } else { shared.disk.sync_names() }
+    surplus.iter().try_for_each(|old| segment::remove(&*shared.disk, old))
 }
 
 /// Polls the free disk space and updates the status. Called about once a second.

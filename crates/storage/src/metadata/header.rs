@@ -7,12 +7,19 @@ use crate::disk::{self, Disk};
 use crate::error::{InitializeError, OpenError};
 
 pub(crate) const FILE: &str = "HEADER";
+/// A copy of `HEADER`, whose contents no other file holds.
+pub(crate) const COPY: &str = "HEADER.copy";
 const MAGIC: &[u8; 8] = b"PTNHEAD\0";
 /// Format version of the data directory as a whole. Opening rejects a newer version.
 pub(crate) const FORMAT: u32 = 1;
 /// Maximum length in bytes of the store's name and of each of its addresses.
 const TEXT_BYTES_MAX: usize = 1024;
 const FILE_BYTES_MAX: u64 = 16 << 10;
+
+/// Returns the names of the files that hold the header, in the order in which they are written.
+pub(crate) fn files(with_copy: bool) -> &'static [&'static str] {
+    if with_copy { &[FILE, COPY] } else { &[FILE] }
+}
 
 /// Identity of the store that owns a data directory. The first `initialize` fixes `cluster` and `store`
 /// permanently; later calls may replace the name and the addresses.
@@ -31,7 +38,7 @@ pub struct Header {
 }
 
 impl Header {
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(MAGIC);
         codec::put_u32(&mut out, FORMAT);
@@ -62,13 +69,17 @@ impl Header {
     }
 
     pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Self>, OpenError> {
-        let bytes = disk::read_small(disk, FILE, FILE_BYTES_MAX).map_err(OpenError::io("read", FILE))?;
+        Self::read_file(disk, FILE)
+    }
+
+    pub(crate) fn read_file(disk: &dyn Disk, name: &str) -> Result<Option<Self>, OpenError> {
+        let bytes = disk::read_small(disk, name, FILE_BYTES_MAX).map_err(OpenError::io("read", name))?;
         let Some(bytes) = bytes else { return Ok(None) };
         match Self::decode(&bytes) {
             Ok(Ok(header)) => Ok(Some(header)),
-            Ok(Err(found)) => Err(OpenError::NewerFormat { file: FILE.to_owned(), found, known: FORMAT }),
+            Ok(Err(found)) => Err(OpenError::NewerFormat { file: name.to_owned(), found, known: FORMAT }),
             Err(e) => Err(OpenError::Damaged {
-                file: FILE.to_owned(),
+                file: name.to_owned(),
                 offset: 0,
                 what: e.to_string(),
                 evidence: "the file is always replaced atomically".to_owned(),
@@ -100,7 +111,7 @@ impl Header {
         }
     }
 
-    pub(crate) fn write(&self, disk: &dyn Disk) -> std::io::Result<()> {
-        disk::replace_small(disk, FILE, &self.encode())
+    pub(crate) fn write(&self, disk: &dyn Disk, with_copy: bool) -> std::io::Result<()> {
+        files(with_copy).iter().try_for_each(|name| disk::replace_small(disk, name, &self.encode()))
     }
 }

@@ -56,7 +56,7 @@ pub(crate) enum Unreadable {
 }
 
 impl Marker {
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
         out.extend_from_slice(MAGIC);
         codec::put_u32(&mut out, FORMAT);
@@ -144,7 +144,12 @@ impl MarkerFile {
         Ok(())
     }
 
+    /// Runs `f` on the contents of the `MARKER` file. No update runs meanwhile.
+    pub(crate) fn inspect<T>(&self, f: impl FnOnce(&Marker) -> T) -> T {
+        f(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     pub(crate) fn get(&self) -> Marker {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inspect(Marker::clone)
     }
 }

@@ -74,6 +74,8 @@ pub(crate) struct Replay {
     /// Entries in sled that are unreadable, with the reason. They are an error only if a log still needs
     /// them.
     unreadable: HashMap<(GroupId, LogIndex), &'static str>,
+    /// Entries in sled that stand in for lost ones.
+    placeholders: Vec<(GroupId, LogIndex)>,
     garbage: Vec<ColdGarbage>,
     /// The number of the last checkpoint in the sled database.
     checkpoint: u64,
@@ -86,6 +88,8 @@ pub(crate) struct Outcome {
     pub(crate) tombs: GroupMap<TombstoneState>,
     pub(crate) notes: BTreeMap<String, Note>,
     pub(crate) garbage: Vec<ColdGarbage>,
+    /// The entries of the logs that stand in for lost ones.
+    pub(crate) placeholders: Vec<(GroupId, LogIndex)>,
     pub(crate) entries: u64,
     pub(crate) checkpoint: u64,
 }
@@ -191,7 +195,14 @@ impl Replay {
             self.unreadable.insert((group, index), "one of its chunks is missing");
             return;
         }
-        match codec::decode_entry(bytes.clone(), group, index).and_then(|_| codec::entry_slot(&bytes)) {
+        let slot = match codec::decode_entry(bytes.clone(), group, index) {
+            Err(e) if e != codec::PLACEHOLDER => Err(e),
+            decoded => {
+                self.placeholders.extend(decoded.is_err().then_some((group, index)));
+                codec::entry_slot(&bytes)
+            }
+        };
+        match slot {
             Ok(slot) => slots.push((group, index, slot)),
             Err(e) => {
                 self.unreadable.insert((group, index), e.0);
@@ -338,13 +349,25 @@ impl Replay {
             groups.insert(id, Box::new(group.packed(&mut bases)));
         }
         let mut garbage = self.garbage;
+        let is_used = |group, index| {
+            groups.get(&group).and_then(|g| g.place(index)).is_some_and(EntryLocation::is_cold)
+        };
+        let mut placeholders = self.placeholders;
+        placeholders.retain(|(group, index)| is_used(*group, *index));
         for (group, index) in self.cold_entries {
-            let used = groups.get(&group).and_then(|g| g.place(index)).is_some_and(EntryLocation::is_cold);
-            if !used {
+            if !is_used(group, index) {
                 garbage.push(ColdGarbage { group, range: index.0..index.0 + 1 });
             }
         }
         let tombs = self.dead.into_iter().map(|(id, dead)| (id, dead.tomb)).collect();
-        Ok(Outcome { groups, tombs, notes: self.notes, garbage, entries, checkpoint: self.checkpoint })
+        Ok(Outcome {
+            groups,
+            tombs,
+            notes: self.notes,
+            garbage,
+            placeholders,
+            entries,
+            checkpoint: self.checkpoint,
+        })
     }
 }

@@ -1,0 +1,55 @@
+//! Locates errors with CRC-32C. The *syndrome* is the XOR of the stored and the computed checksum. It depends
+//! only on the bits that changed, and is different for each single bit of a message below 256 MiB.
+//!
+//! Other damage has the syndrome of one of `n` candidate bits with probability `n / 2^32`. Callers therefore
+//! correct only small structures, or confirm the result with a second checksum.
+
+/// The CRC-32C polynomial, bit-reversed.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// Returns the byte offset and the mask of the bit whose flip gives a message of `len` bytes this syndrome.
+pub(crate) fn flipped_bit(syndrome: u32, len: usize) -> Option<(usize, u8)> {
+    let mut candidate = 1u32;
+    (0..len * 8).rev().find_map(|bit| {
+        candidate = (candidate >> 1) ^ if candidate & 1 == 1 { POLYNOMIAL } else { 0 };
+        (candidate == syndrome).then_some((bit / 8, 1 << (bit % 8)))
+    })
+}
+
+/// Returns the syndrome of the same error in a message that continues with `len` intact bytes.
+pub(crate) fn followed_by(syndrome: u32, len: usize) -> u32 {
+    crc32c::crc32c_combine(syndrome, 0, len)
+}
+
+/// Corrects one flipped bit in a small structure by trying each bit. Returns `false` and leaves `bytes`
+/// unchanged if no flip makes `is_valid` hold.
+pub(crate) fn correct_bit(bytes: &mut [u8], is_valid: impl Fn(&[u8]) -> bool) -> bool {
+    (0..bytes.len() * 8).any(|bit| {
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        let is_corrected = is_valid(bytes);
+        if !is_corrected {
+            bytes[bit / 8] ^= 1 << (bit % 8);
+        }
+        is_corrected
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_single_bit_is_located_and_no_pair_is() {
+        let good: Vec<u8> = (0..40).collect();
+        let syndrome = |bad: &[u8], len| crc32c::crc32c(&good[..len]) ^ crc32c::crc32c(&bad[..len]);
+        for bit in 0..160 {
+            let mut bad = good.clone();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(flipped_bit(syndrome(&bad, 40), 40), Some((bit / 8, 1 << (bit % 8))));
+            assert_eq!(followed_by(syndrome(&bad, 20), 20), syndrome(&bad, 40));
+            assert_eq!(followed_by(syndrome(&bad, 20), 0), syndrome(&bad, 20));
+            bad[30] ^= 4;
+            assert_eq!(flipped_bit(syndrome(&bad, 40), 40), None);
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The methods of [`LogStore`] that find and report damage.
+
+use pontoon_raft_core::types::{GroupId, LogIndex};
+
+use super::{GroupLog, LogStore};
+use crate::damage::Damage;
+use crate::scrub::{self, Scrub};
+
+impl LogStore {
+    /// Returns the damage that is not repaired yet. The store replaces damaged files in the background. The
+    /// caller must remove the [damaged entries](Self::damaged_entries).
+    pub fn damage(&self) -> Vec<Damage> {
+        let state = &mut *self.inner.shared.lock();
+        state.damage.report(&state.groups)
+    }
+
+    /// Returns the number of times that damage was found, including during recovery. A file counts once until
+    /// it is repaired.
+    pub fn damage_found(&self) -> u64 {
+        self.inner.shared.lock().damage.found
+    }
+
+    /// Returns the entries that failed a read and are still in their logs, sorted. To repair one, compact the
+    /// log past it once the state machine durably includes it.
+    pub fn damaged_entries(&self) -> Vec<(GroupId, LogIndex)> {
+        let state = &mut *self.inner.shared.lock();
+        state.damage.entries(&state.groups)
+    }
+
+    /// Verifies about `bytes_max` of the store's files, and records any [damage](Self::damage). Returns the
+    /// bytes read, or `None` when the pass is complete; the next call then starts another pass. Blocks on the
+    /// disk.
+    ///
+    /// A pass ends with a rewrite of the cold tier, which runs in the background at the rate of checkpoints.
+    pub fn scrub(&self, scrub: &mut Scrub, bytes_max: u64) -> Option<u64> {
+        scrub::step(&self.inner.shared, scrub, bytes_max)
+    }
+
+    /// Like [`reader`](Self::reader), but the view returns a damaged command as a no-op of the same term. A
+    /// Raft core can start from it, because the core needs only terms and configurations. Never apply or
+    /// replicate the entries of this view.
+    #[doc(hidden)]
+    pub fn outline_reader(&self, group: GroupId) -> GroupLog {
+        GroupLog { is_outline: true, ..self.reader(group) }
+    }
+}

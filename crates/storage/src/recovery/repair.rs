@@ -1,0 +1,228 @@
+//! Repairs a directory that recovery has rejected, where no vote, term or log position can have been lost
+//! ([`Options::repair`]). Recovery then validates the directory again.
+//!
+//! A new `MARKER` is written only after the whole directory has been validated against it.
+
+use std::io;
+use std::sync::Arc;
+
+use pontoon_raft_core::types::{GroupId, LogIndex};
+
+use super::Recovered;
+use super::replay::Replay;
+use super::scan::{self, Files};
+use crate::codec;
+use crate::cold::contents::Contents;
+use crate::cold::tier::{self, ColdLocation};
+use crate::cold::{self, Changes};
+use crate::config::Options;
+use crate::disk::{self, Disk};
+use crate::error::OpenError;
+use crate::journal::record::{HEAD_BYTES, Head};
+use crate::journal::segment::{self, RECORDS_AT};
+use crate::metadata::header::{self, Header};
+use crate::metadata::marker::{self, Marker, Unreadable};
+use crate::reader;
+
+mod journal;
+
+/// The size above which a metadata file is not searched for a flipped bit. A `HEADER` is always smaller.
+const METADATA_BYTES_MAX: u64 = 4 << 10;
+
+struct Repair<'a> {
+    disk: &'a dyn Disk,
+    place: ColdLocation,
+    /// Number of repairs so far.
+    count: u64,
+    /// The entries that stay damaged in a record that was repaired around them.
+    entries: Vec<(GroupId, LogIndex)>,
+}
+
+/// Opens a store, and repairs it first if that is necessary and allowed.
+pub(crate) fn open(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered, OpenError> {
+    let recover = || super::open(Arc::clone(disk), options.clone());
+    if !options.repair {
+        return recover();
+    }
+    let place = ColdLocation::new(Arc::clone(disk), options.cold_cache_bytes);
+    let mut repair = Repair { disk: &**disk, place, count: 0, entries: Vec::new() };
+    // Recovery takes a directory without `HEADER` for an uninitialised one, so this step always runs.
+    repair.attempt(Repair::header);
+    let mut opened = recover();
+    for step in [Repair::marker, Repair::journal, Repair::cold] {
+        match &opened {
+            Ok(_) | Err(OpenError::NewerFormat { .. } | OpenError::Foreign { .. }) => break,
+            Err(_) if repair.attempt(step) => opened = recover(),
+            Err(_) => {}
+        }
+    }
+    let recovered = opened?;
+    let shared = &recovered.shared;
+    for (group, index) in repair.entries {
+        // A later batch may have replaced the entry.
+        if reader::read_with_retries(shared, group, index..index.next(), 0).is_err() {
+            shared.entry_damaged(
+                &mut shared.lock(),
+                group,
+                index,
+                "the entry's checksum does not match",
+                true,
+            );
+        }
+    }
+    let mut state = shared.lock();
+    state.damage.found = state.damage.found.max(repair.count);
+    drop(state);
+    Ok(recovered)
+}
+
+impl Repair<'_> {
+    /// Runs a step, and returns whether it repaired something. If it fails, recovery's error stands.
+    fn attempt(&mut self, step: fn(&mut Self) -> io::Result<()>) -> bool {
+        let before = self.count;
+        if let Err(error) = step(self) {
+            tracing::warn!(%error, "cannot repair the log");
+        }
+        self.count > before
+    }
+
+    fn repaired(&mut self, file: &str, how: &str) {
+        self.count += 1;
+        tracing::warn!(file, how, "repaired a damaged file of the log");
+    }
+
+    /// Corrects a single flipped bit in a checksummed file. Returns whether it did.
+    fn correct_file(&mut self, name: &str) -> io::Result<bool> {
+        let Ok(Some(mut bytes)) = disk::read_small(self.disk, name, METADATA_BYTES_MAX) else {
+            return Ok(false);
+        };
+        let is_corrected = codec::correct_bit(&mut bytes, |bytes| codec::strip_checksum(bytes).is_ok());
+        if is_corrected {
+            disk::replace_small(self.disk, name, &bytes)?;
+            self.repaired(name, "corrected a flipped bit");
+        }
+        Ok(is_corrected)
+    }
+
+    fn segment_names(&self) -> io::Result<Vec<String>> {
+        Ok(self.disk.list()?.into_iter().filter(|name| segment::file_number(name).is_some()).collect())
+    }
+
+    /// Restores `HEADER` from its copy, or the copy from `HEADER`.
+    fn header(&mut self) -> io::Result<()> {
+        match (Header::read(self.disk), Header::read_file(self.disk, header::COPY)) {
+            (Ok(Some(own)), Ok(Some(copy))) if own == copy => {}
+            (Ok(Some(own)), _) => disk::replace_small(self.disk, header::COPY, &own.encode())?,
+            (Err(OpenError::NewerFormat { .. }), _) => {}
+            // A copy without a journal is left over from a directory that was emptied.
+            (_, Ok(Some(copy))) if !self.segment_names()?.is_empty() => {
+                copy.write(self.disk, false)?;
+                self.repaired(header::FILE, "restored it from its copy");
+            }
+            (Err(_), _) => drop(self.correct_file(header::FILE)?),
+            (Ok(None), _) => {}
+        }
+        Ok(())
+    }
+
+    /// Rebuilds `MARKER` from the other files. Only that file could show that the journal's tail is complete,
+    /// so the store starts in doubt.
+    fn marker(&mut self) -> io::Result<()> {
+        match Marker::read(self.disk) {
+            Ok(Some(_)) | Err(Unreadable::Newer(_)) => return Ok(()),
+            Err(Unreadable::Io(e)) if e.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+            _ if self.correct_file(marker::FILE)? => return Ok(()),
+            _ => {}
+        }
+        // Of two generations, either one may be the current one.
+        let [cold_generation] = self.place.generations()?[..] else { return Ok(()) };
+        let mut segments = Vec::new();
+        for name in self.segment_names()? {
+            let file = self.disk.open(&name)?;
+            if let segment::Header::Good { journal, id, .. } = segment::read_header(&*file)?
+                && let Some(id) = segment::id(id)
+            {
+                let mut head = [0; HEAD_BYTES];
+                file.read_at(RECORDS_AT, &mut head)?;
+                segments.push((id, journal, head));
+            }
+        }
+        segments.sort_unstable();
+        // Start at the oldest of the newest consecutive segments. Replaying one that a checkpoint has freed is
+        // harmless, as after a crash during that checkpoint.
+        let run = segments.chunk_by(|a, b| a.0 + 1 == b.0).next_back().unwrap_or_default();
+        let Some((start_segment, journal, head)) = run.iter().find(|(.., head)| *head != [0; HEAD_BYTES])
+        else {
+            return Ok(());
+        };
+        let Some(head) = Head::decode(head) else { return Ok(()) };
+        let marker = Marker {
+            journal: *journal,
+            start_segment: *start_segment,
+            start_batch: head.first_batch.clamp(1, codec::INDEX_MAX),
+            checkpoint: 0,
+            reached: 0,
+            clean: false,
+            doubt: true,
+            cold_generation,
+            cold_has_digest: true,
+            format: marker::FORMAT,
+        };
+        self.validate(&marker).map_err(io::Error::other)?;
+        marker.write(self.disk)?;
+        self.repaired(marker::FILE, "rebuilt it from the other files");
+        Ok(())
+    }
+
+    /// Replaces a damaged cold tier with a new generation, if the journal still has its first batch or if
+    /// sled's `db` file is intact.
+    fn cold(&mut self) -> io::Result<()> {
+        let Ok(Some(old)) = Marker::read(self.disk) else { return Ok(()) };
+        let Ok(files) = Files::read(self.disk, &old) else { return Ok(()) };
+        if !old.cold_has_digest || self.load_cold(&old, &files).is_ok() {
+            return Ok(());
+        }
+        let generation = old.cold_generation + 1;
+        let marker = Marker { cold_generation: generation, ..old.clone() };
+        if self.place.generations()?.contains(&generation) {
+            self.place.remove(generation)?;
+        }
+        let (made, how) = if old.start_batch == 1 {
+            (self.create_cold(&marker), "rebuilt it from the journal")
+        } else {
+            (self.place.copy_data(old.cold_generation, generation), "rebuilt it from its data file")
+        };
+        if let Err(e) = made.and_then(|()| self.validate(&marker).map_err(io::Error::other)) {
+            let _ = self.place.remove(generation); // the next successful start removes it if this fails
+            return Err(e);
+        }
+        marker.write(self.disk)?;
+        self.repaired(&self.place.name(old.cold_generation), how);
+        Ok(())
+    }
+
+    fn create_cold(&self, marker: &Marker) -> io::Result<()> {
+        let mut changes = Changes::default();
+        changes.put(cold::journal_key(), cold::encode_number(marker.journal));
+        changes.put(cold::checkpoint_key(), cold::encode_number(marker.checkpoint));
+        let cold = self.place.open(marker.cold_generation)?;
+        tier::apply_to(&*cold, Contents::default(), changes)?;
+        cold.sync()?;
+        self.disk.sync_names()
+    }
+
+    fn load_cold(&self, marker: &Marker, files: &Files) -> Result<Replay, OpenError> {
+        let cold = super::open_cold(&self.place, marker.cold_generation, true)?;
+        let mut replay = Replay::default();
+        replay.load_cold(&*cold, marker, &self.place.name(marker.cold_generation), files.entries_max())?;
+        Ok(replay)
+    }
+
+    /// Runs all checks of recovery against a `marker` that is not written yet.
+    fn validate(&self, marker: &Marker) -> Result<(), OpenError> {
+        let files = Files::read(self.disk, marker)?;
+        let mut replay = self.load_cold(marker, &files)?;
+        scan::run(&files, marker, |change| replay.apply(change))?;
+        replay.finish().map(drop)
+    }
+}
