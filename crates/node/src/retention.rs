@@ -72,7 +72,14 @@ pub(crate) fn compaction(host: &GroupHost, config: &NodeConfig) -> Option<Snapsh
     };
     // Do not compact the log of a replica that has lost its state. It needs the entries after the snapshot
     // that it will receive, whose index is not known yet.
-    if host.restoring.is_some() || host.lost.is_some() || !worth(host.synced) {
+    if host.restoring.is_some() || host.lost.is_some() {
+        return None;
+    }
+    // No follower can catch up across a damaged entry, so nothing retains the log before it.
+    if host.begins_after < host.damaged && host.damaged <= host.synced {
+        return host.core.snapshot_meta(host.damaged);
+    }
+    if !worth(host.synced) {
         return None;
     }
     let by_entries = LogIndex(host.shared.applied().0.saturating_sub(KEEP_ENTRIES));

@@ -2,22 +2,28 @@
 //!
 //! The log makes changes durable between checkpoints. A checkpoint holds the whole state, a few hundred bytes per group. It is
 //! written after tens of thousands of changes, or when access control changes. It is written to two files: a store needs the
-//! registry to find its peers, so one bad disk block must not lose it.
+//! registry to find its peers, so one bad disk block must not lose it. A damaged file is written again: at start-up
+//! from the other file, and at run time from memory.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_platform::fs::{self, File};
 use pontoon_raft_core::types::LogIndex;
+use pontoon_storage::disk::{Disk as _, RealDisk};
+use pontoon_storage::{LogStore, NoteError};
 use prost::Message as _;
 use tokio::sync::watch;
 
 use super::operators::Operators;
 use super::records::Registry;
 use crate::state_machine::{
-    Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
+    CheckpointFiles, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink,
+    StateMachine,
 };
 
 /// The first bytes of a checkpoint. The format's version follows.
@@ -39,11 +45,14 @@ const WITH_DEMOTIONS: u8 = 4;
 const FILES: [&str; 2] = ["registry", "registry.copy"];
 /// The size of a checkpoint's header: the magic with the format version, the checksum and the applied index.
 const HEADER_BYTES: usize = 8 + 4 + 8;
+/// The key of the log's note that holds the initial registry.
+const INITIAL_NOTE: &str = "initial-registry";
 
 /// The state machine of the meta group. Its state is the registry, the cluster's metadata.
 #[derive(Debug)]
 pub struct RegistryMachine {
     directory: PathBuf,
+    files: Arc<Files>,
     registry: Registry,
     applied: LogIndex,
     /// Publishes the current registry to watchers.
@@ -65,10 +74,12 @@ impl RegistryMachine {
             None => (LogIndex::ZERO, bootstrap),
         };
         let (publish, watch) = watch::channel(Arc::new(registry.clone()));
-        Ok((Self { directory: directory.to_owned(), registry, applied, publish }, watch))
+        let files = Arc::new(Files { directory: directory.to_owned(), ..Files::default() });
+        Ok((Self { directory: directory.to_owned(), files, registry, applied, publish }, watch))
     }
 
-    /// Returns whether a store that has run before still has a usable checkpoint. Damaged files are quarantined, so that
+    /// Returns whether a store that has run before still has a usable checkpoint. If one of its two files is damaged or
+    /// missing, writes it again from the other. If neither is usable, they are quarantined, so that
     /// [`open`](Self::open) starts from its `bootstrap`; the real state must then come from another store
     /// ([`Node::replace_state`](crate::Node::replace_state)).
     ///
@@ -76,10 +87,14 @@ impl RegistryMachine {
     /// The directory cannot be read or written.
     pub fn is_there(directory: &Path) -> Result<bool, MachineError> {
         match load_newest(directory) {
-            Ok(found) => return Ok(found.is_some()),
-            // The checkpoint file is unreadable or from a newer version, rather than corrupt, so fail instead
+            Ok(None) => return Ok(false),
+            Ok(Some((applied, registry))) => {
+                restore_files(directory, applied, &registry);
+                return Ok(true);
+            }
+            // The checkpoint file is inaccessible or from a newer version, rather than corrupt, so fail instead
             // of quarantining it.
-            Err(error) if error.source.is_some() => return Err(error),
+            Err(error) if !is_damage(&error) => return Err(error),
             Err(error) => tracing::error!(%error, "the registry cannot be used"),
         }
         let quarantine = || {
@@ -93,6 +108,30 @@ impl RegistryMachine {
         quarantine()
             .map_err(|e| MachineError::with_source(format!("cannot write {}", directory.display()), e))?;
         Ok(false)
+    }
+
+    /// Records the cluster's initial registry in the log, unless it is there. It has the addresses that a store
+    /// needs after losing both checkpoint files. Blocks on the disk; call it after the node has started.
+    ///
+    /// # Errors
+    /// The log store has failed.
+    #[doc(hidden)]
+    pub fn record_initial(log: &LogStore, registry: &Registry) -> Result<(), NoteError> {
+        if registry.founders.is_empty() || Self::initial(log).is_some() {
+            return Ok(());
+        }
+        let mut initial = Registry::bootstrap(registry.founders.iter().cloned());
+        initial.election_timer_ms = registry.election_timer_ms;
+        let mut bytes = Vec::new();
+        initial.encode_after(&mut bytes);
+        log.put_note(INITIAL_NOTE, &bytes)
+    }
+
+    /// Returns the registry that [`record_initial`](Self::record_initial) has recorded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn initial(log: &LogStore) -> Option<Registry> {
+        Registry::decode(&log.note(INITIAL_NOTE)?[..]).ok()
     }
 
     fn staged(&self, index: LogIndex) -> PathBuf {
@@ -139,6 +178,7 @@ impl StateMachine for RegistryMachine {
             let path = self.directory.join(name);
             write_atomically(&path, &checkpoint)
                 .map_err(|e| MachineError::with_source(format!("cannot write {}", path.display()), e))?;
+            self.files.damaged().remove(name);
         }
         Ok(self.applied)
     }
@@ -176,6 +216,88 @@ impl StateMachine for RegistryMachine {
         self.applied = LogIndex::ZERO;
         Ok(())
     }
+
+    fn checkpoint_files(&self) -> Option<Arc<dyn CheckpointFiles>> {
+        Some(Arc::clone(&self.files) as _)
+    }
+}
+
+/// The health of the two checkpoint files.
+#[derive(Debug, Default)]
+struct Files {
+    directory: PathBuf,
+    /// The files that failed a scrub and have not been written since, each with the reason.
+    damaged: Mutex<BTreeMap<&'static str, String>>,
+    found: AtomicU64,
+}
+
+impl Files {
+    fn damaged(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
+        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Verifies one file on the disk, and returns its size.
+    fn verify(&self, name: &str) -> Result<u64, String> {
+        if !pontoon_platform::thread::is_simulated() {
+            // If the eviction from the page cache fails, the read below still finds most damage.
+            let _ = RealDisk::new(&self.directory).and_then(|disk| disk.open(name)?.read_from_disk());
+        }
+        let bytes = fs::read(self.directory.join(name)).map_err(|error| error.to_string())?;
+        match verify(&bytes) {
+            Ok(_) => Ok(bytes.len() as u64),
+            Err(Invalid::Damaged(what)) => Err(what.to_owned()),
+            Err(Invalid::Version(version)) => Err(format!("format version {version} is not known")),
+        }
+    }
+}
+
+impl CheckpointFiles for Files {
+    fn scrub(&self) -> u64 {
+        let scrub = |name| {
+            self.verify(name).unwrap_or_else(|what| {
+                let file = self.directory.join(name);
+                if self.damaged().insert(name, what.clone()).is_none() {
+                    self.found.fetch_add(1, Ordering::Relaxed);
+                    tracing::error!(file = %file.display(), what, "a checkpoint of the registry is damaged: repairing it");
+                }
+                0
+            })
+        };
+        FILES.into_iter().map(scrub).sum()
+    }
+
+    fn damage(&self) -> Vec<(String, String)> {
+        let path = |name: &str| self.directory.join(name).display().to_string();
+        self.damaged().iter().map(|(name, what)| (path(name), what.clone())).collect()
+    }
+
+    fn damage_found(&self) -> u64 {
+        self.found.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns whether a file could not be loaded because it is corrupt or has a bad block.
+fn is_damage(error: &MachineError) -> bool {
+    error.source.as_ref().is_none_or(|source| {
+        source.downcast_ref().and_then(rustix::io::Errno::from_io_error) == Some(rustix::io::Errno::IO)
+    })
+}
+
+/// Writes the checkpoint to each file that is damaged or missing. A failure is left to the scrub, because the
+/// store can start with one file.
+fn restore_files(directory: &Path, applied: LogIndex, registry: &Registry) {
+    for path in FILES.map(|name| directory.join(name)) {
+        if load(&path).map_or_else(|error| is_damage(&error), |found| found.is_none()) {
+            match write_atomically(&path, &encode(applied, registry)) {
+                Ok(()) => {
+                    tracing::warn!(file = %path.display(), "restored a checkpoint of the registry from the other one")
+                }
+                Err(error) => {
+                    tracing::warn!(file = %path.display(), %error, "cannot restore a checkpoint of the registry")
+                }
+            }
+        }
+    }
 }
 
 fn encode(applied: LogIndex, registry: &Registry) -> Bytes {
@@ -207,10 +329,35 @@ fn load_newest(directory: &Path) -> Result<Option<(LogIndex, Registry)>, Machine
             return Ok(newest);
         }
         (Ok(Some(found)), Err(error)) | (Err(error), Ok(Some(found))) => (found, error),
+        // Prefer the error that forbids a quarantine.
+        (Err(first), Err(second)) => return Err(if is_damage(&first) { second } else { first }),
         (Err(error), _) | (_, Err(error)) => return Err(error),
     };
     tracing::warn!(error = %damaged, "one of the two checkpoints of the registry is damaged: the other one is used");
     Ok(Some(found))
+}
+
+/// The reason why bytes are not a usable checkpoint.
+enum Invalid {
+    Damaged(&'static str),
+    Version(u8),
+}
+
+/// Verifies a checkpoint's header and checksum, and returns its applied index.
+fn verify(bytes: &[u8]) -> Result<LogIndex, Invalid> {
+    if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
+        return Err(Invalid::Damaged("not a registry checkpoint"));
+    }
+    let version = bytes[MAGIC.len()];
+    if !(PLAIN..=WITH_DEMOTIONS).contains(&version) {
+        return Err(Invalid::Version(version));
+    }
+    let mut header = &bytes[8..HEADER_BYTES];
+    let (checksum, applied) = (header.get_u32_le(), LogIndex(header.get_u64_le()));
+    if crc32c::crc32c(&bytes[12..]) != checksum {
+        return Err(Invalid::Damaged("the checksum does not match"));
+    }
+    Ok(applied)
 }
 
 fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
@@ -228,20 +375,15 @@ fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
             path.display()
         ))
     };
-    if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
-        return Err(damaged("not a registry checkpoint"));
-    }
-    let version = bytes[MAGIC.len()];
-    if !(PLAIN..=WITH_DEMOTIONS).contains(&version) {
-        let what = format!("format version {version} is not known (this build knows up to {WITH_DEMOTIONS})");
-        let newer = io::Error::new(io::ErrorKind::Unsupported, what);
-        return Err(MachineError::with_source(format!("{}: start a newer build", path.display()), newer));
-    }
-    let mut header = &bytes[8..HEADER_BYTES];
-    let (checksum, applied) = (header.get_u32_le(), LogIndex(header.get_u64_le()));
-    if crc32c::crc32c(&bytes[12..]) != checksum {
-        return Err(damaged("the checksum does not match"));
-    }
+    let applied = verify(&bytes).map_err(|invalid| match invalid {
+        Invalid::Damaged(what) => damaged(what),
+        Invalid::Version(version) => {
+            let what =
+                format!("format version {version} is not known (this build knows up to {WITH_DEMOTIONS})");
+            let newer = io::Error::new(io::ErrorKind::Unsupported, what);
+            MachineError::with_source(format!("{}: start a newer build", path.display()), newer)
+        }
+    })?;
     let mut registry =
         Registry::decode(&bytes[HEADER_BYTES..]).map_err(|_| damaged("the content cannot be decoded"))?;
     registry.upgrade();
@@ -354,6 +496,26 @@ mod tests {
         assert_eq!(other.registry, machine.registry);
         let (again, _) = RegistryMachine::open(there.path(), bootstrap()).expect("opens");
         assert_eq!((again.applied(), &again.registry), (LogIndex(3), &machine.registry));
+    }
+
+    #[test]
+    fn a_start_restores_one_file_from_the_other() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (mut machine, _) = RegistryMachine::open(directory.path(), bootstrap()).expect("opens");
+        machine.apply(&[create(1, "a")]).expect("applies");
+        machine.sync().expect("syncs");
+        let good = fs::read(directory.path().join(FILES[0])).expect("reads");
+        for path in FILES.map(|name| directory.path().join(name)) {
+            for len in [None, Some(0), Some(good.len() - 1)] {
+                len.map_or_else(|| fs::remove_file(&path), |len| std::fs::write(&path, &good[..len]))
+                    .expect("damages");
+                assert!(RegistryMachine::is_there(directory.path()).expect("one is intact"));
+                assert_eq!(fs::read(&path).expect("reads"), good);
+            }
+        }
+        let unreadable = |errno| MachineError::with_source("cannot read", io::Error::from(errno));
+        assert!(is_damage(&unreadable(rustix::io::Errno::IO)));
+        assert!(!is_damage(&unreadable(rustix::io::Errno::ACCESS)));
     }
 
     #[test]

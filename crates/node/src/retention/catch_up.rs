@@ -47,8 +47,9 @@ pub(crate) fn limit(
         };
         let has = status.match_index.max(follower.snapshot);
         let lag_bytes = bytes_after(host, has);
-        let is_kept =
-            has >= host.begins_after && lag_bytes > config.keep_bytes && lag_bytes <= follower.lag_bytes_max;
+        let is_kept = has >= host.begins_after.max(host.damaged)
+            && lag_bytes > config.keep_bytes
+            && lag_bytes <= follower.lag_bytes_max;
         if is_kept {
             upto = upto.min(has);
         }
