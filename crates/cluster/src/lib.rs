@@ -60,6 +60,8 @@ pub use replicas::directory::KeyspaceDirectory;
 pub use replicas::dormant;
 pub use replicas::reconcile::{Followed, Reconciler};
 pub use replicas::reopen_backoff::ReopenBackoff;
+#[doc(hidden)]
+pub use startup::lost_log;
 pub use startup::retry::{StartupRetry, is_transient_bind_error};
 pub use startup::{data_dir, identity, privacy, states};
 pub use supervision::{fatal_errors, restart, shutdown};

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `startup/data_dir.rs` | initialises and opens a data directory, and marks that of a removed store |
 //! | `startup/identity.rs` | derives the cluster and store ids from `--initial-cluster` |
+//! | `startup/lost_log.rs` | quarantines a directory whose log has lost data, and joins as a new store |
 //! | `startup/privacy.rs` | restricts file permissions to the owner |
 //! | `startup/states.rs` | opens state-machine data, and fetches lost data from other stores |
 //! | `startup/retry.rs` | retries start-up steps whose resources are not ready yet |
 
 pub mod data_dir;
 pub mod identity;
+pub mod lost_log;
 pub mod privacy;
 pub(crate) mod retry;
 pub mod states;

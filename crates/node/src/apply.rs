@@ -64,6 +64,8 @@ pub(crate) struct Applier {
     pub(crate) meta: SnapshotMeta,
     pub(crate) weight: SlowCallCounter,
     pub(crate) lag: ApplyLag,
+    /// An entry could not be read, so nothing is applied until a snapshot is activated.
+    pub(crate) awaits_snapshot: bool,
 }
 
 /// A received snapshot that replaces the log and the state.
@@ -83,6 +85,8 @@ pub(crate) enum Done {
     Synced { index: LogIndex },
     /// A snapshot for the replica `to` is ready to be sent.
     SnapshotMade { to: ReplicaId, meta: SnapshotMeta, reader: Box<dyn SnapshotReader> },
+    /// The committed entry at `index` cannot be read from the log.
+    Unreadable { index: LogIndex },
     /// The state machine has failed.
     Failed,
 }
@@ -340,6 +344,7 @@ impl Worker {
                 let _ = answer.send(staged);
             }
             Work::Activate(group, Restore { meta, attempts }) => self.with(group, |worker, applier| {
+                applier.awaits_snapshot = false;
                 if meta.index > applier.shared.applied() {
                     applier.machine.activate(meta.index)?;
                     applier.meta = meta;

@@ -98,6 +98,8 @@ pub(crate) struct GroupHost {
     pub(crate) hand_over: HandOver,
     /// Set while the state machine's state is missing or incomplete.
     pub(crate) lost: Option<Box<LostState>>,
+    /// The highest committed entry that was found damaged; see `repair/log_entries.rs`.
+    pub(crate) damaged: LogIndex,
     pub(crate) flow: GroupFlow,
     /// The latest term for which this replica has recorded in the log store that it was the leader. The
     /// offline log checker uses these records.
@@ -247,6 +249,7 @@ impl GroupHost {
             asked_to_lead: false,
             hand_over: HandOver::default(),
             lost: None,
+            damaged: LogIndex::ZERO,
             flow,
             led: Term::ZERO,
             relayed_upto: LogIndex::ZERO,

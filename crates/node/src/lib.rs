@@ -122,6 +122,8 @@ pub use monitoring::log_digest::LogDigest;
 pub use monitoring::rejections::overload_rejections;
 pub use node::{Load, Node, Opening};
 pub use peers::features::Lacking;
+#[doc(hidden)]
+pub use repair::log_damage::{LogDamage, LogScrub};
 pub use requests::work_class::with_class;
 pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 pub use status::GroupStatus;

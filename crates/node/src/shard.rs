@@ -139,6 +139,15 @@ pub(crate) enum Input {
         reason: String,
         answer: oneshot::Sender<Result<(), ControlError>>,
     },
+    /// These entries of the group's log are damaged.
+    LogDamaged {
+        group: GroupId,
+        indexes: Vec<LogIndex>,
+    },
+    /// Make the state durable now.
+    SyncState {
+        group: GroupId,
+    },
     /// Flow-control tokens have become available for these waiting groups.
     TokensFor {
         groups: Vec<GroupId>,
@@ -359,6 +368,7 @@ impl Shard {
                     host.syncing = false;
                     host.synced = host.synced.max(index);
                 }),
+                Done::Unreadable { index } => self.entry_unreadable(now, group, index),
                 Done::Failed => self.on(group, |host| host.core.persist_failed()),
                 Done::SnapshotMade { to, meta, reader } => self.send_snapshot(group, to, meta, reader),
             },
@@ -389,6 +399,8 @@ impl Shard {
             Input::SnapshotStarted { group } => self.snapshot_started(now, group),
             Input::SnapshotEnded { group } => self.snapshot_ended(now, group),
             Input::ReplaceState { group, reason, answer } => self.replace_state(now, group, &reason, answer),
+            Input::LogDamaged { group, indexes } => self.log_damaged(now, group, &indexes),
+            Input::SyncState { group } => self.sync_state(group),
             Input::TokensFor { groups } => {
                 for group in groups {
                     self.tokens_for(group);

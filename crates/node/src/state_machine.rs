@@ -147,6 +147,23 @@ pub trait StateMachine: Send + 'static {
     fn withhold(&mut self, index: LogIndex) {
         let _ = index;
     }
+
+    /// Returns the files that the node scrubs for the meta group's state machine.
+    #[doc(hidden)]
+    fn checkpoint_files(&self) -> Option<std::sync::Arc<dyn CheckpointFiles>> {
+        None
+    }
+}
+
+/// The files of an in-memory state machine, which each [`StateMachine::sync`] writes again and thereby repairs.
+#[doc(hidden)]
+pub trait CheckpointFiles: std::fmt::Debug + Send + Sync {
+    /// Verifies the files on disk and records any damage. Returns the bytes read.
+    fn scrub(&self) -> u64;
+    /// Returns each damaged file with a description.
+    fn damage(&self) -> Vec<(String, String)>;
+    /// Returns the number of times that a file was found damaged.
+    fn damage_found(&self) -> u64;
 }
 
 /// A state machine has failed.

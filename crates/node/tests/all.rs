@@ -7,6 +7,7 @@ mod doubt;
 mod flow;
 mod introduction;
 mod link_timers;
+mod log_damage;
 mod lost_state;
 mod membership;
 mod relayed_commands;

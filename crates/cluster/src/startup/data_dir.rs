@@ -100,7 +100,9 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
         })?;
     }
     privacy::narrow(dir);
-    let (log, report) = LogStore::open(&dir.join("log"), Options::default())?;
+    let mut options = Options::default();
+    options.repair = true;
+    let (log, report) = LogStore::open(&dir.join("log"), options)?;
     if let Some(torn) = &report.torn_tail {
         tracing::warn!(
             ?torn,

@@ -90,7 +90,7 @@ impl Applying {
     ) -> Result<Option<ApplyBatch>, MachineError> {
         let group = applier.shared.id;
         let next = range.start.max(applier.shared.applied().next());
-        if next >= range.end {
+        if next >= range.end || applier.awaits_snapshot {
             return Ok(None);
         }
         let entries = match self.log.entries(group, next..range.end, APPLY_BYTES_MAX) {
@@ -99,6 +99,11 @@ impl Applying {
                 // A snapshot replaced the log while these entries were queued. Skip them: a later
                 // `Work::Activate` installs the snapshot's state.
                 tracing::debug!(%group, %next, %first, "entries were replaced by a snapshot");
+                return Ok(None);
+            }
+            Err(LogReadError::Storage { index, .. }) if applier.shared.members() > 1 => {
+                applier.awaits_snapshot = true;
+                (applier.report)(Done::Unreadable { index });
                 return Ok(None);
             }
             Err(error) => return Err(MachineError::with_source("cannot read committed entries", error)),

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, PoisonError};
 
-use pontoon_raft_core::log_view::LogReadError;
+use pontoon_raft_core::log_view::{LogReadError, LogView as _};
 use pontoon_raft_core::types::{
     Configuration, GroupId, LogIndex, Payload, ReplicaId, SnapshotMeta, StoreId, Term,
 };
@@ -220,7 +220,7 @@ impl Node {
             doubt: in_doubt,
         };
         let now = inner.clock.now();
-        let mut core = Group::new(config, initial, inner.log.reader(group), now)
+        let mut core = Group::new(config, initial, inner.log.outline_reader(group), now)
             .map_err(|source| OpenGroupError::Core { group, reason: source.to_string() })?;
         // The Raft core need not report overwritten entries. The shard detects a lost command itself, when it
         // applies an entry of a later term (`GroupHost::applied_term`).
@@ -243,6 +243,9 @@ impl Node {
         // keyspace to free space needs a registry write.
         host.hand_over.admission.commands =
             if group == META_GROUP { Admitted::All } else { machine.admitted_on_full_disk() };
+        if group == META_GROUP {
+            self.set_registry_files(machine.checkpoint_files());
+        }
         host.lost = lost.then(|| Box::new(LostState::new(until, now)));
         let inbox = inner.shards[shared.shard].clone();
         // Ignore send errors: the shard's inbox is closed only while the node stops.
@@ -254,6 +257,7 @@ impl Node {
             meta,
             weight: SlowCallCounter::default(),
             lag: ApplyLag::default(),
+            awaits_snapshot: false,
         };
         Ok((host, applier))
     }
@@ -314,7 +318,7 @@ impl Node {
         // and reports that.
         let (mut next, last) = (snapshot.index.next(), last.max(applied));
         while next <= last {
-            for entry in self.inner.log.entries(group, next..last.next(), READ_BYTES_MAX)? {
+            for entry in self.inner.log.outline_reader(group).entries(next..last.next(), READ_BYTES_MAX)? {
                 next = entry.index.next();
                 size.append(entry.index, entry.size_bytes());
                 if entry.index > applied {

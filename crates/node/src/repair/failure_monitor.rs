@@ -14,6 +14,8 @@ use std::sync::{Arc, Mutex};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 
+use crate::state_machine::CheckpointFiles;
+
 /// The failures of one store.
 #[derive(Debug, Default)]
 pub(crate) struct FailureMonitor {
@@ -22,6 +24,8 @@ pub(crate) struct FailureMonitor {
     pub(crate) stopped: watch::Sender<BTreeSet<GroupId>>,
     /// The groups whose replicas the application has found to hold different states, each with a description.
     pub(crate) differing: Mutex<BTreeMap<GroupId, String>>,
+    /// The registry's checkpoint files, once the meta group is open.
+    pub(crate) registry_files: Mutex<Option<Arc<dyn CheckpointFiles>>>,
 }
 
 impl FailureMonitor {

@@ -50,7 +50,7 @@ pub(crate) fn advance(
     snapshot_permit: &SnapshotPermit,
     now: u64,
 ) {
-    let GroupHost { core, lost, shared, synced, .. } = host;
+    let GroupHost { core, lost, shared, synced, damaged, .. } = host;
     let Some(lost) = lost else { return };
     if !core.is_stateless() {
         // A received snapshot is already replacing the lost state, so request no other.
@@ -58,7 +58,9 @@ pub(crate) fn advance(
         return;
     }
     let group = shared.id;
-    if let Some(meta) = lost.snapshot.take_if(|meta| core.state_restored(meta.index)) {
+    if let Some(meta) =
+        lost.snapshot.take_if(|meta| meta.index >= *damaged && core.state_restored(meta.index))
+    {
         tracing::debug!(%group, index = %meta.index, "replacing the lost state with a snapshot");
         // The snapshot becomes the durable state, so the log may be compacted only up to its index.
         *synced = meta.index;
@@ -90,7 +92,7 @@ pub(crate) fn advance(
     };
     match snapshot_permit.take(group, now, now + SNAPSHOT_START_TIMEOUT_MS) {
         Ok(()) => {
-            let at_least = core.first_index().prev();
+            let at_least = core.first_index().prev().max(*damaged);
             transport.want_state(leader.store, StateWanted { group, from: own, to: leader, at_least });
             lost.next_at = now + SNAPSHOT_START_TIMEOUT_MS;
         }

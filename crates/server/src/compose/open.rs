@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use pontoon_cluster::data_dir::{check_not_etcd, found, founding_registry, open_parts, wrong_state};
 use pontoon_cluster::{
     Endpoint, Granted, HostPort, JoinNote, StartupRetry, UsageError, advertised_address, establish, identity,
-    is_transient_bind_error, random_id, random_u64, request_join_with_token, states,
+    is_transient_bind_error, lost_log, random_id, random_u64, request_join_with_token, states,
 };
 use pontoon_gateway::{ListenerConfig, Tls};
 use pontoon_kv::{Engine, EngineOptions};
@@ -121,7 +121,17 @@ impl Prepared {
             opened.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked.into_panic()))
         };
         let passes = |error: &OpenError| matches!(error, OpenError::Io { .. } | OpenError::Locked { .. });
-        let log = retry.wait(open, passes).await;
+        let mut log = retry.wait(&open, passes).await;
+        if let Err(error) = &log
+            && !config.rejoin.is_empty()
+            && config.name.is_some()
+            && lost_log::begin(&config.data_dir, error)
+                .context("cannot prepare the data directory to join")?
+        {
+            tracing::error!(%error, "the log cannot be repaired");
+            super::placement::resume_rejoin(config)?;
+            log = open().await;
+        }
         let log = log.map_err(|error| if passes(&error) { error.into() } else { wrong_state(error) })?;
         Ok(Self { listeners, tls, log })
     }
@@ -253,7 +263,7 @@ impl Opened {
             Some(header) => {
                 registry_lost = !RegistryMachine::is_there(&dir.join("meta")).map_err(wrong_state)?;
                 let founding =
-                    if registry_lost { lost_registry(config, &header)? } else { Registry::default() };
+                    if registry_lost { lost_registry(config, &header, &log)? } else { Registry::default() };
                 (header, founding)
             }
             None => Self::initialize(config, &log)?,
@@ -329,18 +339,21 @@ impl Opened {
 
 /// Returns a placeholder for a lost copy of the cluster's metadata (the registry). It has the addresses of
 /// the peers from which the real one is fetched.
-fn lost_registry(config: &Config, header: &Header) -> anyhow::Result<Registry> {
+fn lost_registry(config: &Config, header: &Header, log: &LogStore) -> anyhow::Result<Registry> {
     let named = Config { name: Some(header.name.clone()), ..config.clone() };
-    if config.initial_cluster.is_empty() {
-        return Err(UsageError::new(format!(
-            "the registry in {} is missing or damaged, so the other stores' addresses are unknown; start this \
-             store with the cluster's original --initial-cluster, and it fetches the registry from them",
-            config.data_dir.join("meta").display()
-        ))
-        .into());
-    }
+    let initial = if config.initial_cluster.is_empty() {
+        RegistryMachine::initial(log).ok_or_else(|| {
+            UsageError::new(format!(
+                "the registry in {} is missing or damaged, so the other stores' addresses are unknown; start this \
+                 store with the cluster's original --initial-cluster, and it fetches the registry from them",
+                config.data_dir.join("meta").display()
+            ))
+        })?
+    } else {
+        founding_registry(&named.bootstrap()?, config.election_timeout)
+    };
     tracing::error!("this store has lost its registry: fetching it from the other stores");
-    Ok(founding_registry(&named.bootstrap()?, config.election_timeout))
+    Ok(initial)
 }
 
 /// Returns whether `--initial-cluster` describes this cluster after its membership has changed: the cluster

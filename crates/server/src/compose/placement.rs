@@ -42,10 +42,12 @@ pub(super) fn begin_rejoin(config: &Config, log: &LogStore) -> Option<anyhow::Er
 }
 
 /// If the cluster rejected this data directory and the previous process asked to rejoin as a new member
-/// ([`begin_rejoin`]), prepares the directory to join.
+/// ([`begin_rejoin`]), or if its log has lost data, prepares the directory to join.
 pub(super) fn resume_rejoin(config: &Config) -> anyhow::Result<()> {
     let Some(name) = config.name.as_ref().filter(|_| !config.rejoin.is_empty()) else { return Ok(()) };
-    rejoin::resume(&config.data_dir, name, &config.advertise_peer.to_string(), &config.rejoin)
+    let (dir, address) = (&config.data_dir, config.advertise_peer.to_string());
+    rejoin::resume(dir, name, &address, &config.rejoin)
+        .and_then(|()| pontoon_cluster::lost_log::resume(dir, name, &address, &config.rejoin))
         .with_context(|| format!("cannot prepare {} to join", config.data_dir.display()))
 }
 

@@ -45,6 +45,7 @@ mod leases;
 mod limits;
 mod locks;
 mod log_level;
+mod log_repair;
 mod logs;
 mod losses;
 mod lost_state;
