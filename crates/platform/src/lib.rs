@@ -26,3 +26,13 @@ mod simulated;
 pub use native::*;
 #[cfg(feature = "simulation")]
 pub use simulated::*;
+
+/// Returns whether to use system calls that only Linux has: `O_DIRECT`, `fadvise`, `getrandom` and per-thread
+/// priorities. Setting the environment variable `PONTOON_PORTABLE` selects the portable fallbacks on Linux too, so that
+/// they can be tested there.
+#[must_use]
+pub fn uses_linux_calls() -> bool {
+    static IS_FORCED: std::sync::LazyLock<bool> =
+        std::sync::LazyLock::new(|| std::env::var_os("PONTOON_PORTABLE").is_some_and(|value| !value.is_empty() && value != "0"));
+    cfg!(target_os = "linux") && !*IS_FORCED
+}

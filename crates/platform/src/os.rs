@@ -1,7 +1,7 @@
 //! System calls for which std has no single function.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::Path;
 
 /// The size of a file system.
@@ -41,6 +41,11 @@ pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     // Only a longer request can be filled partly.
     const { assert!(N <= 256) };
     let mut bytes = [0; N];
-    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
+    #[cfg(target_os = "linux")]
+    if crate::uses_linux_calls() {
+        rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;
+        return Ok(bytes);
+    }
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(bytes)
 }

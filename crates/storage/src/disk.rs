@@ -5,8 +5,7 @@
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -103,6 +102,15 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
             }
         }
         Ok(())
+    }
+    /// Truncates the file, or extends it with zeros. Durable after the next [`sync`](Self::sync). The log store does not
+    /// call this method; it is for state machines that keep their files on a [`Disk`].
+    ///
+    /// # Errors
+    /// Returns any file system error, or `Unsupported` if the disk does not implement it.
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let _ = len;
+        Err(io::ErrorKind::Unsupported.into())
     }
     /// Makes all written data durable, even against a power failure.
     ///
@@ -272,14 +280,14 @@ impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.dir.join(name);
         let file = open_with_retry(|| OpenOptions::new().read(true).write(!self.read_only).open(&path))?;
-        Ok(Arc::new(RealFile { file, path, direct: OnceLock::new() }))
+        Ok(Arc::new(RealFile { file, path, read_only: self.read_only, direct: OnceLock::new() }))
     }
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.to_change(name)?;
         let file = open_with_retry(|| {
             OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)
         })?;
-        Ok(Arc::new(RealFile { file, path, direct: OnceLock::new() }))
+        Ok(Arc::new(RealFile { file, path, read_only: self.read_only, direct: OnceLock::new() }))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         fs::rename(self.to_change(from)?, self.to_change(to)?)
@@ -324,6 +332,7 @@ struct RealFile {
     file: File,
     /// The path at the time of opening. The file may have been renamed since.
     path: PathBuf,
+    read_only: bool,
     /// A second handle to the file, opened with `O_DIRECT`. `None` if direct I/O is unavailable.
     direct: OnceLock<Option<File>>,
 }
@@ -334,9 +343,7 @@ impl RealFile {
     /// with direct writes.
     fn direct(&self) -> Option<&File> {
         let open = || {
-            let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).ok()?;
-            let open = || OpenOptions::new().write(true).custom_flags(flags).open(&self.path);
-            let file = open_with_retry(open).ok()?;
+            let file = open_with_retry(|| open_direct(&self.path)).ok()?;
             // After a rename the path may refer to a different file, so check that both handles have the same
             // inode.
             let same = rustix::fs::fstat(&file).ok()?;
@@ -345,15 +352,45 @@ impl RealFile {
         };
         self.direct.get_or_init(open).as_ref()
     }
+
+    /// Writes the file's cached contents back and syncs them. Where the page cache cannot be evicted, this makes the
+    /// disk agree with the cache instead.
+    fn rewrite(&self) -> io::Result<()> {
+        let (mut buffer, len) = (vec![0; REWRITE_CHUNK_BYTES], self.len()?);
+        for offset in (0..len).step_by(REWRITE_CHUNK_BYTES) {
+            let chunk = &mut buffer[..(len - offset).min(REWRITE_CHUNK_BYTES as u64) as usize];
+            self.file.read_exact_at(chunk, offset)?;
+            self.file.write_all_at(chunk, offset)?;
+        }
+        self.file.sync_all()
+    }
+}
+
+const REWRITE_CHUNK_BYTES: usize = 1 << 20;
+
+/// Opens a file for direct writes, which only Linux supports.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux opens the file"))]
+fn open_direct(path: &Path) -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    if pontoon_platform::uses_linux_calls() {
+        use std::os::unix::fs::OpenOptionsExt as _;
+        let flags = rustix::fs::OFlags::DIRECT.bits().cast_signed();
+        return OpenOptions::new().write(true).custom_flags(flags).open(path);
+    }
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 impl DiskFile for RealFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, offset)
     }
+    #[cfg(target_os = "linux")]
     fn will_read(&self, offset: u64, len: u64) {
-        // Ignore errors: without prefetching, the data is read on demand.
-        let _ = rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(len), rustix::fs::Advice::WillNeed);
+        if pontoon_platform::uses_linux_calls() {
+            // Ignore errors: without prefetching, the data is read on demand.
+            let len = std::num::NonZeroU64::new(len);
+            let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::WillNeed);
+        }
     }
     fn write_some_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
         let is_in_blocks = offset.is_multiple_of(BLOCK as u64)
@@ -369,13 +406,21 @@ impl DiskFile for RealFile {
         }
         self.file.write_at(bytes, offset)
     }
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
     fn sync(&self) -> io::Result<()> {
+        // On macOS, std uses `F_FULLFSYNC` here and in `sync_all`, which also flushes the drive's cache.
         self.file.sync_data()
     }
     fn read_from_disk(&self) -> io::Result<()> {
         // Sync first, because only clean pages can be evicted.
         self.file.sync_all()?;
-        Ok(rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?)
+        #[cfg(target_os = "linux")]
+        if pontoon_platform::uses_linux_calls() {
+            return Ok(rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?);
+        }
+        if self.read_only { Ok(()) } else { self.rewrite() }
     }
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
@@ -414,6 +459,7 @@ mod tests {
         assert_eq!(read(2 * BLOCK, BLOCK), [1; BLOCK]);
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_file_can_be_read_from_the_disk_again() {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
@@ -426,7 +472,7 @@ mod tests {
         let from_memory =
             || preadv2(&reader, &mut [io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
         // Not every file system supports `RWF_NOWAIT`.
-        if from_memory() == Ok(1) {
+        if pontoon_platform::uses_linux_calls() && from_memory() == Ok(1) {
             file.read_from_disk().unwrap();
             assert_eq!(from_memory(), Err(Errno::AGAIN));
         }
