@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::lineage::LineageError;
 use crate::{GroupId, LogDigest, Node, StoreId};
 
+#[doc(hidden)]
 impl Node {
     /// Former name of [`Self::handshake`].
     ///

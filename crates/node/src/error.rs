@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 use pontoon_raft_core::{CommandStatus, ServerChangeError, TimerError, TransferError};
 use pontoon_transport::ProposalOutcome;
 
@@ -31,10 +31,61 @@ pub enum StopReason {
     NoRandomNumbers,
 }
 
+/// A problem of one replica, which the other groups on its store do not have.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplicaProblem {
+    /// The group's leader has removed this replica.
+    #[error("this replica was removed from its group; send requests to a store that has one")]
+    Removed,
+    /// This replica and another voter were created with different initial voters, so they ignore each other.
+    #[error(
+        "this replica was created with the voters {}, but the one on store {} with {}, so they refuse each other; \
+         restart the store that is wrong with the member list of the others, or let it join the group",
+        list(own),
+        peer.0,
+        list(theirs)
+    )]
+    #[non_exhaustive]
+    InitialVotersDiffer {
+        /// The initial voters of this replica.
+        own: Vec<ReplicaId>,
+        /// The store of the other replica.
+        peer: StoreId,
+        /// The initial voters of the other replica.
+        theirs: Vec<ReplicaId>,
+    },
+    /// The state machine has returned an error or panicked. The replica applies nothing until it is opened again.
+    #[error("its state machine has failed or panicked")]
+    MachineFailed,
+}
+
+/// Formats replicas as their store ids, each followed by the replica number unless that is 1.
+fn list(replicas: &[ReplicaId]) -> String {
+    let format = |id: &ReplicaId| match id.number {
+        1 => id.store.0.to_string(),
+        number => format!("{}/{number}", id.store.0),
+    };
+    format!("[{}]", replicas.iter().map(format).collect::<Vec<_>>().join(", "))
+}
+
+impl ReplicaProblem {
+    /// Returns the error for a proposal that this problem has kept from any leader.
+    pub(crate) fn to_propose_error(&self, group: GroupId) -> ProposeError {
+        match self {
+            Self::Removed => ProposeError::NoReplica { group },
+            Self::InitialVotersDiffer { .. } => {
+                ProposeError::NoSpace { what: format!("group {group}: {self}").into() }
+            }
+            Self::MachineFailed => ProposeError::Stopped { reason: StopReason::MachineFailed },
+        }
+    }
+}
+
 /// A proposal returned no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This store hosts no replica of the group.
+    /// This store hosts no replica of the group, or its replica was removed.
     #[error("group {group} has no replica on this store")]
     NoReplica {
         /// The group.
@@ -46,8 +97,9 @@ pub enum ProposeError {
         /// The limit that was reached.
         what: &'static str,
     },
-    /// There is no space for the command, and nothing was proposed. Either the leader's disk is full and no other store
-    /// took over, or the command does not fit in one transport message. A retry fails until the cause is removed.
+    /// The command was rejected, and a retry fails until the cause is removed. The leader's disk is full and no other
+    /// store took over, the command does not fit in one transport message, or the replica has no quorum because
+    /// [initial voters differ](ReplicaProblem::InitialVotersDiffer).
     #[error("{what}")]
     NoSpace {
         /// The violated limit and the remedy.
@@ -242,7 +294,7 @@ pub enum OpenGroupError {
         /// The group.
         group: GroupId,
         /// The replica that cannot be opened.
-        replica: pontoon_raft_core::types::ReplicaId,
+        replica: ReplicaId,
     },
     /// The state machine has state, but the log store does not have the group.
     #[error(

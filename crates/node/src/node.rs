@@ -30,7 +30,7 @@ use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::dormant::Dormant;
 use crate::elections::first_elections::RequestedGroups;
-use crate::error::{ProposeError, ReadError, StopReason};
+use crate::error::{ProposeError, ReadError, ReplicaProblem, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
 use crate::flow::{Flow, FlowView};
 use crate::lineage::Lineages;
@@ -46,6 +46,7 @@ use crate::requests::proposals::{EntryIds, Waiter};
 use crate::requests::read_leases::Leases;
 use crate::requests::work_class;
 use crate::shard::Input;
+use crate::shard::replica_checks::Problems;
 use crate::shared::GroupShared;
 use crate::status::GroupStatus;
 
@@ -97,6 +98,9 @@ struct Inner {
     times: NodeTimes,
     stopping: AtomicBool,
     vitals: Arc<FailureMonitor>,
+    problems: Problems,
+    /// Set by [`Node::trust_registry`].
+    has_registry: AtomicBool,
     threads: Mutex<Threads>,
 }
 
@@ -108,6 +112,11 @@ impl Inner {
     fn stopped(&self, shared: &GroupShared) -> Option<StopReason> {
         let stopping = || self.stopping.load(Ordering::Relaxed).then_some(StopReason::Stopping);
         shared.stopped().or_else(stopping)
+    }
+
+    /// Returns the problem that keeps the replica from serving requests, if there is one.
+    fn blocked_by(&self, shared: &GroupShared) -> Option<ReplicaProblem> {
+        shared.is_blocked().then(|| self.problems.borrow().get(&shared.id).cloned()).flatten()
     }
 }
 
@@ -133,6 +142,7 @@ impl Node {
     ///
     /// # Errors
     /// A store lacks a feature, or its features are unknown.
+    #[doc(hidden)]
     pub fn all_know(&self, registry: &Registry, features: u64) -> Result<(), Lacking> {
         self.inner.features.all_know(self.store(), registry, features)
     }
@@ -163,6 +173,19 @@ impl Node {
         &self.inner.member_events
     }
 
+    /// Rejects further requests.
+    pub(crate) fn begin_shutdown(&self) {
+        self.inner.stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.inner.stopping.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn problems(&self) -> &Problems {
+        &self.inner.problems
+    }
+
     pub(crate) fn vitals(&self) -> &FailureMonitor {
         &self.inner.vitals
     }
@@ -184,6 +207,7 @@ impl Node {
 
     /// Returns the number of requests in flight.
     #[must_use]
+    #[doc(hidden)]
     pub fn load(&self) -> Load {
         let (proposals, proposal_bytes) = self.inner.proposals.held();
         Load { proposals, proposal_bytes, reads: self.inner.reads.held().0 }
@@ -197,6 +221,7 @@ impl Node {
     /// yet. Until a group has, its replica here does not count towards quorums. [`Node::group_status`] reports this
     /// per group.
     #[must_use]
+    #[doc(hidden)]
     pub fn in_doubt(&self) -> bool {
         self.inner.doubts.in_doubt()
     }
@@ -232,11 +257,15 @@ impl Node {
     ///
     /// # Errors
     /// As `propose`. Also returns `Overloaded` if flow control does not admit the command in time.
+    #[doc(hidden)]
     pub async fn propose_as(&self, group: GroupId, class: Class, data: Bytes) -> Result<Bytes, ProposeError> {
         let inner = &self.inner;
         let shared = self.shared(group).ok_or(ProposeError::NoReplica { group })?;
         if let Some(reason) = inner.stopped(&shared) {
             return Err(ProposeError::Stopped { reason });
+        }
+        if let Some(problem) = inner.blocked_by(&shared) {
+            return Err(problem.to_propose_error(group));
         }
         let (bytes, bytes_max) = (data.len(), inner.transport.command_bytes_max());
         if bytes > bytes_max {
@@ -312,7 +341,9 @@ impl Node {
                     Limiter::of_flow_control(class, waiter.data.len()).count();
                     Err(ProposeError::Overloaded { what: "the flow-control window of the replicas' stores" })
                 }
-                Some(waiter) if !waiter.attempt.is_in_flight() => Err(ProposeError::NoLeader),
+                Some(waiter) if !waiter.attempt.is_in_flight() => Err(inner
+                    .blocked_by(shared)
+                    .map_or(ProposeError::NoLeader, |problem| problem.to_propose_error(group))),
                 Some(_) => Err(ProposeError::TimedOut),
                 None => answer.try_recv().unwrap_or(Err(ProposeError::TimedOut)),
             };
@@ -329,6 +360,9 @@ impl Node {
         let shared = self.shared(group).ok_or(ReadError::NoReplica { group })?;
         if let Some(reason) = inner.stopped(&shared) {
             return Err(ReadError::Stopped { reason });
+        }
+        if inner.blocked_by(&shared) == Some(ReplicaProblem::Removed) {
+            return Err(ReadError::NoReplica { group });
         }
         let _permit = inner
             .reads
@@ -358,6 +392,7 @@ impl Node {
 
     /// Sets the number of led groups that this store advertises to its peers
     /// ([`LinkStatus::leads`](pontoon_transport::LinkStatus::leads)).
+    #[doc(hidden)]
     pub fn advertise_groups_led(&self, groups: u64) {
         self.inner.leads.store(groups, Ordering::Relaxed);
     }
@@ -365,6 +400,7 @@ impl Node {
     /// Returns a counter of leader and membership changes in this store's groups. While it is unchanged, a caller
     /// need not scan the groups again.
     #[must_use]
+    #[doc(hidden)]
     pub fn leadership_changes(&self) -> u64 {
         self.inner.news.load(Ordering::Relaxed)
     }
@@ -372,6 +408,7 @@ impl Node {
     /// Returns the number of successful regular client commands since the start, and their total latency in
     /// microseconds.
     #[must_use]
+    #[doc(hidden)]
     pub fn write_latency_totals(&self) -> (u64, u64) {
         self.inner.flow.answered()
     }
@@ -379,6 +416,7 @@ impl Node {
     /// Returns a group's cached member count, which includes both configurations during a joint change. Returns
     /// `None` if the group is not open here.
     #[must_use]
+    #[doc(hidden)]
     pub fn member_count(&self, group: GroupId) -> Option<usize> {
         self.shared(group).map(|shared| shared.members())
     }
@@ -419,11 +457,13 @@ impl Node {
 
     /// Returns the current flow-control state: the tokens and the waiting groups of each destination store.
     #[must_use]
+    #[doc(hidden)]
     pub fn flow(&self) -> FlowView {
         self.inner.flow.view()
     }
 
     /// Changes at run time which classes of work are subject to flow control.
+    #[doc(hidden)]
     pub fn set_flow_mode(&self, mode: pontoon_flow::Mode) {
         self.inner.flow.set_mode(mode);
         self.send_to_all_shards(|| Input::FlowSwitched);
@@ -431,6 +471,7 @@ impl Node {
 
     /// Changes the limits of the flow-control token pools at run time. Values are clamped to their valid
     /// range.
+    #[doc(hidden)]
     pub fn set_flow_limits(&self, limits: pontoon_flow::Limits) {
         self.inner.flow.set_limits(limits);
         self.send_to_all_shards(|| Input::FlowSwitched);
@@ -438,6 +479,7 @@ impl Node {
 
     /// Returns this process's failure injection state.
     #[must_use]
+    #[doc(hidden)]
     pub fn failures(&self) -> &Failures {
         &self.inner.failures
     }
@@ -446,6 +488,7 @@ impl Node {
     ///
     /// # Errors
     /// Failure injection is not enabled in this process.
+    #[doc(hidden)]
     pub fn failure_test(&self, test: Option<Injection>) -> Result<(), FailuresForbidden> {
         self.inner.failures.arm(test)?;
         tracing::warn!(
@@ -474,7 +517,7 @@ impl Node {
     /// Stops the transport, the shards and the apply workers. Acknowledged commands are durable, and pending requests
     /// fail with `Stopped`.
     pub async fn shutdown(&self) {
-        self.inner.stopping.store(true, Ordering::Relaxed);
+        self.begin_shutdown();
         self.inner.transport.shutdown();
         let groups: Vec<_> =
             std::mem::take(&mut *self.inner.groups.write().unwrap_or_else(PoisonError::into_inner))

@@ -3,3 +3,4 @@
 pub(crate) mod features;
 pub(crate) mod inbound;
 pub(crate) mod link_timers;
+pub(crate) mod origins;

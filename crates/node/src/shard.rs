@@ -12,6 +12,7 @@ mod forwarded;
 mod heartbeats;
 mod hosting;
 pub(crate) mod outgoing;
+pub(crate) mod replica_checks;
 mod round;
 pub(crate) mod routing;
 mod store_events;
@@ -28,12 +29,15 @@ use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMeta, StoreId, Term, Ticket};
 use pontoon_raft_core::{GroupMap, ServerChangeDone, ServerChangeError, ServerPhase};
 use pontoon_storage::LogStore;
-use pontoon_transport::{ProposalReply, ReceivePermit, RelayedProposal, Report, StateWanted, Transport};
+use pontoon_transport::{
+    ProposalReply, ReceivePermit, RelayedProposal, ReplicaCheck, Report, StateWanted, Transport,
+};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::{broadcast, oneshot};
 
 use self::event_queue::StoreEventQueue;
 use self::outgoing::Outgoing;
+use self::replica_checks::ReplicaChecks;
 use self::timers::Timers;
 use crate::apply::{ApplyHandle, Done, Work};
 use crate::clock::Clock;
@@ -49,6 +53,7 @@ use crate::group_host::{ClosedReplica, GroupHost, MemberRequest, peers_on};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::lags::{self, Lags};
 use crate::monitoring::log_digest::LogDigest;
+use crate::peers::origins::Origin;
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::lost_state::SnapshotPermit;
 use crate::requests::read_leases::Leases;
@@ -125,6 +130,9 @@ pub(crate) enum Input {
     StatesWanted {
         wanted: Vec<StateWanted>,
     },
+    Checks {
+        checks: Vec<ReplicaCheck>,
+    },
     /// An incoming snapshot transfer has started.
     SnapshotStarted {
         group: GroupId,
@@ -151,6 +159,8 @@ pub(crate) enum Input {
         host: Box<GroupHost>,
         /// For a new group, whether this store's replica should be its first leader.
         is_first: Option<bool>,
+        /// `None` if the replica's peers need no check.
+        origin: Option<Origin>,
     },
     Close {
         group: GroupId,
@@ -186,6 +196,13 @@ pub(crate) enum Input {
         request: MemberRequest,
         answer: oneshot::Sender<Result<ServerPhase, ServerChangeError>>,
     },
+    /// Add the voter `new`, and turn `old` into a learner in the same step.
+    Replace {
+        group: GroupId,
+        old: ReplicaId,
+        new: ReplicaId,
+        answer: oneshot::Sender<Result<ServerPhase, ServerChangeError>>,
+    },
     /// Turn a voter into a learner.
     Demote {
         group: GroupId,
@@ -219,6 +236,7 @@ pub(crate) struct Shard {
     pub(crate) groups: GroupMap<Box<GroupHost>>,
     /// The counters of each replica that this process has closed, in case the group is opened here again.
     pub(crate) closed: GroupMap<ClosedReplica>,
+    pub(crate) checks: ReplicaChecks,
     pub(crate) timers: Timers,
     pub(crate) dirty: Vec<GroupId>,
     /// The messages to send at the end of this event-loop iteration.
@@ -343,6 +361,7 @@ impl Shard {
             | Input::Replies { .. }
             | Input::Reports { .. }
             | Input::StatesWanted { .. }
+            | Input::Checks { .. }
                 if self.failures.drops_all_messages() => {}
             Input::Receive { messages, permit } => {
                 for (group, message) in messages {
@@ -386,6 +405,7 @@ impl Shard {
                     self.state_wanted(now, wanted);
                 }
             }
+            Input::Checks { checks } => self.receive_checks(now, checks),
             Input::SnapshotStarted { group } => self.snapshot_started(now, group),
             Input::SnapshotEnded { group } => self.snapshot_ended(now, group),
             Input::ReplaceState { group, reason, answer } => self.replace_state(now, group, &reason, answer),
@@ -401,7 +421,7 @@ impl Shard {
                     self.on(group, |_| ());
                 }
             }
-            Input::Open { host, is_first } => self.open(now, host, is_first),
+            Input::Open { host, is_first, origin } => self.open(now, host, is_first, origin),
             Input::Close { group, done } => self.close(group, done),
             Input::Status { group, answer } => {
                 let status = self.groups.get(&group).map(|host| GroupStatus::of(host, now));
@@ -450,6 +470,13 @@ impl Shard {
                 self.on(group, |host| {
                     failures.asked_to_change(host);
                     let _ = answer.send(request.ask(host, now));
+                });
+            }
+            Input::Replace { group, old, new, answer } => {
+                let failures = Arc::clone(&self.failures);
+                self.on(group, |host| {
+                    failures.asked_to_change(host);
+                    let _ = answer.send(host.core.replace_server(now, old, new));
                 });
             }
             Input::Demote { group, replica, answer } => {

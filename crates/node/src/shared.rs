@@ -44,6 +44,8 @@ pub(crate) struct GroupShared {
     waits_for_room: AtomicBool,
     /// Written by the shard: the state machine has lost its state and not fetched it again yet.
     lost: AtomicBool,
+    /// Written by the shard: a `ReplicaProblem` prevents the replica from serving requests.
+    blocked: AtomicBool,
     /// Linearizable reads whose read index the leader has confirmed, and that wait for this replica to apply
     /// it.
     readers: Mutex<Readers>,
@@ -66,6 +68,7 @@ impl GroupShared {
             members: AtomicUsize::new(0),
             waits_for_room: AtomicBool::new(false),
             lost: AtomicBool::new(false),
+            blocked: AtomicBool::new(false),
             readers: Mutex::default(),
             stopped: OnceLock::new(),
         }
@@ -162,6 +165,14 @@ impl GroupShared {
 
     pub(crate) fn set_lost(&self, lost: bool) {
         self.lost.store(lost, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.blocked.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_blocked(&self, blocked: bool) {
+        self.blocked.store(blocked, Ordering::Relaxed);
     }
 
     /// Resets the applied index after the state was discarded, so that reads wait.

@@ -1,10 +1,24 @@
 //! The high-level API: a [`Node`] together with its data directory, its peer listener and its cluster's members.
 
+mod address;
+mod admin;
+mod blocking;
+mod bootstrap;
 mod builder;
 mod error;
+mod handle;
+mod managed;
 mod memory;
+#[cfg(feature = "prometheus")]
+mod metrics;
+mod reconcile;
 mod replica;
+mod sessions;
 mod snapshot_file;
+mod status;
+#[cfg(feature = "serde")]
+mod typed;
+mod wire;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,19 +28,28 @@ use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 use tokio::sync::OnceCell;
 use tokio::task::JoinHandle;
 
+use self::blocking::blocking;
+use self::managed::Managed;
 use self::memory::MemoryMachine;
-use crate::node::Node;
+use crate::error::ReplicaProblem;
+use crate::node::{Creation, Node};
 use crate::state_machine::StateMachine;
 
 pub use builder::StoreBuilder;
-pub use error::{CommandError, StoreError};
+pub use error::{ClusterError, CommandError, StoreError};
+pub use handle::GroupHandle;
 pub use memory::MemoryState;
 pub use replica::{COMMAND_BYTES_MAX, Replica};
+pub use sessions::RequestId;
+pub use status::{ReplicaStatus, StoreStatus};
+#[cfg(feature = "serde")]
+pub use typed::{TypedHandle, TypedState};
 
 /// One member of a cluster: a running [`Node`] that owns a data directory and serves its peers.
 ///
-/// Start it with [`Store::builder`], then open each group with [`replicate`](Self::replicate) or
-/// [`open_group`](Self::open_group). Dropping a `Store` does not stop it; call [`shutdown`](Self::shutdown).
+/// Start it with [`Store::builder`] and [`StoreBuilder::manage`], then call [`create_group`](Self::create_group). Without
+/// `manage`, the application places the replicas itself, with [`replicate`](Self::replicate) or
+/// [`open_group`](Self::open_group) on each store. Dropping a `Store` does not stop it; call [`shutdown`](Self::shutdown).
 #[derive(Debug)]
 pub struct Store {
     node: Node,
@@ -34,11 +57,14 @@ pub struct Store {
     cluster_id: u64,
     /// The peer address of every member, including this store.
     members: BTreeMap<StoreId, String>,
+    /// Whether `members` is the list with which the cluster began, and which all of those stores had.
+    has_first_members: bool,
+    managed: Option<Arc<Managed>>,
     /// Set once the start-up handshake with the other members has completed.
     introduced: OnceCell<()>,
     /// Held while a group is opened, so that two state machines never use the same files.
     opening: Arc<Mutex<()>>,
-    /// The peer listener and, with TLS, the certificate reloader.
+    /// The peer listener, the certificate reloader, and the tasks of a managed store.
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -119,13 +145,16 @@ impl Store {
     /// [`Node::propose`] and [`Node::read_barrier`] on it.
     ///
     /// A group that does not exist yet is created with all members as its voters, so open it on every store.
+    /// Replicas that were created with different member lists [refuse each other](ReplicaProblem::InitialVotersDiffer).
+    /// Unless the list is the one from which the cluster id was derived, the group elects its first leader only when
+    /// all members have opened it.
     ///
     /// On a new data directory, the first call waits until every other member has started and accepted this store.
     /// That prevents a wiped store from voting twice; see [`lineage`](crate::lineage). After a restart, it does not
     /// wait for members that are down.
     ///
     /// # Errors
-    /// The group is already open or cannot be opened, or a peer has fenced this data directory.
+    /// The group is already open or cannot be opened, a peer has fenced this data directory, or the cluster is managed.
     pub async fn open_group(&self, group: GroupId, machine: impl StateMachine) -> Result<(), StoreError> {
         self.open_with(group, Membership::Initial, move || {
             Ok((Box::new(machine) as Box<dyn StateMachine>, ()))
@@ -140,65 +169,92 @@ impl Store {
         membership: Membership,
         open: impl FnOnce() -> Result<(Box<dyn StateMachine>, T), StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
+        if self.managed.is_some() {
+            let problem = "a managed store opens its replicas by itself; call `Store::create_group`";
+            return Err(StoreError::Management { problem });
+        }
         let mut peers = self.members.clone();
         peers.remove(&self.node.store());
         tokio::select! {
             biased;
-            error = self.failed() => return Err(error),
+            error = self.store_failed() => return Err(error),
             introduced = self.introduced.get_or_try_init(|| self.node.handshake(&peers)) => introduced?,
         };
         let voters: Vec<_> = self.members.keys().map(|&store| ReplicaId { store, number: 1 }).collect();
         let (node, opening) = (self.node.clone(), Arc::clone(&self.opening));
+        let has_first_members = self.has_first_members;
         blocking(move || {
             let _opening = opening.lock().unwrap_or_else(PoisonError::into_inner);
             if node.progress(group).is_some() {
                 return Err(StoreError::AlreadyOpen { group });
             }
             let (machine, handle) = open()?;
-            match membership {
-                Membership::Initial => node.open_group(group, &voters, machine)?,
-                Membership::Joining => {
-                    node.join_group(group, ReplicaId { store: node.store(), number: 1 }, machine)?;
-                }
-            }
+            let creation = match membership {
+                Membership::Initial if has_first_members => Creation::Bootstrap(&voters),
+                // Other stores may have another list, and a quorum of that one.
+                Membership::Initial => Creation::Unanimous(&voters),
+                Membership::Joining => Creation::Joining(ReplicaId { store: node.store(), number: 1 }),
+            };
+            node.correct_origin(group, creation, machine.as_ref())?;
+            node.open_replica(group, creation, machine)?;
             Ok(handle)
         })
         .await
     }
 
-    /// Waits until the store can no longer take part in the cluster, and returns the cause:
-    /// [`StoreError::Fenced`] or [`StoreError::Failed`]. The process should exit then.
+    /// Waits until the store or one of its state machines can no longer take part in the cluster, and returns the
+    /// cause: [`StoreError::Fenced`], [`StoreError::Removed`], [`StoreError::Failed`] or [`StoreError::ReplicaFailed`].
+    /// The process should exit then.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn failed(&self) -> StoreError {
+        let stopped = async {
+            let group =
+                *self.node.stopped_replicas().wait_for(|groups| !groups.is_empty()).await.ok()?.first()?;
+            Some((group, ReplicaProblem::MachineFailed.to_string()))
+        };
+        let unopened = async {
+            let mut unopened = self.managed.as_ref()?.unopened.subscribe();
+            unopened.wait_for(|groups| !groups.is_empty()).await.ok()?.clone().pop_first()
+        };
         tokio::select! {
-            fenced = self.node.fenced() => StoreError::Fenced { reason: fenced.reason },
+            biased;
+            error = self.store_failed() => error,
+            Some((group, reason)) = stopped => StoreError::ReplicaFailed { group, reason },
+            Some((group, reason)) = unopened => StoreError::ReplicaFailed { group, reason },
+        }
+    }
+
+    /// Like [`failed`](Self::failed), but ignores failures of single replicas.
+    async fn store_failed(&self) -> StoreError {
+        tokio::select! {
+            fenced = self.node.fenced() => match self.managed {
+                Some(_) if fenced.removed => StoreError::Removed,
+                _ => StoreError::Fenced { reason: fenced.reason },
+            },
             reason = self.node.until_failed() => StoreError::Failed { reason: reason.to_string() },
         }
     }
 
     /// Stops the node and the listener, and closes the log. Every acknowledged command is durable.
     ///
-    /// The data directory stays locked until all [`Replica`] and [`Node`] handles are dropped and the peer
+    /// The data directory stays locked until all [`Replica`], [`GroupHandle`] and [`Node`] handles are dropped and the peer
     /// connections have closed.
     pub async fn shutdown(self) {
+        // No replica may be opened after the node has closed its groups.
+        self.node.begin_shutdown();
+        let opening = Arc::clone(&self.opening);
+        blocking(move || drop(opening.lock())).await;
         self.node.shutdown().await;
         for task in self.tasks {
             task.abort();
             let _ = task.await;
         }
+        if let Some(managed) = &self.managed {
+            managed.readers.write().unwrap_or_else(PoisonError::into_inner).clear();
+        }
         let log = self.node.log().clone();
         blocking(move || log.close()).await;
-    }
-}
-
-/// Runs disk I/O on tokio's blocking pool, and propagates its panic.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down, and is about to drop this task too.
-        Err(_) => std::future::pending().await,
     }
 }

@@ -8,7 +8,7 @@ use pontoon_node::raft_core::TransferError;
 use pontoon_node::storage::{InitializeError, OpenError};
 use pontoon_node::{
     COMMAND_BYTES_MAX, CommandError, ControlError, GroupId, LogIndex, MemoryState, ProposeError, Replica,
-    ReplicaId, StopReason, Store, StoreBuilder, StoreError, StoreId,
+    ReplicaId, ReplicaProblem, StopReason, Store, StoreBuilder, StoreError, StoreId,
 };
 use tokio::net::TcpListener;
 
@@ -18,13 +18,16 @@ const GROUP: GroupId = GroupId(1);
 
 /// A state that concatenates all commands, and replies with the total length.
 #[derive(Default)]
-struct Text(Vec<u8>);
+pub(crate) struct Text(pub(crate) Vec<u8>);
 
 impl MemoryState for Text {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
         self.0.extend_from_slice(command);
         assert!(command != b"panic", "the test asked for a panic");
         self.0.len().to_string().into()
+    }
+    fn query(&self, _: &[u8]) -> Vec<u8> {
+        self.0.clone()
     }
     fn snapshot(&self) -> Vec<u8> {
         self.0.clone()
@@ -35,30 +38,30 @@ impl MemoryState for Text {
 }
 
 /// The directories and sockets of a cluster. The sockets stay bound, so no other test takes a stopped store's port.
-struct Setup {
-    root: tempfile::TempDir,
-    sockets: Vec<std::net::TcpListener>,
+pub(crate) struct Setup {
+    pub(crate) root: tempfile::TempDir,
+    pub(crate) sockets: Vec<std::net::TcpListener>,
 }
 
 impl Setup {
-    fn new(stores: usize) -> Self {
+    pub(crate) fn new(stores: usize) -> Self {
         let bind = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         Self { root: tempfile::tempdir().unwrap(), sockets: (0..stores).map(bind).collect() }
     }
 
-    fn dir(&self, id: u64) -> PathBuf {
+    pub(crate) fn dir(&self, id: u64) -> PathBuf {
         self.root.path().join("data").join(id.to_string())
     }
 
-    fn members(&self) -> impl Iterator<Item = (StoreId, String)> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = (StoreId, String)> {
         (1..).map(StoreId).zip(self.sockets.iter().map(|socket| socket.local_addr().unwrap().to_string()))
     }
 
-    fn builder_in(&self, id: u64, dir: &Path) -> StoreBuilder {
+    pub(crate) fn builder_in(&self, id: u64, dir: &Path) -> StoreBuilder {
         self.builder_with(id, dir, self.members())
     }
 
-    fn builder_with(
+    pub(crate) fn builder_with(
         &self,
         id: u64,
         dir: &Path,
@@ -81,7 +84,7 @@ impl Setup {
     }
 
     /// Starts a store, after waiting for an earlier one in this process to unlock the directory.
-    async fn start_in(&self, id: u64, dir: &Path) -> Result<Store, StoreError> {
+    pub(crate) async fn start_in(&self, id: u64, dir: &Path) -> Result<Store, StoreError> {
         until("the directory's lock", || async {
             Some(self.builder_in(id, dir).start().await)
                 .filter(|started| !matches!(started, Err(StoreError::Log(OpenError::Locked { .. }))))
@@ -89,11 +92,11 @@ impl Setup {
         .await
     }
 
-    async fn start(&self, id: u64) -> Store {
+    pub(crate) async fn start(&self, id: u64) -> Store {
         self.start_in(id, &self.dir(id)).await.unwrap()
     }
 
-    async fn start_all(&self) -> Vec<Store> {
+    pub(crate) async fn start_all(&self) -> Vec<Store> {
         let mut stores = Vec::new();
         for id in 1..=self.sockets.len() as u64 {
             stores.push(self.start(id).await);
@@ -110,7 +113,7 @@ async fn replicate(stores: &[Store]) -> Vec<Replica<Text>> {
     replicas
 }
 
-async fn shutdown(stores: Vec<Store>) {
+pub(crate) async fn shutdown(stores: Vec<Store>) {
     for store in stores {
         store.shutdown().await;
     }
@@ -292,6 +295,11 @@ async fn misuse_returns_typed_errors() {
     assert_eq!(panicked, CommandError::from(ProposeError::Stopped { reason: StopReason::MachineFailed }));
     assert!(panicked.outcome_is_unknown());
     assert!(replica.read(|_| ()).await.is_err(), "a half-updated state is not readable");
+    let failed = store.failed().await;
+    assert!(matches!(failed, StoreError::ReplicaFailed { group: GROUP, .. }), "{failed:?}");
+    assert_eq!(store.watch().await.borrow().replicas[&GROUP].problem, Some(ReplicaProblem::MachineFailed));
+    let other = store.replicate::<Text>(GroupId(2)).await.unwrap();
+    assert_eq!(other.propose("a").await.unwrap(), "1", "the other groups keep running");
     store.shutdown().await;
 }
 

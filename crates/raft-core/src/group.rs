@@ -101,7 +101,17 @@ impl<L: LogView> Group<L> {
     /// See [`ServerChangeError`].
     pub fn add_server(&mut self, now: u64, replica: ReplicaId) -> Result<ServerPhase, ServerChangeError> {
         self.raft.advance_clock(now);
-        self.raft.add_server(replica)
+        self.raft.add_server(replica, None)
+    }
+
+    /// Like [`Group::add_server`], but the promotion of `new` also demotes the voter `old` to learner, in one joint
+    /// configuration. The number of voters never changes. Remove `old` afterwards.
+    ///
+    /// # Errors
+    /// See [`ServerChangeError`].
+    pub fn replace_server(&mut self, now: u64, old: ReplicaId, new: ReplicaId) -> Result<ServerPhase, ServerChangeError> {
+        self.raft.advance_clock(now);
+        self.raft.add_server(new, Some(old))
     }
 
     /// Removes a server, which may be this replica. Cancels a pending addition of that server if its promotion is not

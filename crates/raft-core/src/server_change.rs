@@ -6,6 +6,9 @@
 //!   add:     CatchUp (learner, in rounds) -> CaughtUp -> Committing -> Stable
 //!   remove:  Remove (queued)                          -> Committing -> gone
 //! ```
+//! A replacement is an addition whose promotion also demotes a voter to learner, in one joint configuration. The group
+//! thus never has an extra voter, which could give one failure domain half of the votes.
+//!
 //! This state exists only on the leader. When the leader steps down, the caller gets
 //! [`ServerChangeOutcome::LostLeadership`] and retries with the next leader, which resumes from the configuration in
 //! the log.
@@ -26,6 +29,8 @@ const ROUNDS_MAX: u32 = 10;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServerChange {
     add: bool,
+    /// The voter that becomes a learner when the new server is promoted.
+    replaces: Option<ReplicaId>,
     pub(crate) phase: ServerPhase,
     /// The new server's current round of log catch-up ends when it has the entry at this index.
     round_end: LogIndex,
@@ -36,7 +41,7 @@ pub(crate) struct ServerChange {
 pub(crate) type ServerChanges = BTreeMap<ReplicaId, ServerChange>;
 
 impl Raft {
-    pub(crate) fn add_server(&mut self, replica: ReplicaId) -> Result<ServerPhase, ServerChangeError> {
+    pub(crate) fn add_server(&mut self, replica: ReplicaId, replaces: Option<ReplicaId>) -> Result<ServerPhase, ServerChangeError> {
         self.may_propose()?;
         let present = self.log.configuration().is_voter(replica);
         let (last, now) = (self.log.last(), self.now);
@@ -55,7 +60,7 @@ impl Raft {
             None if present => Err(ServerChangeError::AlreadyPresent),
             None => {
                 let phase = ServerPhase::CatchUp { round: 1 };
-                let change = ServerChange { add: true, phase, round_end: last, round_started: now };
+                let change = ServerChange { add: true, replaces, phase, round_end: last, round_started: now };
                 leader.changes.insert(replica, change);
                 leader.asked(now);
                 self.wake();
@@ -110,6 +115,7 @@ impl Raft {
         }
         let change = ServerChange {
             add: false,
+            replaces: None,
             phase: ServerPhase::Remove,
             round_end: LogIndex::ZERO,
             round_started: now,
@@ -211,7 +217,12 @@ impl Raft {
             return;
         }
         let old = self.log.configuration();
-        let Ok(new) = confchange::apply(old, &ConfigurationChange::Change(vec![member])) else { return };
+        let mut members = vec![member];
+        if let (MemberChange::AddVoter(_), RoleState::Leader(leader)) = (member, &self.role) {
+            let replaced = leader.changes.get(&replica).and_then(|change| change.replaces);
+            members.extend(replaced.filter(|id| old.is_voter(*id)).map(MemberChange::AddLearner));
+        }
+        let Ok(new) = confchange::apply(old, &ConfigurationChange::Change(members)) else { return };
         if self.check_reachable(&new).is_err() {
             return;
         }

@@ -1,6 +1,7 @@
 //! The interface between the transport and its host (the program that uses it): the traits that the host
 //! implements, and the non-Raft messages.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,6 +65,26 @@ pub struct StateWanted {
     pub to: ReplicaId,
     /// The minimum snapshot index. The requester's log starts after this entry, so an older snapshot is useless.
     pub at_least: LogIndex,
+}
+
+/// A replica's description of its origin, with which `pontoon-node` keeps replicas with different initial voters apart.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaCheck {
+    /// The group.
+    pub group: GroupId,
+    /// The replica that describes itself.
+    pub from: ReplicaId,
+    /// The receiver.
+    pub to: ReplicaId,
+    /// The voters with which the sender was created; empty if it joined later, or does not know.
+    pub initial_voters: BTreeSet<ReplicaId>,
+    /// Whether the sender's log has entries.
+    pub has_entries: bool,
+    /// Whether the receiver should respond with its own check.
+    pub wants_reply: bool,
+    /// The sender's term, if it leads and its committed configuration does not include the receiver.
+    pub removed_in: Option<Term>,
 }
 
 /// A message to another store.
@@ -135,8 +156,16 @@ pub const FEATURE_DEEP_TXNS: u64 = 1 << 20;
 /// Bit of [`Inbound::features`]: the store supports demoting voters of the registry (the Raft group that
 /// holds the cluster metadata) to learners.
 pub const FEATURE_DEMOTION: u64 = 1 << 21;
+/// Bit of [`Inbound::features`]: the host responds to a [`ReplicaCheck`]. It is not part of [`FEATURES`], because only
+/// the host can announce it.
+#[doc(hidden)]
+pub const FEATURE_REPLICA_CHECKS: u64 = 1 << 22;
+/// Bit of [`Inbound::features`]: the store can complete or revert a move that has swapped two voters in one joint
+/// configuration.
+pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS
+    | FEATURE_VOTER_SWAPS
     | FEATURE_PLACEMENT
     | FEATURE_DEEP_TXNS
     | FEATURE_DEMOTION
@@ -236,6 +265,12 @@ pub trait Inbound: Send + Sync + 'static {
     /// Delivers snapshot requests from replicas on `from` whose state machine has lost its data.
     fn states_wanted(&self, from: StoreId, wanted: Vec<StateWanted>) {
         let _ = (from, wanted);
+    }
+
+    /// Delivers checks from replicas on `from`.
+    #[doc(hidden)]
+    fn replica_checks(&self, from: StoreId, checks: Vec<ReplicaCheck>) {
+        let _ = (from, checks);
     }
 
     /// Reports the feature bits of `store` (the `FEATURE_*` constants, such as [`FEATURE_CREDITS`]) whenever

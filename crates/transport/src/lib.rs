@@ -73,6 +73,7 @@
 //! | `outbound/` | the dialling side: one lane and its task, connecting, and building frames from the queue |
 //! | `inbound/` | the accepting side: the gRPC service, the handshake, reading frames, reassembly, and the receive budget with its credits |
 //! | `snapshot/`, `snapshot_io.rs` | snapshot transfer on a separate connection |
+//! | `calls.rs` | request and response calls between hosts, on connections of their own |
 //! | `shared.rs` | state shared by all tasks of a transport |
 //! | `identity.rs` | the data-directory identity in the handshake |
 //! | `grpc_framing.rs` | gRPC framing in HTTP/2 bodies |
@@ -94,6 +95,8 @@
 //! link.
 
 mod api;
+#[doc(hidden)]
+pub mod calls;
 mod checked;
 mod config;
 mod deprecated;
@@ -116,9 +119,11 @@ pub use api::{
     EntrySource, FEATURE_ACKNOWLEDGEMENTS, FEATURE_AUTHORS, FEATURE_COALESCED_HEARTBEATS,
     FEATURE_CREDENTIALS, FEATURE_CREDITS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
     FEATURE_FRAGMENTS, FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_REPORTS,
-    FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VOTE_SUPPRESSION, FEATURES, Inbound, OnDisk,
+    FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VOTE_SUPPRESSION, FEATURE_VOTER_SWAPS, FEATURES, Inbound, OnDisk,
     OutboundMessage, ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted,
 };
+#[doc(hidden)]
+pub use api::{FEATURE_REPLICA_CHECKS, ReplicaCheck};
 pub use config::{Limits, TransportConfig};
 pub use deprecated::*;
 pub use error::{NotQueued, PeerRejected, QueueFull, Refused, WireError};

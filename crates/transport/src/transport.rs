@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::api::{
-    EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, Report, StateWanted,
+    EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, ReplicaCheck, Report, StateWanted,
 };
 use crate::config::TransportConfig;
 use crate::error::{NotQueued, QueueFull};
@@ -237,6 +237,14 @@ impl Transport {
     pub fn want_state(&self, to: StoreId, wanted: StateWanted) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push([Item::StateWanted(wanted)]);
+        }
+    }
+
+    /// Sends a check to another replica. There is no notification if it is lost or the peer does not support it.
+    #[doc(hidden)]
+    pub fn send_check(&self, check: ReplicaCheck) {
+        if let Some(peer) = self.shared.peer(check.to.store) {
+            let _ = peer.control.queue.push([Item::Check(check)]);
         }
     }
 

@@ -13,6 +13,7 @@ mod fast_path;
 pub(crate) mod fragments;
 mod keys;
 pub(crate) mod outgoing;
+pub(crate) mod replica_check;
 mod scan;
 mod varint;
 
@@ -31,7 +32,7 @@ use pontoon_raft_core::types::{
 };
 use prost::Message as _;
 
-use crate::api::{ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted};
+use crate::api::{ProposalOutcome, ProposalReply, RelayedProposal, ReplicaCheck, Report, StateWanted};
 use crate::checked::in_range;
 pub(crate) use crate::checked::{Endpoints, NUMBER_MAX, number};
 use crate::error::WireError;
@@ -63,6 +64,7 @@ pub(crate) struct Frame {
     pub(crate) replies: Vec<ProposalReply>,
     pub(crate) reports: Vec<Report>,
     pub(crate) states_wanted: Vec<StateWanted>,
+    pub(crate) checks: Vec<ReplicaCheck>,
     /// Fragments of large messages, not yet reassembled.
     pub(crate) pieces: Vec<pb::Piece>,
 }
@@ -333,6 +335,7 @@ fn check(
         replies: replies.collect::<Result<_, _>>()?,
         reports,
         states_wanted: states_wanted.collect::<Result<_, _>>()?,
+        checks: replica_check::from_wire(&frame.replica_checks, ends)?,
         pieces: frame.pieces,
     })
 }

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pontoon_node::meta::{GroupRecord, META_GROUP, Registry};
+use pontoon_node::meta::{META_GROUP, Registry};
+use pontoon_node::mover::has_more_members;
 use pontoon_node::{ChangedGroups, Node};
 use pontoon_raft_core::types::GroupId;
 
@@ -77,9 +78,4 @@ impl ChangeDetector {
     pub(crate) fn with_extra_members(&self) -> &BTreeSet<GroupId> {
         &self.with_extra_members
     }
-}
-
-/// Returns whether the group's Raft configuration has more members than the registry lists, as it may during a change.
-pub(crate) fn has_more_members(node: &Node, group: &GroupRecord) -> bool {
-    node.member_count(group.id()).is_some_and(|members| members > group.replicas.len())
 }

@@ -1,109 +1,35 @@
-//! Drives membership changes. The meta group's leader plans the desired state (`pontoon_node::meta::plan`). Each group's leader
-//! changes its Raft configuration to match, and reports completion to the registry. Every step is derived from the registry and
-//! the group's own configuration, so a new leader continues without any handover of state.
+//! Drives membership changes: runs the node's mover, which makes each group's Raft configuration match the registry, and
+//! places and balances leaders.
 //!
 //! A store that leaves or is kicked is marked first. It then loses its replicas, that of the meta group last, because it learns
 //! the desired state through that replica. Finally it gets a tombstone. Its peers drop their connections and refuse its next
 //! handshake as that of a removed store; the store records this and exits.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, join_all};
-use pontoon_node::meta::meta_command::{Change, MoveReplica, Step};
-use pontoon_node::meta::{
-    GroupRecord, META_GROUP, Observed, Registry, ReplicaRecord, ReplicaState, StoreState, plan_rebuilding,
-};
-use pontoon_node::{ChangeMembersError, DriverStep, LogDigest, Node};
+use futures_util::future::BoxFuture;
+use pontoon_node::Node;
+use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
+pub use pontoon_node::mover::is_settled;
+use pontoon_node::mover::{Mover, StepThrottle, is_busy};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::{Instant, wall_clock};
-use pontoon_raft_core::status::{ServerPhase, Status};
-use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId};
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::membership::change_detector::{ChangeDetector, has_more_members};
+use crate::membership::change_detector::ChangeDetector;
 use crate::membership::leader_balance::LeaderBalancer;
-use crate::membership::move_throttle::MoveThrottle;
 use crate::net::liveness::reached;
 use crate::placement::Downtime;
 use crate::placement::leaders::LeaderPlacement;
-use crate::registry::change_registry;
 
-/// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
-const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// The polling interval while the cluster is idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between batches of leadership transfers while leaders are on a draining store or outside
 /// their preferred zone.
 const STEER_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The delay between this store learning that a replica is to be removed, and removing it. Meanwhile the replica's store forwards
-/// new requests and finishes those in flight, because a removed replica learns of no later commits.
-const DRAIN_DELAY: Duration = Duration::from_secs(1);
-
-static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
-
-/// Throttles the groups' membership changes. It drives `MoveThrottle`, which computes an adaptive pause
-/// between changes, with the real clock.
-struct StepThrottle {
-    origin: Instant,
-    pace: MoveThrottle,
-    /// The time at which each replica was first seen to be marked for removal.
-    draining: BTreeMap<(GroupId, ReplicaId), Instant>,
-}
-
-impl StepThrottle {
-    fn new() -> Self {
-        Self { origin: Instant::now(), pace: MoveThrottle::default(), draining: BTreeMap::new() }
-    }
-
-    /// Returns whether a replica that is to be removed has had [`DRAIN_DELAY`] to finish its requests in
-    /// flight.
-    fn is_drained(&mut self, group: GroupId, replica: ReplicaId) -> bool {
-        self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed() >= DRAIN_DELAY
-    }
-
-    /// Drops the timers that delay the removal of replicas, for those replicas that the registry no longer
-    /// lists.
-    fn forget_removed(&mut self, registry: &Registry) {
-        self.draining.retain(|(group, replica), _| {
-            let there = registry.group(*group).and_then(|group| group.on(replica.store.0));
-            there.is_some_and(|there| there.id() == *replica)
-        });
-    }
-
-    fn now(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn pass(&mut self, node: &Node, moving: bool) {
-        self.pace.pass(self.now(), node.write_latency_totals(), moving);
-    }
-
-    fn may_step(&self) -> bool {
-        self.pace.may_step(self.now())
-    }
-
-    fn stepped(&mut self) {
-        self.pace.stepped(self.now());
-    }
-
-    /// Returns the time until the throttle allows the next membership change, or the polling interval if it
-    /// allows one now.
-    fn wait(&self) -> Duration {
-        match self.pace.wait(self.now()) {
-            Duration::ZERO => BUSY_INTERVAL,
-            wait => wait,
-        }
-    }
-}
-
-/// The timeout for a group's quorum to confirm this store as its leader. It is short because the membership
-/// changes of other groups wait meanwhile, and the next poll retries.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The task that makes each group's membership match the registry.
 #[derive(Debug)]
@@ -130,17 +56,19 @@ impl Members {
         let mut leader_placement = LeaderPlacement::default();
         let mut ends = self.node.server_changes();
         let mut balancer = LeaderBalancer::default();
-        let mut pace = StepThrottle::new();
+        let mover = Mover { node: self.node.clone(), registry: self.registry.clone() };
+        let mut pace = StepThrottle::default();
         let mut detector = ChangeDetector::new(&self.node);
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
             let is_busy = is_busy(&registry);
-            pace.pass(&self.node, is_busy);
-            pace.forget_removed(&registry);
             let has_changed = detector.refresh(&self.node, &registry);
-            self.lead(&registry, detector.with_extra_members(), &mut pace).await;
+            mover
+                .lead(&registry, detector.with_extra_members(), &observed(&self.node).alive, &mut pace)
+                .await;
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
-            self.plan(&downtime).await;
+            let lost = |registry: &Registry| downtime.lost(registry, Instant::now());
+            mover.plan(|registry| plan_rebuilding(registry, &observed(&self.node), &lost(registry))).await;
             if has_changed || leader_placement.is_pending() {
                 leader_placement.step(&self.node, &registry).await;
             }
@@ -150,7 +78,7 @@ impl Members {
                 balancer.step(&self.node, &registry).await;
             }
             let pause = match (is_busy, leader_placement.is_pending()) {
-                (true, _) => pace.wait().min(BUSY_INTERVAL),
+                (true, _) => pace.wait(),
                 (false, true) => STEER_INTERVAL,
                 (false, false) => IDLE_INTERVAL,
             };
@@ -161,243 +89,6 @@ impl Members {
                 () = tokio::time::sleep(pause) => {}
             }
         }
-    }
-
-    fn leads(&self, group: &GroupRecord) -> bool {
-        self.node.leads(group.id())
-    }
-
-    /// Advances the membership of each group that this store leads by one step.
-    ///
-    /// The local registry may be stale. Replica numbers are never reused, so a removal that it requests remains valid, but a
-    /// replica that it wants added may have been removed since. That replica is added as a learner that never responds, which
-    /// costs the group nothing, and is removed again once the local registry has caught up ([`readded_members`]). In the other
-    /// direction, a removal is confirmed with the group before it is reported to the registry ([`Members::is_gone`]).
-    async fn lead(
-        &self,
-        registry: &Registry,
-        with_extra_members: &BTreeSet<GroupId>,
-        pace: &mut StepThrottle,
-    ) {
-        let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());
-        let with_extra_members = with_extra_members.iter().filter_map(|id| registry.group(*id));
-        let groups: Vec<_> = if goes {
-            registry.all_groups().collect()
-        } else {
-            unsettled(registry).chain(with_extra_members).collect()
-        };
-        for group in groups {
-            let is_unsettled = group.replicas.iter().any(|r| !is_settled(r));
-            if !(is_unsettled || goes || has_more_members(&self.node, group)) || !self.leads(group) {
-                continue;
-            }
-            if group.id() == META_GROUP && is_unsettled && !self.is_current_meta(group).await {
-                continue;
-            }
-            let Some(status) = self.node.group_status(group.id()).await else { continue };
-            if status.core.role != Role::Leader {
-                continue;
-            }
-            if goes && let Some(successor) = self.successor(registry, group, &status.core) {
-                if status.core.transferring_to.is_none() && pace.may_step() {
-                    self.hand_over(group, successor).await;
-                    pace.stepped();
-                }
-                continue;
-            }
-            for replica in group.replicas.iter().filter(|r| !is_settled(r)) {
-                self.step(group, replica, &status.core, pace).await;
-            }
-            for readded in readded_members(group, &status.core.configuration) {
-                tracing::info!(group = group.name, replica = %readded, "removing a replica that a leader with a stale \
-                    registry added again");
-                self.remove(group, readded, pace).await;
-            }
-        }
-    }
-
-    /// Returns whether `meta` is the latest record of the meta group (the Raft group that replicates the
-    /// registry). A replica of that group keeps its replica number when it is promoted or demoted, so a step
-    /// based on a stale record could undo a later step.
-    async fn is_current_meta(&self, meta: &GroupRecord) -> bool {
-        let barrier = tokio::time::timeout(CONFIRM_TIMEOUT, self.node.read_barrier(META_GROUP));
-        matches!(barrier.await, Ok(Ok(_))) && self.registry.borrow().meta.as_ref() == Some(meta)
-    }
-
-    /// Picks the voter to which this departing store transfers the group's leadership.
-    fn successor(&self, registry: &Registry, group: &GroupRecord, core: &Status) -> Option<StoreId> {
-        let own = self.node.store().0;
-        let stays = |r: &&ReplicaRecord| {
-            r.store != own
-                && core.configuration.voters.contains(&r.id())
-                && registry.stores.get(&r.store).is_some_and(|s| !s.goes())
-        };
-        // Commands wait during a leadership transfer, so skip followers that may be down.
-        let successor = group.voters().filter(stays).filter(|r| is_responsive(core, r.id()));
-        let successor = successor.min_by_key(|r| silent_ms(core, r.id()))?;
-        Some(StoreId(successor.store))
-    }
-
-    async fn hand_over(&self, group: &GroupRecord, successor: StoreId) {
-        let asked = self.node.transfer_leadership(group.id(), Some(successor));
-        if let Err(error) = self.node.failures().around_async(DriverStep::HandOver, asked).await {
-            tracing::debug!(group = group.name, error, "cannot transfer the leadership yet");
-        }
-    }
-
-    async fn step(
-        &self,
-        group: &GroupRecord,
-        replica: &ReplicaRecord,
-        core: &Status,
-        pace: &mut StepThrottle,
-    ) {
-        let id = replica.id();
-        let drains = replica.state() == ReplicaState::Removing
-            && !pace.is_drained(group.id(), id)
-            && (id == core.id || is_responsive(core, id));
-        // Start no membership change for this replica while it finishes its requests, while a change for it
-        // is already in progress, or while the throttle pauses. Repairs skip the throttle.
-        let waits = drains
-            || core.server_changes.iter().any(|(changing, phase)| *changing == id && blocks(*phase, replica))
-            || !(pace.may_step() || is_repair(group, &observed(&self.node).alive));
-        let configuration = &core.configuration;
-        let settled = core.configuration_index <= core.commit_index && !configuration.is_joint();
-        let done = match replica.state() {
-            ReplicaState::Joining if configuration.voters.contains(&id) => settled.then_some(Step::Placed),
-            ReplicaState::JoiningLearner if configuration.learners.contains(&id) => {
-                settled.then_some(Step::Placed)
-            }
-            ReplicaState::Joining | ReplicaState::JoiningLearner if waits => None,
-            ReplicaState::Joining => self.add(group, self.node.add_server(group.id(), id), pace).await,
-            ReplicaState::JoiningLearner if id == core.id => {
-                // The replica to be demoted is the leader, so transfer the leadership. The next leader
-                // demotes it to a learner.
-                if core.transferring_to.is_none() {
-                    let _ = self.node.transfer_leadership(group.id(), None).await;
-                }
-                None
-            }
-            ReplicaState::JoiningLearner if configuration.voters.contains(&id) => {
-                self.ask(DriverStep::AskToRemove, group, self.node.demote_voter(group.id(), id), pace).await
-            }
-            ReplicaState::JoiningLearner => {
-                self.add(group, self.node.add_learner(group.id(), id), pace).await
-            }
-            ReplicaState::Removing if !configuration.members().contains(&id) => {
-                (settled && self.is_gone(group, id).await).then_some(Step::Removed)
-            }
-            ReplicaState::Removing if waits => None,
-            ReplicaState::Removing if id == core.id && configuration.voters.len() > 1 => {
-                // The replica to be removed is the leader, so transfer the leadership. The next leader
-                // removes it. If the transfer cannot start, this replica removes itself.
-                match self.node.transfer_leadership(group.id(), None).await {
-                    Ok(()) => None,
-                    Err(_) => self.remove(group, id, pace).await,
-                }
-            }
-            ReplicaState::Removing => self.remove(group, id, pace).await,
-            ReplicaState::Voter | ReplicaState::Learner => None,
-        };
-        if let Some(step) = done {
-            if replica.state() == ReplicaState::JoiningLearner {
-                tracing::info!(store = %id.store, "the store's replica of the registry is now a learner");
-            }
-            self.report_step(MoveReplica {
-                group: group.group,
-                store: replica.store,
-                number: replica.number,
-                step: step as i32,
-                version: 0,
-                replaces: 0,
-            })
-            .await;
-        }
-    }
-
-    /// Confirms with a quorum that the member has been removed. The local configuration is not enough: another leader may already
-    /// exist and count the member as a voter, and the member's store destroys the replica as soon as the registry reports the
-    /// removal.
-    async fn is_gone(&self, group: &GroupRecord, replica: ReplicaId) -> bool {
-        let barrier = self.node.read_barrier(group.id());
-        if !matches!(tokio::time::timeout(CONFIRM_TIMEOUT, barrier).await, Ok(Ok(_))) {
-            return false;
-        }
-        let Some(Status { role, configuration, configuration_index, commit_index, .. }) =
-            self.node.group_status(group.id()).await.map(|status| status.core)
-        else {
-            return false;
-        };
-        role == Role::Leader
-            && configuration_index <= commit_index
-            && !configuration.members().contains(&replica)
-    }
-
-    async fn add<T>(
-        &self,
-        group: &GroupRecord,
-        work: impl Future<Output = Result<T, ChangeMembersError>>,
-        pace: &mut StepThrottle,
-    ) -> Option<Step> {
-        self.ask(DriverStep::AskToAdd, group, work, pace).await
-    }
-
-    async fn remove(&self, group: &GroupRecord, replica: ReplicaId, pace: &mut StepThrottle) -> Option<Step> {
-        self.ask(DriverStep::AskToRemove, group, self.node.remove_server(group.id(), replica), pace).await
-    }
-
-    /// Requests a membership change. The change either starts or is refused for now; a later poll observes the result.
-    async fn ask<T>(
-        &self,
-        step: DriverStep,
-        group: &GroupRecord,
-        work: impl Future<Output = Result<T, ChangeMembersError>>,
-        pace: &mut StepThrottle,
-    ) -> Option<Step> {
-        match self.node.failures().around_async(step, work).await {
-            Ok(_) => pace.stepped(),
-            // Do not count a refused membership change against the move throttle, because it caused no load.
-            Err(error) => tracing::debug!(group = group.name, %error, "a membership change is postponed"),
-        }
-        None
-    }
-
-    async fn report_step(&self, change: MoveReplica) {
-        self.propose(Change::MoveReplica(change)).await;
-    }
-
-    async fn propose(&self, change: Change) {
-        match change_registry(&self.node, change.clone()).await {
-            Ok(reply) if reply.is_done() => {
-                if CHANGES.should_log() {
-                    tracing::info!(?change, "applied a registry change");
-                }
-            }
-            // The registry refused the change as stale, because another store changed the registry first.
-            Ok(reply) => {
-                tracing::debug!(?change, error = reply.error, "a registry change was refused as stale");
-            }
-            Err(error) => tracing::debug!(?change, %error, "the registry cannot be changed now"),
-        }
-    }
-
-    /// Plans and proposes the next placement steps, if this store leads the meta group.
-    async fn plan(&self, downtime: &Downtime) {
-        let leads = || self.node.leads(META_GROUP);
-        let next = |registry: &Registry| {
-            plan_rebuilding(registry, &observed(&self.node), &downtime.lost(registry, Instant::now()))
-        };
-        if !leads() || next(&self.registry.borrow()).is_empty() {
-            return;
-        }
-        // A new leader may not have applied every committed change, so plan only after a read barrier.
-        if self.node.read_barrier(META_GROUP).await.is_err() || !leads() {
-            return;
-        }
-        let steps = next(&self.registry.borrow());
-        // Propose the steps concurrently, so that they share a commit. A step that arrives out of order is refused and planned
-        // again.
-        join_all(steps.into_iter().map(|step| self.propose(step))).await;
     }
 }
 
@@ -414,93 +105,4 @@ pub fn observed(node: &Node) -> Observed {
     let mut alive = reached(&node.transport().links());
     alive.insert(node.store().0);
     Observed { alive, now_ms: now_ms() }
-}
-
-/// Returns whether a replica's pending membership change must finish before its next one starts. A removal cancels a pending
-/// addition instead: the replica's store may be gone, and its catch-up would then never end.
-fn blocks(pending: ServerPhase, replica: &ReplicaRecord) -> bool {
-    let is_addition = matches!(pending, ServerPhase::CatchUp { .. } | ServerPhase::CaughtUp);
-    !(is_addition && replica.state() == ReplicaState::Removing)
-}
-
-/// Returns the time since the leader last received a message from a follower, in milliseconds.
-fn silent_ms(core: &Status, replica: ReplicaId) -> u64 {
-    core.followers.iter().find(|f| f.id == replica).and_then(|f| f.silent_ms).unwrap_or(u64::MAX)
-}
-
-/// Returns whether a follower has responded within the election timeout.
-fn is_responsive(core: &Status, replica: ReplicaId) -> bool {
-    silent_ms(core, replica) < core.election_timer_ms
-}
-
-/// Returns the members that the registry has removed, but that a leader with a stale registry added again.
-fn readded_members(group: &GroupRecord, configuration: &Configuration) -> Vec<ReplicaId> {
-    configuration.members().into_iter().filter(|member| group.has_removed(*member)).collect()
-}
-
-/// Returns whether the group has a replica on a store that is not `alive`. Its membership changes then skip the throttle: the group
-/// may be one failure away from losing its quorum, which outweighs the clients' latency. The planner still bounds their concurrency.
-fn is_repair(group: &GroupRecord, alive: &BTreeSet<u64>) -> bool {
-    let has_data =
-        |replica: &&ReplicaRecord| matches!(replica.state(), ReplicaState::Voter | ReplicaState::Removing);
-    group.replicas.iter().filter(has_data).any(|replica| !alive.contains(&replica.store))
-}
-
-/// Returns whether a replica is an established voter or learner, and is not being added or removed.
-pub fn is_settled(replica: &ReplicaRecord) -> bool {
-    matches!(replica.state(), ReplicaState::Voter | ReplicaState::Learner)
-}
-
-/// Returns whether any replica or store is joining or leaving.
-fn is_busy(registry: &Registry) -> bool {
-    let is_changing = |state| matches!(state, StoreState::Joining | StoreState::Leaving | StoreState::Kicked);
-    registry.stores.values().any(|s| is_changing(s.state())) || unsettled(registry).next().is_some()
-}
-
-/// Returns the groups that have joining or leaving replicas.
-fn unsettled(registry: &Registry) -> impl Iterator<Item = &GroupRecord> {
-    let is_unsettled = |group: &GroupRecord| group.replicas.iter().any(|r| !is_settled(r));
-    let groups = registry.groups.sorts().filter(move |(first, _)| is_unsettled(first));
-    registry
-        .meta
-        .iter()
-        .filter(move |meta| is_unsettled(meta))
-        .chain(groups.flat_map(|(_, alike)| alike.each()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_members_that_the_registry_has_removed_count_as_readded() {
-        let replica = |store, number| ReplicaId { store: StoreId(store), number };
-        let group = GroupRecord {
-            group: 7,
-            replicas: vec![
-                ReplicaRecord::new(1, 1, ReplicaState::Voter),
-                ReplicaRecord::new(2, 2, ReplicaState::Removing),
-            ],
-            next_number: 4,
-            ..GroupRecord::default()
-        };
-        // Replica 3 was removed from the registry. Replica 4 is unknown to this copy of the registry, and may
-        // have been added since.
-        let configuration = Configuration {
-            voters: [replica(1, 1), replica(2, 2)].into(),
-            learners: [replica(3, 3), replica(4, 4)].into(),
-            ..Configuration::default()
-        };
-        assert_eq!(readded_members(&group, &configuration), [replica(3, 3)]);
-    }
-
-    #[test]
-    fn only_the_replacement_of_a_replica_that_is_down_skips_the_throttle() {
-        let replicas = [(1, ReplicaState::Voter), (2, ReplicaState::Voter), (3, ReplicaState::Joining)];
-        let replicas = replicas.map(|(store, state)| ReplicaRecord::new(store, 1, state)).into();
-        let group = GroupRecord { replicas, ..GroupRecord::default() };
-        assert!(is_repair(&group, &[1, 3].into()));
-        assert!(!is_repair(&group, &[1, 2, 3].into()));
-        assert!(!is_repair(&group, &[1, 2].into()), "only the new replica is down");
-    }
 }

@@ -218,7 +218,10 @@ impl Failures {
 /// Returns the step of a membership change (adding a learner, promoting or removing) that turns the
 /// configuration `before` into `new`.
 fn step_of(before: &Configuration, new: &Configuration) -> Option<DriverStep> {
-    if !before.members().is_subset(&new.members()) {
+    if before.is_joint() {
+        // This entry only completes a promotion that has swapped two voters.
+        Some(DriverStep::VoterEntry)
+    } else if !before.members().is_subset(&new.members()) {
         Some(DriverStep::RemovalEntry)
     } else if !new.voters.is_subset(&before.voters) {
         Some(DriverStep::VoterEntry)

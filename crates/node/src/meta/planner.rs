@@ -6,7 +6,8 @@
 //!   replica goes at once, unless it is the last voter.
 //! - A group with too few replicas gets one in its least used zone, on the store with the fewest replicas.
 //! - A group with too many voters loses one.
-//! - A replica moves off a lost or draining store, or into a better zone (`planner/moves.rs`). The new replica joins first.
+//! - A replica moves off a lost or draining store, or into a better zone (`planner/moves.rs`). The new replica joins first,
+//!   and names the voter that it replaces. The group's leader swaps the two in one joint configuration (`mover.rs`).
 //! - A deleted group is dropped when its grace period ends.
 //! - When no group needs one of these steps, replicas move to balance the stores.
 //!
@@ -151,7 +152,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans a new replica on the store `to`. Once it is a voter, it replaces the replica on the store
-    /// `from`.
+    /// `from`, unless that is 0.
     fn relocate(&mut self, group: &GroupRecord, from: u64, to: u64) {
         self.place(group, to);
         if let Some(Change::MoveReplica(step)) = self.steps.last_mut() {
@@ -219,6 +220,7 @@ impl<'a> Planner<'a> {
 
     fn group(&mut self, group: &GroupRecord) {
         let wished = self.registry.target_voters(group);
+        let planned = self.steps.len();
         let good = group.voters().filter(|r| self.takes(r.store)).count();
         // Counts the voters that remain after the removals planned so far, so that no plan removes the last
         // one.
@@ -246,10 +248,15 @@ impl<'a> Planner<'a> {
         let here = group.replicas.iter().filter(coming).count();
         if here < wished {
             self.busy = true;
+            // The new replica replaces a voter on a departing store, unless this plan has just removed voters.
+            let is_replaced =
+                |old: &ReplicaRecord| group.replicas.iter().any(|new| new.replaces == old.store);
+            let departing = group.voters().find(|old| !self.takes(old.store) && !is_replaced(old));
+            let from = departing.filter(|_| self.steps.len() == planned).map_or(0, |old| old.store);
             if self.moves < MOVES_MAX
                 && let Some(store) = self.best_target(group, 0)
             {
-                self.place(group, store);
+                self.relocate(group, from, store);
             }
         } else if good > wished {
             self.busy = true;

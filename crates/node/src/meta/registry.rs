@@ -51,6 +51,14 @@ impl Registry {
         registry
     }
 
+    /// The registry of a new cluster without any group.
+    pub(crate) fn bootstrap_empty(stores: impl IntoIterator<Item = StoreRecord>) -> Self {
+        let mut registry = Self::bootstrap(stores);
+        registry.names.remove(&DEFAULT_NAME.to_owned());
+        registry.groups.remove(&DEFAULT_GROUP.0);
+        registry
+    }
+
     fn insert(&mut self, group: GroupRecord) {
         self.names.insert(group.name.clone(), group.group);
         self.groups.insert(group);

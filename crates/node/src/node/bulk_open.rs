@@ -31,6 +31,7 @@ impl std::fmt::Debug for Opening {
     }
 }
 
+#[doc(hidden)]
 impl Node {
     /// Opens several replicas like [`Node::open_group`], and creates the new ones in a single write. Returns one
     /// result per opening, in order. Blocks on disk I/O.

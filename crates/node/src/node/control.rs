@@ -28,6 +28,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::try_transfer_leadership`], and [`ControlError::PartlyPartitioned`].
+    #[doc(hidden)]
     pub async fn try_offer_leadership(&self, group: GroupId, to: StoreId) -> Result<(), ControlError> {
         self.control(group, |answer| Input::Transfer { group, to: Some(to), offered: true, answer }).await
     }
@@ -73,6 +74,7 @@ impl Node {
     ///
     /// # Errors
     /// The message of its error.
+    #[doc(hidden)]
     pub async fn transfer_leadership(&self, group: GroupId, to: Option<StoreId>) -> Result<(), String> {
         self.try_transfer_leadership(group, to).await.map_err(|error| error.to_string())
     }
@@ -81,6 +83,7 @@ impl Node {
     ///
     /// # Errors
     /// The message of its error.
+    #[doc(hidden)]
     pub async fn offer_leadership(&self, group: GroupId, to: StoreId) -> Result<(), String> {
         self.try_offer_leadership(group, to).await.map_err(|error| error.to_string())
     }
@@ -89,6 +92,7 @@ impl Node {
     ///
     /// # Errors
     /// The message of its error.
+    #[doc(hidden)]
     pub async fn take_leadership(&self, group: GroupId) -> Result<(), String> {
         self.try_take_leadership(group).await.map_err(|error| error.to_string())
     }
@@ -97,6 +101,7 @@ impl Node {
     ///
     /// # Errors
     /// The message of its error.
+    #[doc(hidden)]
     pub async fn change_election_timer(&self, group: GroupId, millis: u64) -> Result<(), String> {
         self.try_change_election_timer(group, millis).await.map_err(|error| error.to_string())
     }
@@ -105,6 +110,7 @@ impl Node {
     ///
     /// # Errors
     /// The message of its error.
+    #[doc(hidden)]
     pub async fn replace_state(&self, group: GroupId, reason: impl Into<String>) -> Result<(), String> {
         self.try_replace_state(group, reason).await.map_err(|error| error.to_string())
     }

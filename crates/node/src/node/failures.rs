@@ -43,6 +43,7 @@ impl Node {
 
     /// Fails the store, because a component that all replicas depend on has failed. The replicas give up their
     /// leaderships and stop taking part in their groups. Only a restart of the process recovers.
+    #[doc(hidden)]
     pub fn fail_store(&self, reason: &str) {
         self.vitals().fail(reason);
         self.send_to_all_shards(|| Input::GiveUp);
@@ -55,6 +56,7 @@ impl Node {
     }
 
     /// Records a description of how a group's replicas diverge, or clears it with `None`.
+    #[doc(hidden)]
     pub fn set_divergence(&self, group: GroupId, how: Option<String>) {
         let mut differing = self.vitals().differing.lock().unwrap_or_else(PoisonError::into_inner);
         match how {
@@ -65,6 +67,7 @@ impl Node {
 
     /// Returns the groups led by this store whose replicas diverge, each with its description.
     #[must_use]
+    #[doc(hidden)]
     pub fn diverged_groups(&self) -> BTreeMap<GroupId, String> {
         self.vitals().differing.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

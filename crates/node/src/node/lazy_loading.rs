@@ -10,6 +10,7 @@ use super::Node;
 use crate::dormant::Need;
 use crate::monitoring::activity::ChangedGroups;
 
+#[doc(hidden)]
 impl Node {
     /// Registers a replica as dormant: it stays on disk, and the application opens it only when it is
     /// [woken](Node::take_woken). `applied` is its state machine's applied index. Returns `false` if the

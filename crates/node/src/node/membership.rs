@@ -41,6 +41,20 @@ impl Node {
         self.change_members(group, MemberRequest::AddVoter(replica)).await
     }
 
+    /// Like [`Node::add_server`], but the promotion of `new` also turns the voter `old` into a learner, in one joint
+    /// configuration. The group thus never has an extra voter. Remove `old` afterwards.
+    ///
+    /// # Errors
+    /// As [`Node::add_server`].
+    pub async fn replace_server(
+        &self,
+        group: GroupId,
+        old: ReplicaId,
+        new: ReplicaId,
+    ) -> Result<ServerPhase, ChangeMembersError> {
+        self.send_change(group, |answer| Input::Replace { group, old, new, answer }).await
+    }
+
     /// Like [`Node::add_server`], but the replica stays a learner: it receives the log and does not vote. No event
     /// reports the result; check that the group's committed configuration includes it.
     ///

@@ -1,5 +1,6 @@
 //! The lifecycle of a replica: opening it from its log and state machine, closing it, and destroying it.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use pontoon_raft_core::log_view::LogReadError;
@@ -17,6 +18,7 @@ use crate::flow::GroupFlow;
 use crate::group_host::{GroupHost, LogSize};
 use crate::meta::META_GROUP;
 use crate::peers::inbound::{shard_of, worker_of};
+use crate::peers::origins::Origin;
 use crate::repair::lost_state::{LOST, LostState};
 use crate::shard::Input;
 use crate::shared::GroupShared;
@@ -34,6 +36,8 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 pub(crate) enum Creation<'a> {
     /// One of the group's initial voters.
     Bootstrap(&'a [ReplicaId]),
+    /// Like `Bootstrap`, but the first election waits until all voters were created alike (`peers/origins.rs`).
+    Unanimous(&'a [ReplicaId]),
     /// A new member of an existing group. Its configuration is empty until the leader replicates one.
     Joining(ReplicaId),
 }
@@ -41,20 +45,26 @@ pub(crate) enum Creation<'a> {
 impl<'a> Creation<'a> {
     fn initial_voters(self) -> Option<&'a [ReplicaId]> {
         match self {
-            Self::Bootstrap(voters) => Some(voters),
+            Self::Bootstrap(voters) | Self::Unanimous(voters) => Some(voters),
             Self::Joining(_) => None,
         }
     }
 
     fn replica(self, on: StoreId) -> Option<ReplicaId> {
         match self {
-            Self::Bootstrap(voters) => voters.iter().copied().find(|r| r.store == on),
+            Self::Bootstrap(voters) | Self::Unanimous(voters) => {
+                voters.iter().copied().find(|r| r.store == on)
+            }
             Self::Joining(replica) => Some(replica).filter(|r| r.store == on),
         }
     }
 
     fn configuration(self) -> Configuration {
         Configuration::of_voters(self.initial_voters().unwrap_or_default().iter().copied())
+    }
+
+    fn origin(self) -> Origin {
+        Origin { voters: self.configuration().voters, is_unanimous: matches!(self, Self::Unanimous(_)) }
     }
 }
 
@@ -102,6 +112,7 @@ impl Node {
     /// Returns the groups that were not open here when a remote candidate requested their vote, since the
     /// last call. An application that opens many replicas should open these first.
     #[must_use]
+    #[doc(hidden)]
     pub fn take_vote_requested(&self) -> Vec<GroupId> {
         self.inner.asked.take()
     }
@@ -109,6 +120,9 @@ impl Node {
     /// Opens this store's replica of a group. If the log store does not have the group, creates it with `voters` as
     /// its initial configuration; otherwise `voters` is ignored. Does nothing if the group is already open. Blocks on
     /// disk I/O, so call it from a blocking thread.
+    ///
+    /// `voters` must be the same on all stores. Replicas that were created with different ones
+    /// [refuse each other](crate::ReplicaProblem::InitialVotersDiffer).
     ///
     /// # Errors
     /// The log and the state machine are inconsistent, or cannot be read or written.
@@ -134,11 +148,65 @@ impl Node {
         let is_new = self.inner.log.replica(group).is_none();
         if is_new {
             let first = self.first_record(group, creation, machine.as_ref())?;
+            if let (Creation::Unanimous(_), Some(replica)) = (creation, first.create) {
+                creation.origin().write(&self.inner.log, group, replica);
+            }
             if !self.write_first(vec![first]) {
                 return Err(OpenGroupError::NotWritten { group });
             }
         }
         self.open_known(group, creation, machine, is_new, !is_new)
+    }
+
+    /// Creates an existing, closed replica again with another origin, if it has never voted or accepted an entry. A
+    /// wrong member list can thus be corrected.
+    pub(crate) fn correct_origin(
+        &self,
+        group: GroupId,
+        creation: Creation<'_>,
+        machine: &dyn StateMachine,
+    ) -> Result<(), OpenGroupError> {
+        let log = &self.inner.log;
+        let is_unused =
+            |state: &GroupState| state.last_index == LogIndex::ZERO && state.hard_state.term == Term::ZERO;
+        let Some(state) = log.group(group).filter(|state| is_unused(state) && !log.in_doubt()) else {
+            return Ok(());
+        };
+        let (before, origin) = (&state.snapshot.configuration.voters, creation.origin());
+        // A replica that was created to join stays one, whichever call opens it.
+        if before.is_empty()
+            || *before == origin.voters
+            || creation.replica(self.store()) != Some(state.replica)
+        {
+            return Ok(());
+        }
+        // Write the origin first. A crash in between then leaves a difference that the next start corrects.
+        origin.write(log, group, state.replica);
+        if self.write_first(vec![self.first_record(group, creation, machine)?]) {
+            Ok(())
+        } else {
+            Err(OpenGroupError::NotWritten { group })
+        }
+    }
+
+    /// Returns the origin of a replica that is being opened, or `None` if its peers need no check.
+    fn origin(&self, host: &GroupHost, creation: Creation<'_>) -> Option<Origin> {
+        if self.inner.has_registry.load(Ordering::Relaxed) && !matches!(creation, Creation::Unanimous(_)) {
+            return None;
+        }
+        let (log, group, core) = (&self.inner.log, host.shared.id, &host.core);
+        let recorded = Origin::read(log, group, core.id());
+        let is_initial = host.begins_after == LogIndex::ZERO && core.configuration_index() == LogIndex::ZERO;
+        if !is_initial || recorded.as_ref().is_some_and(|origin| origin.voters == core.configuration().voters)
+        {
+            return Some(recorded.unwrap_or_default());
+        }
+        // A record that differs from the log is from a correction or a creation that a crash interrupted.
+        let origin = Origin { voters: core.configuration().voters.clone(), is_unanimous: recorded.is_some() };
+        if recorded.is_some() || !origin.voters.is_empty() {
+            origin.write(log, group, core.id());
+        }
+        Some(origin)
     }
 
     /// Opens a replica that exists in the log store. `is_new` means that it was just created. With `rests`, its
@@ -160,11 +228,12 @@ impl Node {
         }
         let is_first =
             creation.initial_voters().filter(|_| is_new).map(|voters| self.campaigns_first(group, voters));
+        let origin = self.origin(&host, creation);
         let shared = Arc::clone(&host.shared);
         self.inner.apply.send(shared.worker, Work::Open(Box::new(applier)));
         let shard = shared.shard;
         self.inner.groups.write().unwrap_or_else(PoisonError::into_inner).insert(group, shared);
-        let _ = self.inner.shards[shard].send(Input::Open { host: Box::new(host), is_first });
+        let _ = self.inner.shards[shard].send(Input::Open { host: Box::new(host), is_first, origin });
         if is_first == Some(true) && !rests {
             let (answer, _) = oneshot::channel();
             let _ = self.inner.shards[shard].send(Input::TakeLeadership { group, answer });

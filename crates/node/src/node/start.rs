@@ -1,13 +1,13 @@
 //! Starts a node: its apply workers, its transport and its shards.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use pontoon_platform::sync::Mutex;
 use pontoon_raft_core::{GroupMap, VOTE_SUPPRESSION_MS};
 use pontoon_storage::LogStore;
-use pontoon_transport::{FEATURE_VOTE_SUPPRESSION, Transport, TransportConfig};
+use pontoon_transport::{FEATURE_REPLICA_CHECKS, FEATURE_VOTE_SUPPRESSION, Transport, TransportConfig};
 use tokio::sync::broadcast;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -36,6 +36,7 @@ use crate::requests::read_leases::Leases;
 use crate::shard::Shard;
 use crate::shard::event_queue::StoreEventQueue;
 use crate::shard::outgoing::Outgoing;
+use crate::shard::replica_checks::{Problems, ReplicaChecks};
 use crate::shard::timers::Timers;
 
 /// Elastic (low-priority) commands may use at most the proposal budget divided by this.
@@ -97,6 +98,8 @@ impl Node {
             Arc::new(LogEntries { log: log.clone(), leads: Arc::clone(&leads) }),
             tokio::runtime::Handle::current(),
         );
+        transport.announce(FEATURE_REPLICA_CHECKS);
+        let problems = Problems::default();
         link_timers.attach(&transport);
         let doubts = DoubtTracker::new(&log);
         let snapshot_permit = Arc::<SnapshotPermit>::default();
@@ -122,6 +125,7 @@ impl Node {
                     wakes: std::collections::BTreeSet::new(),
                     groups: GroupMap::default(),
                     closed: GroupMap::default(),
+                    checks: ReplicaChecks::new(transport.clone(), Arc::clone(&features), problems.clone()),
                     timers: Timers::default(),
                     dirty: Vec::new(),
                     outgoing: Outgoing::default(),
@@ -174,6 +178,8 @@ impl Node {
             times,
             stopping: AtomicBool::new(false),
             vitals,
+            problems,
+            has_registry: AtomicBool::new(false),
             threads: Mutex::new(Some((pool, tasks))),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -191,6 +197,13 @@ impl Node {
         assert!(groups.is_empty(), "`use_leases` must be called before any group is opened");
         self.inner.leases.switch_on();
         self.inner.transport.announce(FEATURE_VOTE_SUPPRESSION);
+    }
+
+    /// Declares that a registry supplies the initial voters of every group, and destroys removed replicas. Replicas that
+    /// are opened afterwards skip the comparison of their initial voters, which costs a record and a round trip each.
+    #[doc(hidden)]
+    pub fn trust_registry(&self) {
+        self.inner.has_registry.store(true, Ordering::Relaxed);
     }
 
     /// Waits until any leader lease that an earlier process of this store granted has expired.

@@ -15,6 +15,7 @@ use crate::shard::Input;
 /// A group without a leader for this many election timeouts is no longer in a normal election.
 const ELECTIONS_MAX: u32 = 3;
 
+#[doc(hidden)]
 impl Node {
     /// Returns the lag of each store whose replicas lag behind leaders on this one.
     pub async fn lags(&self) -> BTreeMap<StoreId, Lag> {

@@ -101,6 +101,13 @@ impl Waiters {
             let _ = waiter.reply.send(Err(error.clone()));
         }
     }
+
+    /// Fails the proposals that no leader has been sent.
+    pub(crate) fn reject_unsent(&self, error: &ProposeError) {
+        for (_, waiter) in self.lock().extract_if(|_, waiter| !waiter.attempt.is_in_flight()) {
+            let _ = waiter.reply.send(Err(error.clone()));
+        }
+    }
 }
 
 /// Returns a random number that differs in every call and every process, even if `salt` is constant. The

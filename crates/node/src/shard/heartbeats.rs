@@ -4,6 +4,7 @@
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
+use pontoon_transport::ReplicaCheck;
 
 use crate::elections::leader_transfer::{DiskHealth, SpaceState};
 use crate::group_host::GroupHost;
@@ -22,6 +23,7 @@ impl Shard {
             }
             return;
         };
+        let Some(message) = self.checks.filter(host, now, message) else { return };
         let disk = DiskHealth::of(&self.log);
         let asks_to_lead = matches!(message.body, Body::TimeoutNow);
         if disk.declines(&host.core, &host.hand_over.admission, &self.full_disks, &message.body)
@@ -41,6 +43,17 @@ impl Shard {
             tracing::debug!(%group, %error, "rejected a message");
         }
         self.after_beat(group, is_quiet);
+    }
+
+    /// Handles checks from other replicas, and then the Raft messages that waited for them.
+    pub(crate) fn receive_checks(&mut self, now: u64, checks: Vec<ReplicaCheck>) {
+        for check in checks {
+            let group = check.group;
+            let Some(host) = self.groups.get(&group) else { continue };
+            for message in self.checks.receive(host, check) {
+                self.receive(now, group, message);
+            }
+        }
     }
 
     /// Ticks up to `max` groups whose deadlines have expired.

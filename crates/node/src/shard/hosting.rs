@@ -6,12 +6,19 @@ use tokio::sync::oneshot;
 use crate::apply::Work;
 use crate::error::StopReason;
 use crate::group_host::GroupHost;
+use crate::peers::origins::Origin;
 use crate::shard::Shard;
 
 impl Shard {
     /// Adds a replica to this shard. For a new group, `is_first` says whether this replica should be its
     /// first leader.
-    pub(crate) fn open(&mut self, now: u64, mut host: Box<GroupHost>, is_first: Option<bool>) {
+    pub(crate) fn open(
+        &mut self,
+        now: u64,
+        mut host: Box<GroupHost>,
+        is_first: Option<bool>,
+        origin: Option<Origin>,
+    ) {
         let group = host.shared.id;
         if let Some(closed) = self.closed.remove(&group) {
             host.inherit(closed);
@@ -23,6 +30,9 @@ impl Shard {
                 None => self.starting.add(now, &host.core, group, is_first),
             }
         }
+        if let Some(origin) = origin {
+            self.checks.open(&host, origin);
+        }
         self.groups.insert(group, host);
         self.on(group, |_| ());
         for message in self.early.take(group).into_iter().chain(while_dormant.unwrap_or_default()) {
@@ -33,6 +43,7 @@ impl Shard {
     pub(crate) fn close(&mut self, group: GroupId, done: Option<oneshot::Sender<()>>) {
         let Some(mut host) = self.groups.remove(&group) else { return };
         host.flow.close(group, &self.flow);
+        self.checks.close(group);
         self.snapshot_permit.leave(group);
         self.closed.insert(group, host.closed());
         host.shared.stop(StopReason::Closed);

@@ -109,6 +109,7 @@ impl Shard {
             let mut has_changed = ready.state_change.is_some();
             if let Some(change) = ready.state_change.take() {
                 self.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
+                self.checks.state_changed(host);
                 note_state_change(host, &change, now);
                 if !host.arrived.is_empty() {
                     route(host);
@@ -176,6 +177,9 @@ impl Shard {
                 finish_read(host, read.context, read.index, now);
             }
             for done in ready.server_changes {
+                if !done.add {
+                    self.checks.notify_if_removed(host, done.replica);
+                }
                 if MEMBERS.should_log() {
                     tracing::info!(%group, replica = %done.replica, added = done.add, outcome = ?done.outcome, "a membership change finished");
                 }

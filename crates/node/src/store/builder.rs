@@ -1,22 +1,33 @@
 //! Starts a [`Store`]: validates the members, opens the data directory, and starts the node and its listener.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, RwLock};
 
-use pontoon_raft_core::types::StoreId;
-use pontoon_storage::{Header, LogStore, Options};
-use pontoon_transport::{PeerService, TransportConfig};
+use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_storage::disk::{Disk, make_directory};
+use pontoon_storage::{LogStore, Options};
+use pontoon_transport::TransportConfig;
+use pontoon_transport::calls::Caller;
 use tokio::net::TcpListener;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
+use super::address::{host, is_loopback};
+use super::blocking::blocking;
 use super::error::StoreError;
-use super::{Store, blocking};
+use super::managed::{Factory, Managed};
+use super::memory::MemoryState;
+use super::reconcile::{Peers, Replicas, move_replicas};
+use super::wire::Roster;
+use super::{Store, bootstrap};
 use crate::config::NodeConfig;
-use crate::lineage::create_lineage;
+use crate::error::OpenGroupError;
+use crate::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord};
 use crate::node::Node;
-use crate::requests::proposals::unique_u64;
+use crate::state_machine::{MachineError, StateMachine};
+
+/// The number of requests that another store can forward to this one at a time.
+const CALLS_PER_CONNECTION_MAX: u32 = 1024;
 
 /// Interval between checks of the TLS files for renewed certificates.
 #[cfg(feature = "tls")]
@@ -39,7 +50,10 @@ pub struct StoreBuilder {
     listener: Option<TcpListener>,
     node: NodeConfig,
     log: Options,
+    log_disk: Option<Arc<dyn Disk>>,
     allow_plaintext: bool,
+    factory: Option<Factory>,
+    joins: bool,
     /// This store's certificate, and the CA file.
     #[cfg(feature = "tls")]
     tls: Option<(pontoon_tls::Certificate, PathBuf)>,
@@ -55,10 +69,56 @@ impl StoreBuilder {
             listener: None,
             node: NodeConfig::new(id),
             log: Options::default(),
+            log_disk: None,
             allow_plaintext: false,
+            factory: None,
+            joins: false,
             #[cfg(feature = "tls")]
             tls: None,
         }
+    }
+
+    /// Lets the stores manage their cluster, whose groups hold an `S` each. They then keep a replicated registry of
+    /// stores and groups, open, move and delete replicas by themselves, and remember their peers. Use
+    /// [`Store::create_group`] and [`Store::add_store`].
+    ///
+    /// All stores of a cluster must be managed from their first start.
+    pub fn manage<S: MemoryState>(mut self) -> Self {
+        self.factory = Some(Factory::in_memory::<S>());
+        self
+    }
+
+    /// Like [`manage`](Self::manage), for a state machine with its own storage.
+    ///
+    /// `open` gets a group and an existing directory for its replica, which the store deletes with the replica. It
+    /// returns the state machine, and a function that answers [queries](crate::GroupHandle::query) from its latest
+    /// state. Both functions may block.
+    pub fn manage_with<M, Q>(
+        mut self,
+        open: impl Fn(GroupId, &Path) -> Result<(M, Q), MachineError> + Send + Sync + 'static,
+    ) -> Self
+    where
+        M: StateMachine,
+        Q: Fn(&[u8]) -> Result<Vec<u8>, MachineError> + Send + Sync + 'static,
+    {
+        self.factory = Some(Factory::on_disk(open));
+        self
+    }
+
+    /// Joins an existing managed cluster instead of founding one. The member list needs this store and at least one
+    /// running store. The first [`start`](Self::start) waits until [`Store::add_store`] has been called for this store.
+    /// Has no effect on later starts.
+    pub fn join(mut self) -> Self {
+        self.joins = true;
+        self
+    }
+
+    /// Keeps the log on `disk` instead of in the data directory, for example on a
+    /// [`MemoryDisk`](pontoon_storage::disk::memory::MemoryDisk) in tests. The disk is not locked.
+    /// [`check_disk`](pontoon_storage::conformance::check_disk) tests an implementation of your own.
+    pub fn log_disk(mut self, disk: Arc<dyn Disk>) -> Self {
+        self.log_disk = Some(disk);
+        self
     }
 
     /// Sets the cluster's id. By default it is a hash of the member list at the first start, and is read from the data
@@ -104,11 +164,16 @@ impl StoreBuilder {
     }
 
     /// Opens or creates the data directory, starts the node, and connects to the other members in the background.
-    /// Does not wait for them. Must be called on a tokio runtime.
+    /// Does not wait for them, unless the store [joins](Self::join). Must be called on a tokio runtime.
     ///
     /// # Errors
     /// The configuration is invalid, the listener cannot be bound, or the data directory cannot be used.
     pub async fn start(self) -> Result<Store, StoreError> {
+        if self.joins && self.factory.is_none() {
+            return Err(StoreError::Management {
+                problem: "`StoreBuilder::join` needs `StoreBuilder::manage`",
+            });
+        }
         let members = validate(self.members)?;
         let address = members.get(&self.id).ok_or(StoreError::NotAMember { store: self.id })?.clone();
         let mut transport = TransportConfig::new(0, self.id, self.id.to_string());
@@ -125,7 +190,8 @@ impl StoreBuilder {
             server_tls = Some((server.for_peers(), reloaders));
             transport.tls = Some(client);
         }
-        if transport.tls.is_none() && !self.allow_plaintext {
+        let allows_remote = transport.tls.is_some() || self.allow_plaintext;
+        if !allows_remote {
             let bound = self.listener.as_ref().and_then(|listener| listener.local_addr().ok());
             let mut addresses = members.values().cloned().chain(bound.map(|bound| bound.to_string()));
             if let Some(address) = addresses.find(|address| !is_loopback(address)) {
@@ -140,75 +206,127 @@ impl StoreBuilder {
             }
         };
 
-        let (dir, derived_id) = (self.dir.clone(), hash_members(&members));
-        let (node, cluster_id) = blocking(move || {
-            let log = open_log(&dir, self.log, &mut transport, self.cluster_id, derived_id)?;
+        let (dir, options, disk) = (self.dir.clone(), self.log, self.log_disk);
+        let open = move || match disk {
+            Some(disk) => LogStore::open_on(disk, options),
+            None => LogStore::open(&dir.join("log"), options),
+        };
+        let (log, _) = blocking(open).await?;
+        if self.joins {
+            bootstrap::join(&log, &transport, &members, self.cluster_id).await?;
+        }
+        let (caller, own) = (Caller::new(&transport), bootstrap::own_record(&transport));
+        let (list, is_managed) = (members.clone(), self.factory.is_some());
+        let (node, cluster_id, roster, has_first_members) = blocking(move || {
+            let roster = bootstrap::initialize(&log, &mut transport, &list, self.cluster_id, is_managed)?;
             let cluster_id = transport.cluster;
-            Ok::<_, StoreError>((Node::start(self.node, 0, log, transport)?, cluster_id))
+            let node = Node::start(self.node, 0, log, transport)?;
+            let has_first_members = bootstrap::are_first_members(node.log(), cluster_id, &list)?;
+            Ok::<_, StoreError>((node, cluster_id, roster, has_first_members))
         })
         .await?;
+        let mut store = Store {
+            node,
+            dir: self.dir,
+            cluster_id,
+            members,
+            has_first_members,
+            managed: None,
+            introduced: OnceCell::new(),
+            opening: Arc::default(),
+            tasks: Vec::new(),
+        };
         // Register the peers before serving connections, because the transport rejects stores that it does
         // not know.
-        for (store, address) in &members {
-            node.transport().set_peer(*store, address.clone());
+        match self.factory.zip(roster) {
+            Some((factory, roster)) => {
+                if let Err(error) = store.manage(factory, roster, own, caller, allows_remote).await {
+                    store.shutdown().await;
+                    return Err(error);
+                }
+            }
+            None => {
+                store.members.iter().for_each(|(id, address)| store.node.transport().set_peer(*id, address))
+            }
         }
 
-        let service = node.transport().peer_service();
+        let router = pontoon_transport::server_builder()
+            .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
+            .add_service(store.node.transport().peer_service())
+            .add_optional_service(store.managed.as_ref().map(Managed::service));
         #[cfg(feature = "tls")]
-        let tasks = match server_tls {
-            Some((tls, reloaders)) => vec![
-                tokio::spawn(serve_tls(service, listener, tls)),
-                tokio::spawn(pontoon_tls::watch(reloaders, RELOAD_INTERVAL)),
-            ],
-            None => vec![tokio::spawn(serve(service, listener))],
+        if let Some((tls, reloaders)) = server_tls {
+            store.tasks.push(tokio::spawn(serve(
+                router.serve_with_incoming(pontoon_tls::accept(listener, Some(tls))),
+            )));
+            store.tasks.push(tokio::spawn(pontoon_tls::watch(reloaders, RELOAD_INTERVAL)));
+            return Ok(store);
+        }
+        store
+            .tasks
+            .push(tokio::spawn(serve(router.serve_with_incoming(pontoon_transport::incoming(listener)))));
+        Ok(store)
+    }
+}
+
+impl Store {
+    /// Opens the registry's files, sets the peers, and starts the tasks of a managed store.
+    async fn manage(
+        &mut self,
+        factory: Factory,
+        mut roster: Roster,
+        own: StoreRecord,
+        caller: Caller,
+        allows_remote: bool,
+    ) -> Result<(), StoreError> {
+        let node = self.node.clone();
+        node.trust_registry();
+        let founder = |&store: &u64| StoreRecord { store, name: store.to_string(), ..StoreRecord::default() };
+        let (first, dir) =
+            (Registry::bootstrap_empty(roster.founders.iter().map(founder)), self.dir.join("registry"));
+        let open = move || {
+            make_directory(&dir).map_err(|error| {
+                MachineError::with_source(format!("cannot create {}", dir.display()), error)
+            })?;
+            RegistryMachine::open(&dir, first)
         };
-        #[cfg(not(feature = "tls"))]
-        let tasks = vec![tokio::spawn(serve(service, listener))];
-        let (introduced, opening) = (OnceCell::new(), Arc::default());
-        Ok(Store { node, dir: self.dir, cluster_id, members, introduced, opening, tasks })
+        let opened =
+            blocking(open).await.map_err(|source| OpenGroupError::Machine { group: META_GROUP, source });
+        let (machine, registry) = opened?;
+        for store in &mut roster.stores {
+            // The member list can supply new addresses when all stores have moved at once.
+            if let Some(address) = self.members.get(&store.id()) {
+                store.peer_address.clone_from(address);
+            }
+            node.transport().set_peer(store.id(), &store.peer_address);
+        }
+        let own = StoreRecord { lineage: node.identity().lineage, start: node.identity().start, ..own };
+        let managed = Arc::new(Managed {
+            node,
+            cluster: self.cluster_id,
+            registry,
+            caller,
+            allows_remote,
+            readers: RwLock::default(),
+            idle_clients: Mutex::default(),
+            unopened: watch::Sender::default(),
+        });
+        let (dir, opening) = (self.dir.join("groups"), Arc::clone(&self.opening));
+        let replicas = Replicas { managed: Arc::clone(&managed), dir, factory, opening };
+        self.tasks.extend([
+            tokio::spawn(replicas.run(roster.clone(), machine)),
+            tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),
+            tokio::spawn(move_replicas(Arc::clone(&managed))),
+        ]);
+        self.managed = Some(managed);
+        Ok(())
     }
 }
 
-async fn serve(service: PeerService, listener: TcpListener) {
-    let server = pontoon_transport::server_builder().add_service(service);
-    if let Err(error) = server.serve_with_incoming(pontoon_transport::incoming(listener)).await {
+async fn serve(server: impl Future<Output = Result<(), impl std::fmt::Display>>) {
+    if let Err(error) = server.await {
         tracing::error!(%error, "the peer listener has failed");
     }
-}
-
-#[cfg(feature = "tls")]
-async fn serve_tls(service: PeerService, listener: TcpListener, tls: pontoon_tls::ServerTls) {
-    let server = pontoon_transport::server_builder().add_service(service);
-    if let Err(error) = server.serve_with_incoming(pontoon_tls::accept(listener, Some(tls))).await {
-        tracing::error!(%error, "the peer listener has failed");
-    }
-}
-
-/// Opens the log, checks or writes its header, and sets the cluster id in `transport`: the configured one,
-/// else the one in the header, else the one derived from the member list.
-fn open_log(
-    dir: &Path,
-    options: Options,
-    transport: &mut TransportConfig,
-    configured_id: Option<u64>,
-    derived_id: u64,
-) -> Result<LogStore, StoreError> {
-    let (log, _) = LogStore::open(&dir.join("log"), options)?;
-    let stored_id = log.header().map(|header| header.cluster);
-    transport.cluster = configured_id.or(stored_id).unwrap_or(derived_id);
-    if stored_id.is_none() {
-        // Write the directory's id (lineage) before its header. A directory with a header and no id would be
-        // taken for one of an older release, and skip the first-start handshake.
-        create_lineage(&log, unique_u64(transport.store))?;
-    }
-    log.initialize(Header {
-        cluster: transport.cluster,
-        store: transport.store,
-        name: transport.name.clone(),
-        peer_address: transport.advertise.clone(),
-        client_address: String::new(),
-    })?;
-    Ok(log)
 }
 
 fn validate(list: Vec<(StoreId, String)>) -> Result<BTreeMap<StoreId, String>, StoreError> {
@@ -229,22 +347,4 @@ fn validate(list: Vec<(StoreId, String)>) -> Result<BTreeMap<StoreId, String>, S
         return Err(StoreError::InvalidMember { store, address, problem });
     }
     Ok(members)
-}
-
-/// Returns the host of a valid `host:port`, without the brackets of an IPv6 address.
-fn host(address: &str) -> Option<&str> {
-    let (host, port) = address.rsplit_once(':')?;
-    let is_valid = !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0);
-    is_valid.then(|| host.trim_start_matches('[').trim_end_matches(']'))
-}
-
-fn is_loopback(address: &str) -> bool {
-    host(address)
-        .is_some_and(|host| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
-}
-
-/// Derives a non-zero cluster id. Stores of different releases must agree on it, so the formula must not change.
-fn hash_members(members: &BTreeMap<StoreId, String>) -> u64 {
-    let list: Vec<_> = members.iter().map(|(store, address)| format!("{}={address}", store.0)).collect();
-    ((members.len() as u64) << 32) | u64::from(crc32c::crc32c(list.join(",").as_bytes()))
 }

@@ -1,11 +1,11 @@
-//! Errors of [`Store`](crate::Store) and [`Replica`](crate::Replica).
+//! Errors of [`Store`](crate::Store) and its handles.
 
 use std::io;
 use std::path::PathBuf;
 
 use pontoon_raft_core::types::{GroupId, StoreId};
 
-use crate::error::{OpenGroupError, ProposeError, StartError};
+use crate::error::{OpenGroupError, ProposeError, ReplicaProblem, StartError};
 use crate::lineage::LineageError;
 
 /// A store cannot start, open a group or continue.
@@ -89,6 +89,30 @@ pub enum StoreError {
         /// The reason that the peer gave.
         reason: String,
     },
+    /// This store was removed from its managed cluster, and its data directory can be deleted.
+    #[error("this store was removed from its cluster; its data directory can be deleted")]
+    Removed,
+    /// The call does not fit the way in which the cluster is managed; see
+    /// [`StoreBuilder::manage`](crate::StoreBuilder::manage).
+    #[error("{problem}")]
+    Management {
+        /// The mismatch and its remedy.
+        problem: &'static str,
+    },
+    /// The cluster has refused to admit this store.
+    #[error("this store cannot join: {reason}")]
+    Join {
+        /// The reason that a member gave.
+        reason: String,
+    },
+    /// A state machine has failed, has panicked, or cannot be opened. The store's other groups keep running.
+    #[error("the replica of group {group} has stopped: {reason}; fix the cause and restart the process")]
+    ReplicaFailed {
+        /// The group.
+        group: GroupId,
+        /// A description of the failure.
+        reason: String,
+    },
     /// The log or one of the node's threads has failed.
     #[error("the store has failed: {reason}; restart the process")]
     Failed {
@@ -124,6 +148,9 @@ pub enum CommandError {
         /// The maximum size of a command, in bytes.
         max: usize,
     },
+    /// The replica was removed from its group, or has no quorum because initial voters differ. Nothing was proposed.
+    #[error(transparent)]
+    Replica(ReplicaProblem),
     /// The node rejected the command, or does not know its outcome.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -134,8 +161,70 @@ impl CommandError {
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         match self {
-            Self::TooLarge { .. } => false,
+            Self::TooLarge { .. } | Self::Replica(_) => false,
             Self::Propose(error) => error.status().executed().is_none(),
+        }
+    }
+}
+
+/// A request to a managed cluster has failed: a change of its stores or groups, a command or a query.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClusterError {
+    /// The store was not started with [`StoreBuilder::manage`](crate::StoreBuilder::manage).
+    #[error("this store does not manage its cluster; start it with `StoreBuilder::manage`")]
+    NotManaged,
+    /// The group does not exist, or was deleted.
+    #[error("there is no group {name:?}")]
+    NoSuchGroup {
+        /// The group's name.
+        name: String,
+    },
+    /// The request was rejected, and a retry fails until the cause is removed.
+    #[error("{reason}")]
+    Refused {
+        /// The cause and its remedy.
+        reason: String,
+    },
+    /// All retries have failed, or the store has stopped.
+    #[error("unavailable: {reason}")]
+    Unavailable {
+        /// The error of the last attempt.
+        reason: String,
+        /// Whether an attempt may have taken effect, or may still do so.
+        outcome_is_unknown: bool,
+    },
+    /// The command was not applied again, because its request id has been used. The first reply is no longer known: it
+    /// was larger than 4 KiB, the replica has restarted since, or the client has sent a later command.
+    #[error("the command was not applied again, and its first reply is no longer known")]
+    ReplyLost,
+    /// A typed reply cannot be decoded, because the replica has other types than the caller.
+    #[error("cannot decode the reply: {reason}; check that all stores use the same command and reply types")]
+    InvalidReply {
+        /// The decoder's error.
+        reason: String,
+    },
+}
+
+impl ClusterError {
+    pub(super) fn refused(reason: impl Into<String>) -> Self {
+        Self::Refused { reason: reason.into() }
+    }
+
+    /// Creates the error of an attempt that had no effect and can be retried.
+    pub(super) fn unavailable(reason: &impl ToString) -> Self {
+        Self::Unavailable { reason: reason.to_string(), outcome_is_unknown: false }
+    }
+}
+
+impl From<ProposeError> for ClusterError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NoSpace { what } => Self::refused(&*what),
+            _ => Self::Unavailable {
+                reason: error.to_string(),
+                outcome_is_unknown: error.status().executed().is_none(),
+            },
         }
     }
 }

@@ -13,8 +13,8 @@ use crate::state_machine::{
     Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
 };
 
-/// Replicated state that fits in memory, for [`Store::replicate`](crate::Store::replicate). A new group starts from
-/// `Default::default()`.
+/// Replicated state that fits in memory, for [`StoreBuilder::manage`](crate::StoreBuilder::manage) and
+/// [`Store::replicate`](crate::Store::replicate). A new group starts from `Default::default()`.
 ///
 /// The store writes a snapshot to disk whenever the log has grown by
 /// [`compact_after_entries`](crate::NodeConfig::compact_after_entries) or
@@ -26,6 +26,13 @@ pub trait MemoryState: Default + Send + 'static {
     /// Must be deterministic: no clock, randomness or I/O. Report an invalid command in the reply. A panic stops the
     /// replica, and does so again after a restart, because the command stays in the log.
     fn apply(&mut self, command: &[u8]) -> Vec<u8>;
+
+    /// Answers [`GroupHandle::query`](crate::GroupHandle::query), which may come from a store without a replica. The
+    /// default returns nothing.
+    fn query(&self, query: &[u8]) -> Vec<u8> {
+        let _ = query;
+        Vec::new()
+    }
 
     /// Serializes the whole state.
     fn snapshot(&self) -> Vec<u8>;
@@ -84,10 +91,6 @@ fn restore<S: MemoryState>(index: LogIndex, snapshot: &[u8]) -> io::Result<Appli
     Ok(Applied { index, state })
 }
 
-fn cannot(action: &str, file: &SnapshotFile, source: io::Error) -> MachineError {
-    MachineError::with_source(format!("cannot {action} {}", file.path().display()), source)
-}
-
 impl<S: MemoryState> StateMachine for MemoryMachine<S> {
     fn applied(&self) -> LogIndex {
         self.shared.lock().index
@@ -111,7 +114,7 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
             let applied = self.shared.lock();
             (applied.index, applied.state.snapshot())
         };
-        self.current.write(index, &snapshot).map_err(|error| cannot("write", &self.current, error))?;
+        self.current.write(index, &snapshot).map_err(|error| self.current.error("write", error))?;
         Ok(index)
     }
 
@@ -124,20 +127,20 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
     }
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
-        let staged = self.staged.read().map_err(|error| cannot("read", &self.staged, error))?;
+        let staged = self.staged.read().map_err(|error| self.staged.error("read", error))?;
         let Some((_, snapshot)) = staged.filter(|(staged, _)| *staged == index) else {
             return Err(MachineError::new(format!("no snapshot at index {index} is staged")));
         };
-        let applied = restore(index, &snapshot).map_err(|error| cannot("decode", &self.staged, error))?;
+        let applied = restore(index, &snapshot).map_err(|error| self.staged.error("decode", error))?;
         // Write a copy instead of renaming the staged file, which the transport may replace with a newer
         // snapshot at any time.
-        self.current.write(index, &snapshot).map_err(|error| cannot("write", &self.current, error))?;
+        self.current.write(index, &snapshot).map_err(|error| self.current.error("write", error))?;
         *self.shared.lock() = applied;
         Ok(())
     }
 
     fn give_up(&mut self) -> Result<(), MachineError> {
-        self.current.remove().map_err(|error| cannot("delete", &self.current, error))?;
+        self.current.remove().map_err(|error| self.current.error("delete", error))?;
         *self.shared.lock() = Applied::default();
         Ok(())
     }

@@ -43,7 +43,12 @@ impl<S: MemoryState> Replica<S> {
         if command.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::TooLarge { bytes: command.len(), max: COMMAND_BYTES_MAX });
         }
-        Ok(self.node.propose(self.group, command).await?)
+        self.node.propose(self.group, command).await.map_err(|error| {
+            let problem = self.node.problems().borrow().get(&self.group).cloned();
+            problem
+                .filter(|it| it.to_propose_error(self.group) == error)
+                .map_or_else(|| error.into(), CommandError::Replica)
+        })
     }
 
     /// Performs a linearizable read: calls `read` on a state that includes every command acknowledged before this

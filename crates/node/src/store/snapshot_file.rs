@@ -17,6 +17,8 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf as _, Bytes};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
+use crate::state_machine::MachineError;
+
 const MAGIC: &[u8; 8] = b"PNSNAP01";
 const HEADER_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
@@ -35,6 +37,11 @@ impl SnapshotFile {
 
     pub(super) fn path(&self) -> PathBuf {
         self.dir.join(&self.name)
+    }
+
+    /// Describes a failure to perform `action` on this file.
+    pub(super) fn error(&self, action: &str, source: io::Error) -> MachineError {
+        MachineError::with_source(format!("cannot {action} {}", self.path().display()), source)
     }
 
     /// Returns the snapshot's applied index and serialized state, or `None` if the snapshot file does not

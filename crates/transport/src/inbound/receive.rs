@@ -245,10 +245,10 @@ struct ValidatedFrame {
 
 impl ValidatedFrame {
     /// Returns whether the application must accept the sending process (`Inbound::admit`) before this frame
-    /// is delivered. That is required for Raft messages. It is also required for snapshot requests, because
-    /// an idle group may send one without any Raft message before it.
+    /// is delivered. That is required for Raft messages. It is also required for snapshot requests and replica
+    /// checks, because an idle group may send one without any Raft message before it.
     fn needs_admission(&self) -> bool {
-        !self.frame.messages.is_empty() || !self.wholes.is_empty() || !self.frame.states_wanted.is_empty()
+        !self.frame.messages.is_empty() || !self.wholes.is_empty() || !self.frame.states_wanted.is_empty() || !self.frame.checks.is_empty()
     }
 }
 
@@ -296,8 +296,8 @@ impl Reader {
                 return Ok(None);
             }
         };
-        let Frame { messages, proposals, replies, reports, states_wanted, .. } = &taken.frame;
-        let others = proposals.len() + replies.len() + reports.len() + states_wanted.len();
+        let Frame { messages, proposals, replies, reports, states_wanted, checks, .. } = &taken.frame;
+        let others = proposals.len() + replies.len() + reports.len() + states_wanted.len() + checks.len();
         let messages = messages.len() + taken.wholes.len() + others;
         counters.messages.fetch_add(messages as u64, Ordering::Relaxed);
         counters.dropped.fetch_add(taken.dropped, Ordering::Relaxed);
@@ -370,6 +370,7 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
         replies,
         reports,
         states_wanted,
+        checks,
         reached,
         disk_waits_ms,
         disk_full,
@@ -402,6 +403,9 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     }
     if !states_wanted.is_empty() && accepted_stream.admitted {
         shared.inbound.states_wanted(accepted_stream.store, states_wanted);
+    }
+    if !checks.is_empty() && accepted_stream.admitted {
+        shared.inbound.replica_checks(accepted_stream.store, checks);
     }
     if !replies.is_empty() {
         shared.inbound.proposal_replies(accepted_stream.store, replies);

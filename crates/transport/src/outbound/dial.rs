@@ -131,7 +131,7 @@ pub(crate) async fn connect(
 
 /// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which only snapshot connections need.
 /// Control and log connections send their own keep-alive probes.
-async fn open(
+pub(crate) async fn open(
     address: &str,
     tls: Option<&ClientTls>,
     keep_alive: Option<Duration>,

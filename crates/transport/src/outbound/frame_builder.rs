@@ -19,7 +19,7 @@ use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::{Entry, GroupId, StoreId};
 use tokio_stream::Stream;
 
-use crate::api::{EntrySource, FEATURE_FRAGMENTS, FEATURE_STATES, OnDisk, RelayedProposal};
+use crate::api::{EntrySource, FEATURE_FRAGMENTS, FEATURE_REPLICA_CHECKS, FEATURE_STATES, OnDisk, RelayedProposal};
 use crate::heartbeats::{self, BEAT_BYTES, Beat};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
 use crate::send_queue::{
@@ -300,6 +300,11 @@ impl Builder<'_> {
             Item::StateWanted(wanted) => {
                 self.frame.rest.states_wanted.push(wire::state_wanted_to_wire(wanted));
                 self.count(MESSAGE_BYTES);
+            }
+            Item::Check(_) if self.features & FEATURE_REPLICA_CHECKS == 0 => {}
+            Item::Check(check) => {
+                self.count(MESSAGE_BYTES + check.initial_voters.len() * 16);
+                self.frame.rest.replica_checks.push(wire::replica_check::to_wire(check));
             }
         }
         Added::Yes

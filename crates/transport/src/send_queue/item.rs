@@ -4,7 +4,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::message::{Body, Entries, Message};
 use pontoon_raft_core::types::{EntryId, GroupId, Term};
 
-use crate::api::{ProposalReply, RelayedProposal, Report, StateWanted};
+use crate::api::{ProposalReply, RelayedProposal, ReplicaCheck, Report, StateWanted};
 use crate::heartbeats::{BEATS_MAX, Beat};
 
 /// Bytes counted for each queued message in addition to its payload, approximating its memory overhead.
@@ -20,6 +20,7 @@ pub(crate) enum Item {
     Reply(ProposalReply),
     Report(Report),
     StateWanted(StateWanted),
+    Check(ReplicaCheck),
 }
 
 impl Item {
@@ -47,6 +48,7 @@ impl Item {
                 },
                 Self::Beats(beats) => beats.len() * size_of::<Beat>(),
                 Self::Proposal(proposal) => proposal.data.len(),
+                Self::Check(check) => check.initial_voters.len() * 16,
                 Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) => 0,
             }
     }
@@ -58,7 +60,7 @@ impl Item {
         match self {
             Self::Raft(group, _) => Some(*group),
             Self::Proposal(proposal) => Some(proposal.group),
-            Self::Beats(_) | Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) => None,
+            Self::Beats(_) | Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) | Self::Check(_) => None,
         }
     }
 }

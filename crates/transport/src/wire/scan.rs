@@ -21,6 +21,8 @@ const FRAME_REPLIES: u64 = 5;
 const FRAME_ADMITTED: u64 = 7;
 const FRAME_BEATS: u64 = 8;
 const FRAME_PIECES: u64 = 10;
+const FRAME_STATES_WANTED: u64 = 13;
+const FRAME_REPLICA_CHECKS: u64 = 15;
 const BEATS_GROUPS: u64 = 2;
 pub(super) const MESSAGE_APPEND: u32 = 9;
 pub(super) const APPEND_ENTRIES: u32 = 4;
@@ -98,7 +100,8 @@ pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
             (FRAME_BEATS, Value::Bytes(beats)) => {
                 items += 1 + self::beats(beats, &mut columns)?;
             }
-            (FRAME_PROPOSALS | FRAME_REPLIES | FRAME_ADMITTED | FRAME_PIECES, _) => items += 1,
+            (FRAME_PROPOSALS | FRAME_REPLIES | FRAME_ADMITTED | FRAME_PIECES, _)
+            | (FRAME_STATES_WANTED | FRAME_REPLICA_CHECKS, _) => items += 1,
             _ => {}
         }
         if items > ITEMS_MAX {

@@ -233,6 +233,7 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
         admitted: reports.into_iter().map(report_to_wire).collect(),
         pieces: Vec::new(),
         states_wanted: Vec::new(),
+        replica_checks: Vec::new(),
     }
     .encode_to_vec()
 }

@@ -179,6 +179,16 @@ fn a_cluster_of_one_grows() {
 }
 
 #[test]
+fn a_new_replica_names_the_voter_on_a_leaving_store_that_it_replaces() {
+    let mut world = World::new(4);
+    let group = world.create("a", 3);
+    assert_eq!(world.on(group), [1, 2, 3]);
+    assert!(world.remove(2, false).is_done());
+    let is_swap = |step: &Change| matches!(step, Change::MoveReplica(it) if (it.group, it.store, it.replaces) == (group, 4, 2));
+    assert!(world.plan().iter().any(is_swap), "{:?}", world.plan());
+}
+
+#[test]
 fn a_store_that_leaves_loses_its_replicas_when_others_have_them() {
     let mut world = World::new(4);
     let groups: Vec<_> = (0..12).map(|i| world.create(&format!("g{i}"), 3)).collect();

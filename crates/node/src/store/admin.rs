@@ -1,0 +1,332 @@
+//! The calls that change the stores and groups of a managed cluster. Each records its intent in the registry, so the
+//! change completes even if the caller stops, and each is safe to repeat.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
+
+use super::Store;
+use super::address::{host, is_loopback};
+use super::error::{ClusterError, StoreError};
+use super::handle::GroupHandle;
+use super::managed::{Managed, replacement_of};
+use super::reconcile::next_steps;
+use crate::meta::meta_command::{
+    Change, CreateGroup, CreatePlaced, DeleteGroup, MoveReplica, RemoveStore, Step,
+};
+use crate::meta::{
+    GroupKind, GroupRecord, META_GROUP, MetaCommand, Registry, StoreRecord, StoreState, check_group_name,
+    may_go,
+};
+use crate::mover::{is_busy, is_kept, is_settled};
+
+/// The interval at which a call checks whether its change is complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn named<'a>(registry: &'a Registry, name: &str) -> Result<&'a GroupRecord, ClusterError> {
+    registry.group_named(name).ok_or_else(|| ClusterError::NoSuchGroup { name: name.to_owned() })
+}
+
+fn member(registry: &Registry, store: StoreId) -> Result<&StoreRecord, ClusterError> {
+    registry
+        .stores
+        .get(&store.0)
+        .ok_or_else(|| ClusterError::refused(format!("store {} is not in the cluster", store.0)))
+}
+
+fn is_moving(registry: &Registry, group: &GroupRecord) -> bool {
+    group
+        .replicas
+        .iter()
+        .any(|it| !is_settled(it) || (it.replaces != 0 && !is_kept(registry, group, it.replaces)))
+}
+
+/// Management of the cluster. These methods need [`StoreBuilder::manage`](crate::StoreBuilder::manage), and work on any
+/// store. On a new cluster they wait until all initial members have started.
+impl Store {
+    /// Creates a group with `replicas` voters on the least loaded stores, or returns the existing group of that name.
+    /// While the cluster has fewer stores, the group has a voter on each.
+    ///
+    /// # Errors
+    /// The name is not a DNS label, `replicas` is 0, or too many stores are down.
+    pub async fn create_group(&self, name: &str, replicas: u32) -> Result<GroupHandle, ClusterError> {
+        check_group_name(name).map_err(ClusterError::refused)?;
+        if replicas == 0 {
+            return Err(ClusterError::refused("a group needs at least one replica"));
+        }
+        let managed = self.ready().await?;
+        let create =
+            CreateGroup { name: name.to_owned(), kind: GroupKind::Log as i32, replicas: 0, wished: replicas };
+        let command = MetaCommand { change: Some(Change::CreateGroup(create)) }.to_bytes();
+        let attempt = || async {
+            let (registry, alive) = (managed.current().await?, managed.observed().alive);
+            if let Some(group) = registry.group_named(name) {
+                return Ok(group.id());
+            }
+            let unreachable =
+                registry.stores.keys().copied().filter(|store| !alive.contains(store)).collect();
+            match managed
+                .change(Change::CreatePlaced(CreatePlaced { command: command.to_vec(), unreachable }))
+                .await
+            {
+                Ok(reply) => Ok(GroupId(reply.group)),
+                // Another store has just created the group, or too few stores are up.
+                Err(ClusterError::Refused { reason }) => Err(ClusterError::unavailable(&reason)),
+                Err(error) => Err(error),
+            }
+        };
+        Ok(GroupHandle::new(Arc::clone(managed), managed.retry(attempt).await?, name))
+    }
+
+    /// Returns the group of that name. Keep the handle, because this call consults a quorum of the registry. Without
+    /// one, it uses this store's copy.
+    ///
+    /// # Errors
+    /// The group does not exist.
+    pub async fn group(&self, name: &str) -> Result<GroupHandle, ClusterError> {
+        let managed = self.ready().await?;
+        let attempt = || async {
+            match managed.current().await {
+                Ok(registry) => named(&registry, name).map(GroupRecord::id),
+                Err(error) => managed.registry().group_named(name).map(GroupRecord::id).ok_or(error),
+            }
+        };
+        Ok(GroupHandle::new(Arc::clone(managed), managed.retry(attempt).await?, name))
+    }
+
+    /// Returns all groups by name, from this store's copy of the registry. Empty if the cluster is not managed.
+    #[must_use]
+    pub fn groups(&self) -> BTreeMap<String, GroupHandle> {
+        let Some(managed) = &self.managed else { return BTreeMap::new() };
+        let handle = |group: &GroupRecord| {
+            (group.name.clone(), GroupHandle::new(Arc::clone(managed), group.id(), &group.name))
+        };
+        managed.registry().groups.values().map(handle).collect()
+    }
+
+    /// Deletes a group. Every store then deletes the log and the directory of its replica, a stopped store when it
+    /// returns.
+    ///
+    /// # Errors
+    /// The group does not exist.
+    pub async fn delete_group(&self, name: &str) -> Result<(), ClusterError> {
+        let (managed, group) = (self.ready().await?, self.group(name).await?.id());
+        let attempt = || async {
+            let deleted = managed
+                .change(Change::DeleteGroup(DeleteGroup { name: name.to_owned(), group: group.0 }))
+                .await;
+            if managed.registry().is_deleted(group) { Ok(()) } else { deleted.map(drop) }
+        };
+        managed.retry(attempt).await
+    }
+
+    /// Moves a group's replica from the store `from` to the store `to`, and waits until the move is complete. The old
+    /// replica is deleted after the new one has caught up. The cluster later moves some replica back if the stores'
+    /// replica counts differ by two or more.
+    ///
+    /// # Errors
+    /// `from` has no voter of the group, or `to` has one already, is down, or is not a member.
+    pub async fn move_group(&self, name: &str, from: StoreId, to: StoreId) -> Result<(), ClusterError> {
+        let managed = self.ready().await?;
+        let attempt = || async {
+            let registry = managed.current().await?;
+            let group = named(&registry, name)?;
+            let refused = |problem: &str, store: StoreId| {
+                Err(ClusterError::refused(format!("store {} {problem}", store.0)))
+            };
+            match (group.on(from.0), group.on(to.0)) {
+                (old, Some(new)) if old.is_none() || new.replaces == from.0 => {
+                    return Ok((group.id(), new.id()));
+                }
+                _ if is_moving(&registry, group) => {
+                    return Err(ClusterError::unavailable(&"another move of the group is in progress"));
+                }
+                (_, Some(_)) => return refused("has a replica of the group already", to),
+                (None, None) => return refused("has no replica of the group", from),
+                (Some(_), None) => {}
+            }
+            if !member(&registry, to)?.stays() || !managed.observed().alive.contains(&to.0) {
+                return refused("is down, joining or leaving, and accepts no replicas", to);
+            }
+            let (number, version) = (group.next_number, group.version);
+            let step = MoveReplica {
+                group: group.group,
+                store: to.0,
+                number,
+                step: Step::Place as i32,
+                version,
+                replaces: from.0,
+            };
+            match managed.change(Change::MoveReplica(step)).await {
+                // The group has changed meanwhile.
+                Err(ClusterError::Refused { reason }) => Err(ClusterError::unavailable(&reason)),
+                placed => placed.map(|_| (group.id(), ReplicaId { store: to, number })),
+            }
+        };
+        let (id, new) = managed.retry(attempt).await?;
+        self.until(managed, |registry| {
+            let Some(group) = registry.group(id) else {
+                return Some(Err(ClusterError::NoSuchGroup { name: name.to_owned() }));
+            };
+            match group.on(to.0).filter(|replica| replica.id() == new) {
+                _ if group.on(from.0).is_none() => Some(Ok(())),
+                Some(_) if is_moving(registry, group) => None,
+                _ => Some(Err(ClusterError::refused(
+                    "the move was cancelled, because the cluster's stores have changed",
+                ))),
+            }
+        })
+        .await?
+    }
+
+    /// Permits a store with an unused id to join at `address` (`host:port`). Start it with
+    /// [`StoreBuilder::join`](crate::StoreBuilder::join), before or after this call. Replicas then move to it until the
+    /// stores are balanced.
+    ///
+    /// # Errors
+    /// The id has been used before, or the address is invalid or belongs to another store.
+    pub async fn add_store(&self, id: StoreId, address: &str) -> Result<(), ClusterError> {
+        self.reserve(id, address, None).await
+    }
+
+    /// Like [`add_store`](Self::add_store), and removes the store `old` once the new one has joined. The new store may
+    /// take over the address of an old one that is down.
+    ///
+    /// # Errors
+    /// As `add_store`, or `old` is not in the cluster.
+    pub async fn replace_store(&self, old: StoreId, new: StoreId, address: &str) -> Result<(), ClusterError> {
+        self.reserve(new, address, Some(old)).await
+    }
+
+    async fn reserve(&self, id: StoreId, address: &str, old: Option<StoreId>) -> Result<(), ClusterError> {
+        let managed = self.ready().await?;
+        if id.0 == 0 || host(address).is_none() {
+            return Err(ClusterError::refused(
+                "a store needs an id other than 0, and an address of the form host:port",
+            ));
+        }
+        if !managed.allows_remote && !is_loopback(address) {
+            return Err(ClusterError::refused(
+                StoreError::Plaintext { address: address.to_owned() }.to_string(),
+            ));
+        }
+        let record = StoreRecord {
+            store: id.0,
+            peer_address: address.to_owned(),
+            client_address: old.map(|old| replacement_of(old.0)).unwrap_or_default(),
+            ..StoreRecord::default()
+        };
+        let attempt = || async {
+            let registry = managed.current().await?;
+            let is_same = |it: &StoreRecord| {
+                (&it.peer_address, &it.client_address) == (&record.peer_address, &record.client_address)
+            };
+            match registry.stores.get(&id.0) {
+                Some(known) if is_same(known) && !known.goes() => return Ok(()),
+                None if !registry.removed.contains_key(&id.0) => {}
+                _ => {
+                    return Err(ClusterError::refused(format!(
+                        "the id {} has been used before; choose a new one",
+                        id.0
+                    )));
+                }
+            }
+            let old = old
+                .filter(|old| !registry.removed.contains_key(&old.0))
+                .map(|old| member(&registry, old))
+                .transpose()?;
+            if let Some(old) = old.filter(|old| old.peer_address == address) {
+                if managed.observed().alive.contains(&old.store) {
+                    return Err(ClusterError::refused(format!(
+                        "store {} still runs at {address}; choose another address",
+                        old.store
+                    )));
+                }
+                // Only a forced removal releases the address.
+                managed.change(Change::RemoveStore(RemoveStore { store: old.store, kick: true })).await?;
+            }
+            managed.change(Change::ReserveStore(record.clone())).await.map(drop)
+        };
+        managed.retry(attempt).await
+    }
+
+    /// Removes a store, running or lost, and waits until that is complete. Its replicas move to other stores first. If
+    /// it runs, its [`failed`](Self::failed) then returns [`StoreError::Removed`]. Its id cannot be used again.
+    ///
+    /// # Errors
+    /// The store is not in the cluster or is the last one, or a group would lose its quorum without it.
+    pub async fn remove_store(&self, id: StoreId) -> Result<(), ClusterError> {
+        let managed = self.ready().await?;
+        let attempt = || async {
+            let registry = managed.current().await?;
+            if !registry.removed.contains_key(&id.0) {
+                member(&registry, id)?;
+            }
+            may_go(&registry, &managed.observed(), id.0)
+                .map_err(|lost| ClusterError::refused(lost.to_string()))?;
+            managed.change(Change::RemoveStore(RemoveStore { store: id.0, kick: false })).await
+        };
+        managed.retry(attempt).await?;
+        let removed =
+            self.until(managed, |registry| registry.removed.contains_key(&id.0).then_some(())).await;
+        // A store's own copy of the registry ends before its removal does.
+        if id == self.node.store() && self.node.lineages().is_fenced() { Ok(()) } else { removed }
+    }
+
+    /// Returns the peer addresses of the stores, from this store's copy of the registry. It includes stores that are
+    /// joining or leaving. If the cluster is not managed, returns the member list.
+    #[must_use]
+    pub fn stores(&self) -> BTreeMap<StoreId, String> {
+        let Some(managed) = &self.managed else { return self.members.clone() };
+        let address = |store: &StoreRecord| {
+            self.node.transport().peer_address(store.id()).or_else(|| self.members.get(&store.id()).cloned())
+        };
+        let entry = |store: &StoreRecord| {
+            let recorded = Some(store.peer_address.clone()).filter(|address| !address.is_empty());
+            (store.id(), recorded.or_else(|| address(store)).unwrap_or_default())
+        };
+        managed.registry().stores.values().map(entry).collect()
+    }
+
+    /// Waits until every added store has joined, every removed one is gone, and no replica is moving or due to move.
+    ///
+    /// # Errors
+    /// The store has failed, or the registry has no quorum.
+    pub async fn settled(&self) -> Result<(), ClusterError> {
+        let managed = self.ready().await?;
+        managed.retry(|| managed.current()).await?;
+        let is_settled = |registry: &Registry| {
+            let is_complete = registry.stores.values().all(|store| store.state() == StoreState::Member);
+            is_complete && !is_busy(registry) && next_steps(registry, &managed.observed()).is_empty()
+        };
+        self.until(managed, |registry| is_settled(registry).then_some(())).await
+    }
+
+    /// Waits until the registry's replica is open.
+    async fn ready(&self) -> Result<&Arc<Managed>, ClusterError> {
+        let managed = self.managed.as_ref().ok_or(ClusterError::NotManaged)?;
+        self.until(managed, |_| self.node.progress(META_GROUP)).await?;
+        Ok(managed)
+    }
+
+    /// Polls the registry until `check` returns a value, or the store fails.
+    async fn until<T>(
+        &self,
+        managed: &Managed,
+        check: impl Fn(&Registry) -> Option<T>,
+    ) -> Result<T, ClusterError> {
+        loop {
+            if let Some(value) = check(&managed.registry()) {
+                return Ok(value);
+            }
+            if let Ok(error) = tokio::time::timeout(POLL_INTERVAL, self.store_failed()).await {
+                return Err(ClusterError::Unavailable {
+                    reason: error.to_string(),
+                    outcome_is_unknown: true,
+                });
+            }
+        }
+    }
+}

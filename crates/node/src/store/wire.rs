@@ -1,0 +1,107 @@
+//! The messages of a managed store: its calls to other stores, and its record in the log store. Fields are only ever
+//! added.
+
+use bytes::Bytes;
+use pontoon_storage::LogStore;
+use pontoon_transport::calls::{CallFailed, Caller};
+use prost::Message as _;
+
+use super::error::{ClusterError, StoreError};
+use crate::lineage::LineageError;
+use crate::meta::StoreRecord;
+
+const ROSTER_KEY: &str = "roster";
+
+/// The facts that a store needs before its replica of the registry is open.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Roster {
+    #[prost(fixed64, tag = "1")]
+    pub(super) cluster: u64,
+    /// The stores with which the registry began.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub(super) founders: Vec<u64>,
+    /// The number of this store's replica of the registry.
+    #[prost(uint64, tag = "3")]
+    pub(super) number: u64,
+    /// The latest known addresses of the stores.
+    #[prost(message, repeated, tag = "4")]
+    pub(super) stores: Vec<StoreRecord>,
+}
+
+impl Roster {
+    /// Returns the roster in `log`, or `None` if the directory is not that of a managed store.
+    pub(super) fn read(log: &LogStore) -> Result<Option<Self>, StoreError> {
+        let unreadable = |_| LineageError::Unreadable { key: ROSTER_KEY.to_owned() }.into();
+        log.note(ROSTER_KEY).map(Self::decode).transpose().map_err(unreadable)
+    }
+
+    /// Writes the roster durably. Blocks on disk I/O.
+    pub(super) fn write(&self, log: &LogStore) -> Result<(), StoreError> {
+        Ok(log.put_note(ROSTER_KEY, &self.encode_to_vec()).map_err(LineageError::from)?)
+    }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Request {
+    /// The caller's cluster; 0 if a joining store does not know it yet.
+    #[prost(fixed64, tag = "1")]
+    pub(super) cluster: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) group: u64,
+    #[prost(oneof = "Call", tags = "3, 4, 5")]
+    pub(super) call: Option<Call>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(super) enum Call {
+    /// A command with its request id.
+    #[prost(bytes, tag = "3")]
+    Propose(Bytes),
+    #[prost(bytes, tag = "4")]
+    Query(Bytes),
+    /// A new store's request for admission. The response is its [`Roster`].
+    #[prost(message, tag = "5")]
+    Join(StoreRecord),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Response {
+    #[prost(bytes = "bytes", tag = "1")]
+    payload: Bytes,
+    #[prost(string, optional, tag = "2")]
+    error: Option<String>,
+    #[prost(bool, tag = "3")]
+    is_refused: bool,
+    #[prost(bool, tag = "4")]
+    outcome_is_unknown: bool,
+}
+
+impl Response {
+    pub(super) fn encode_result(result: Result<Bytes, ClusterError>) -> Bytes {
+        let response = match result {
+            Ok(payload) => Self { payload, ..Self::default() },
+            Err(ClusterError::Unavailable { reason, outcome_is_unknown }) => {
+                Self { error: Some(reason), outcome_is_unknown, ..Self::default() }
+            }
+            Err(error) => Self { error: Some(error.to_string()), is_refused: true, ..Self::default() },
+        };
+        response.encode_to_vec().into()
+    }
+}
+
+/// Sends a request to the store at `address`.
+pub(super) async fn call(caller: &Caller, address: &str, request: &Request) -> Result<Bytes, ClusterError> {
+    let unknown = |reason| ClusterError::Unavailable { reason, outcome_is_unknown: true };
+    let response =
+        caller.call(address, request.encode_to_vec().into()).await.map_err(|error| match error {
+            CallFailed::NotSent(reason) => ClusterError::unavailable(&reason),
+            CallFailed::Broken(reason) => unknown(reason),
+        })?;
+    let Response { payload, error, is_refused, outcome_is_unknown } =
+        Response::decode(response).map_err(|error| unknown(error.to_string()))?;
+    match error {
+        None => Ok(payload),
+        Some(reason) if is_refused => Err(ClusterError::Refused { reason }),
+        Some(reason) => Err(ClusterError::Unavailable { reason, outcome_is_unknown }),
+    }
+}
