@@ -209,6 +209,12 @@ impl DiskFile for File {
         self.memory.write_some_at(offset, bytes)
     }
 
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.access.check()?;
+        self.access.drive.world.add_to_digest(&len.to_le_bytes());
+        self.memory.set_len(len)
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.access.wait_for_sync()?;
         self.memory.sync()

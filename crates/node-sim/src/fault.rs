@@ -37,6 +37,13 @@ pub enum Fault {
     /// A store loses power, and the last record of its log is corrupt afterwards, even if it was acknowledged. It is
     /// always the same store in one run. Needs `StateMachine::give_up`.
     DamagedLog,
+    /// Further groups are created and deleted.
+    GroupLifecycle,
+    /// A replica moves to another store and back, each time by a swap of two voters. A run of three stores gets a fourth.
+    GroupMove,
+    /// A group is created while one store has another member list, and so other initial voters. A run of three stores
+    /// gets a fourth.
+    StaleMembers,
 }
 
 impl Fault {
@@ -58,6 +65,9 @@ impl Fault {
         Self::MembershipChange,
         Self::PacketLoss,
         Self::DamagedLog,
+        Self::GroupLifecycle,
+        Self::GroupMove,
+        Self::StaleMembers,
     ];
 
     /// Returns the name under which [`Report::events`](crate::Report::events) counts this fault.
@@ -80,7 +90,15 @@ impl Fault {
             Self::MembershipChange => "membership change",
             Self::PacketLoss => "packet loss",
             Self::DamagedLog => "damaged log",
+            Self::GroupLifecycle => "group created",
+            Self::GroupMove => "group moved back",
+            Self::StaleMembers => "stale members",
         }
+    }
+
+    /// Returns whether this fault changes the set of groups or their stores. `GroupPlan` selects these faults.
+    pub(crate) fn concerns_groups(self) -> bool {
+        matches!(self, Self::GroupLifecycle | Self::GroupMove | Self::StaleMembers)
     }
 
     /// Returns whether this fault makes a component fail. Leader transfers and membership changes do not:

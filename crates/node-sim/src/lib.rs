@@ -46,6 +46,7 @@ mod damage;
 pub mod disk;
 mod fault;
 mod hash_chain;
+mod lifecycle;
 mod liveness;
 #[doc(hidden)]
 pub mod machines;

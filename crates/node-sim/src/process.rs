@@ -28,7 +28,7 @@ use crate::checker::Checker;
 use crate::disk::{Drive, LOG};
 use crate::network::Network;
 use crate::observed::{Observer, Replica};
-use crate::profile::{Profile, initial_stores};
+use crate::profile::{GroupPlan, Profile, initial_stores};
 use crate::world::{Life, World, lock};
 
 const CLUSTER_ID: u64 = 1;
@@ -45,12 +45,17 @@ pub(crate) type OpenMachine =
 pub(crate) struct Site {
     pub(crate) world: Arc<World>,
     pub(crate) profile: Profile,
+    pub(crate) plan: GroupPlan,
+    /// Whether the nodes skip the comparison of initial voters, as earlier releases did.
+    pub(crate) trusts_initial_voters: bool,
     pub(crate) network: Arc<Network>,
     pub(crate) checker: Arc<Checker>,
     pub(crate) drives: BTreeMap<StoreId, Arc<Drive>>,
     /// The replica that each store should host for each group. This map replaces the real server's metadata
     /// registry.
     pub(crate) placement: Mutex<BTreeMap<(GroupId, StoreId), ReplicaId>>,
+    /// The initial voters of the replicas whose stores have another member list than the rest.
+    pub(crate) stale_members: Mutex<BTreeMap<(GroupId, StoreId), Vec<StoreId>>>,
     /// The replica that is being added or removed.
     pub(crate) changing: Mutex<Option<(GroupId, ReplicaId)>>,
     pub(crate) open_machine: Box<OpenMachine>,
@@ -160,6 +165,9 @@ impl Process {
         if profile.uses_leases {
             node.use_leases();
         }
+        if self.site.trusts_initial_voters {
+            node.trust_registry();
+        }
         Ok(node)
     }
 
@@ -230,8 +238,9 @@ impl Process {
             profile: profile.groups[&group],
         };
         let machine = open_machine(drives[&self.store].open(&format!("{group}-{id}"), &self.life), observer)?;
-        let voters: Vec<_> =
-            initial_stores(group, drives.len() as u64).map(|store| ReplicaId { store, number: 1 }).collect();
+        let stale = lock(&self.site.stale_members).get(&(group, self.store)).cloned();
+        let stores = stale.unwrap_or_else(|| initial_stores(group, self.site.plan.stores).collect());
+        let voters: Vec<_> = stores.into_iter().map(|store| ReplicaId { store, number: 1 }).collect();
         if voters.contains(&id) {
             node.open_group(group, &voters, machine)?;
         } else {

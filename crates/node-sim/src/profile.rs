@@ -15,6 +15,9 @@ use crate::fault::Fault;
 /// The number of voters that a group starts with.
 pub(crate) const VOTERS: u64 = 3;
 
+/// The number of groups that a run can create after its start.
+const TRANSIENT_GROUPS: u64 = 4;
+
 /// The sets of faults for which stronger properties hold. A quarter of the runs use only one of them.
 const MILD_FAULTS: [&[Fault]; 3] =
     [&[Fault::LeaderTransfer, Fault::MembershipChange], &[Fault::DiskFull], &[Fault::PacketLoss]];
@@ -36,6 +39,51 @@ pub struct Profile {
     /// The only store whose log a fault may damage, so that a quorum never loses an entry.
     pub(crate) damages_log_on: Option<StoreId>,
     pub(crate) groups: BTreeMap<GroupId, GroupProfile>,
+}
+
+/// The faults of a run that create, move and delete groups.
+#[derive(Debug)]
+pub(crate) struct GroupPlan {
+    pub(crate) faults: Vec<Fault>,
+    /// The number of stores over which the initial voters are spread. The run may have a spare store besides.
+    pub(crate) stores: u64,
+    /// The groups that do not exist at the start, in the order of their creation.
+    pub(crate) transient: Vec<GroupId>,
+    pub(crate) may_partition: bool,
+}
+
+impl GroupPlan {
+    /// Selects the faults, and adds the transient groups to `profile`.
+    pub(crate) fn new(rng: &mut Rng, profile: &mut Profile, stores: u64, enabled: &[Fault]) -> Self {
+        let is_mild = profile.has_only(Fault::DiskFull) || profile.has_only(Fault::PacketLoss);
+        let fits = |fault: &Fault| {
+            fault.concerns_groups() && !is_mild && (*fault != Fault::StaleMembers || profile.has_failures())
+        };
+        let faults: Vec<_> = enabled.iter().copied().filter(fits).filter(|_| rng.chance(350)).collect();
+        let mut transient = Vec::new();
+        if faults.iter().any(|fault| *fault != Fault::GroupMove) {
+            let first = profile.groups.len() as u64 + 1;
+            transient.extend((first..first + TRANSIENT_GROUPS).map(GroupId));
+        }
+        for group in &transient {
+            let settings = GroupProfile {
+                pause_ms_max: 300,
+                apply_ms_max: one_of(rng, [0, 2]),
+                install_ms_max: one_of(rng, [0, 30]),
+                applies_in_two_phases: rng.chance(500),
+                discards_state_on: None,
+                damages_log_on: profile.damages_log_on,
+            };
+            profile.groups.insert(*group, settings);
+        }
+        Self { faults, stores, transient, may_partition: enabled.contains(&Fault::Partition) }
+    }
+
+    /// Returns the number of stores in the run.
+    pub(crate) fn all_stores(&self) -> u64 {
+        let needs_spare = self.faults.iter().any(|fault| *fault != Fault::GroupLifecycle);
+        self.stores.max(VOTERS + u64::from(needs_spare))
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +115,8 @@ pub fn one_of<T: Copy, const N: usize>(rng: &mut Rng, values: [T; N]) -> T {
 fn choose_faults(rng: &mut Rng, stores: u64, enabled: &[Fault]) -> Vec<Fault> {
     let mild = rng.pick(&MILD_FAULTS).filter(|_| rng.chance(250));
     let is_used = |fault: &Fault| mild.map_or_else(|| rng.chance(500), |mild| mild.contains(fault));
-    let mut faults: Vec<_> = enabled.iter().copied().filter(is_used).collect();
+    let mut faults: Vec<_> =
+        enabled.iter().copied().filter(|fault| !fault.concerns_groups()).filter(is_used).collect();
     // Without a spare store, a group has two voters while a replica is replaced. The Raft core does not tolerate the
     // loss of the record that adds the third; see `doubt.rs` in `pontoon-raft-core`.
     if stores == VOTERS && faults.contains(&Fault::MembershipChange) {

@@ -22,10 +22,10 @@ use crate::network::Network;
 use crate::observed::{Observed, Observer};
 use crate::outcome::{Failure, Report};
 use crate::process::Site;
-use crate::profile::{Profile, VOTERS, initial_stores};
+use crate::profile::{GroupPlan, Profile, VOTERS, initial_stores};
 use crate::supervisor::{print_trace, supervise};
 use crate::world::{Violation, World};
-use crate::{clients, membership, nemesis, panics, stability};
+use crate::{clients, lifecycle, membership, nemesis, panics, stability};
 
 /// The settings of one run.
 #[derive(Clone, Debug)]
@@ -37,13 +37,22 @@ pub struct Simulation {
     duration: Duration,
     faults: Vec<Fault>,
     trace: bool,
+    trusts_initial_voters: bool,
 }
 
 impl Simulation {
     /// Creates a run of three stores and ten groups, with 30 simulated seconds of faults.
     pub fn new(seed: u64) -> Self {
         let (duration, faults) = (Duration::from_secs(30), Fault::ALL.to_vec());
-        Self { seed, stores: VOTERS, groups: 10, duration, faults, trace: false }
+        Self {
+            seed,
+            stores: VOTERS,
+            groups: 10,
+            duration,
+            faults,
+            trace: false,
+            trusts_initial_voters: false,
+        }
     }
 
     /// Sets the number of stores; at least three are used. Each group has three replicas.
@@ -72,6 +81,12 @@ impl Simulation {
         Self { trace, ..self }
     }
 
+    /// Disables the nodes' comparison of initial voters, to show that the simulation then finds a split brain.
+    #[doc(hidden)]
+    pub fn trust_initial_voters(self) -> Self {
+        Self { trusts_initial_voters: true, ..self }
+    }
+
     /// Runs the simulation on the current thread.
     ///
     /// # Errors
@@ -86,7 +101,7 @@ impl Simulation {
         let _subscriber = self.trace.then(|| print_trace(Arc::clone(world)));
         simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
             world.event("seed", format_args!("{}", self.seed));
-            tracing::info!(target: "sim", "{:?}", cluster.site.profile);
+            tracing::info!(target: "sim", "{:?} {:?}", cluster.site.profile, cluster.site.plan);
             let phases = run_phases(Arc::clone(&cluster), self.duration);
             let outcome = supervise(&*cluster, cluster.stores().into_iter(), RECOVERY_TIMEOUT, phases).await;
             outcome.map_err(|Violation { property, detail, at }| Failure {
@@ -100,26 +115,31 @@ impl Simulation {
 
     fn build<A: Application>(&self, application: Arc<A>) -> Arc<Cluster> {
         let mut rng = Rng::new(self.seed);
-        let profile = Profile::new(&mut rng, self.stores, self.groups, &self.faults);
+        let mut profile = Profile::new(&mut rng, self.stores, self.groups, &self.faults);
+        let plan = GroupPlan::new(&mut Rng::new(!self.seed), &mut profile, self.stores, &self.faults);
         let world = Arc::new(World::new(rng));
         let drive = |store| (StoreId(store), Drive::new(Arc::clone(&world), profile.sync_ms_max));
-        let replicas = profile.groups.keys().flat_map(|&group| {
-            initial_stores(group, self.stores)
-                .map(move |store| ((group, store), ReplicaId { store, number: 1 }))
-        });
+        let replicas =
+            profile.groups.keys().filter(|group| !plan.transient.contains(group)).flat_map(|&group| {
+                initial_stores(group, self.stores)
+                    .map(move |store| ((group, store), ReplicaId { store, number: 1 }))
+            });
         let workload = Arc::clone(&application);
         let site = Site {
             network: Network::new(Arc::clone(&world), profile.latency_ms_max),
             checker: Checker::new(Arc::clone(&world)),
-            drives: (1..=self.stores).map(drive).collect(),
+            drives: (1..=plan.all_stores()).map(drive).collect(),
             placement: Mutex::new(replicas.collect()),
+            stale_members: Mutex::default(),
             changing: Mutex::default(),
             open_machine: Box::new(move |disk, observer: Observer| {
                 let machine = application.open(observer.replica.group, disk)?;
                 Ok(Box::new(Observed::new(Arc::clone(&application), machine, observer)))
             }),
+            trusts_initial_voters: self.trusts_initial_voters,
             world,
             profile,
+            plan,
         };
         Cluster::new(site, Box::new(move |group, rng| workload.command(group, rng)))
     }
@@ -133,9 +153,8 @@ async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> Result<(), Str
     for group in cluster.groups() {
         tasks.spawn(clients::run(Arc::clone(&cluster), group, stop.clone()));
     }
-    if cluster.site.profile.faults.contains(&Fault::MembershipChange) {
-        tasks.spawn(membership::run(Arc::clone(&cluster), stop.clone()));
-    }
+    tasks.spawn(membership::run(Arc::clone(&cluster), stop.clone()));
+    tasks.spawn(lifecycle::run(Arc::clone(&cluster), stop.clone()));
     if cluster.site.profile.has_only(Fault::PacketLoss) {
         tasks.spawn(stability::run(Arc::clone(&cluster), stop.clone()));
     }

@@ -80,10 +80,16 @@ impl Caller {
         result
     }
 
-    async fn call_on(&self, connection: &Connection, address: &str, request: Bytes) -> Result<Bytes, CallFailed> {
+    async fn call_on(
+        &self,
+        connection: &Connection,
+        address: &str,
+        request: Bytes,
+    ) -> Result<Bytes, CallFailed> {
         let not_sent = |error: &dyn fmt::Display| CallFailed::NotSent(format!("{address}: {error}"));
         let connect = connection.get_or_try_init(|| dial::open(address, self.tls.as_ref(), Some(KEEP_ALIVE)));
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|error| not_sent(&error))?;
+        let connected =
+            tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|error| not_sent(&error))?;
         let (channel, _) = connected.map_err(|error| not_sent(&error))?;
         let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(PAYLOAD_BYTES_MAX);
         grpc.ready().await.map_err(|error| not_sent(&error))?;
@@ -146,6 +152,8 @@ impl tonic::server::UnaryService<Bytes> for OneCall {
 
     fn call(&mut self, request: Request<Bytes>) -> Self::Future {
         let response = (self.0.0)(request.into_inner());
-        Box::pin(async move { response.await.map(Response::new).ok_or_else(|| Status::unavailable("the store has stopped")) })
+        Box::pin(async move {
+            response.await.map(Response::new).ok_or_else(|| Status::unavailable("the store has stopped"))
+        })
     }
 }

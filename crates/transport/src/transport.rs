@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::api::{
-    EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, ReplicaCheck, Report, StateWanted,
+    EntrySource, FEATURES, Inbound, OutboundMessage, ProposalReply, RelayedProposal, ReplicaCheck, Report,
+    StateWanted,
 };
 use crate::config::TransportConfig;
 use crate::error::{NotQueued, QueueFull};

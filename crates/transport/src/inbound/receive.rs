@@ -248,7 +248,10 @@ impl ValidatedFrame {
     /// is delivered. That is required for Raft messages. It is also required for snapshot requests and replica
     /// checks, because an idle group may send one without any Raft message before it.
     fn needs_admission(&self) -> bool {
-        !self.frame.messages.is_empty() || !self.wholes.is_empty() || !self.frame.states_wanted.is_empty() || !self.frame.checks.is_empty()
+        !self.frame.messages.is_empty()
+            || !self.wholes.is_empty()
+            || !self.frame.states_wanted.is_empty()
+            || !self.frame.checks.is_empty()
     }
 }
 

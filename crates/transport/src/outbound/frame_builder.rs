@@ -19,7 +19,9 @@ use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
 use pontoon_raft_core::types::{Entry, GroupId, StoreId};
 use tokio_stream::Stream;
 
-use crate::api::{EntrySource, FEATURE_FRAGMENTS, FEATURE_REPLICA_CHECKS, FEATURE_STATES, OnDisk, RelayedProposal};
+use crate::api::{
+    EntrySource, FEATURE_FRAGMENTS, FEATURE_REPLICA_CHECKS, FEATURE_STATES, OnDisk, RelayedProposal,
+};
 use crate::heartbeats::{self, BEAT_BYTES, Beat};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
 use crate::send_queue::{

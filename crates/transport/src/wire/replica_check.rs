@@ -21,7 +21,10 @@ pub(crate) fn to_wire(check: ReplicaCheck) -> pb::ReplicaCheck {
     }
 }
 
-pub(super) fn from_wire(checks: &[pb::ReplicaCheck], ends: Endpoints) -> Result<Vec<ReplicaCheck>, WireError> {
+pub(super) fn from_wire(
+    checks: &[pb::ReplicaCheck],
+    ends: Endpoints,
+) -> Result<Vec<ReplicaCheck>, WireError> {
     let convert = |check: &pb::ReplicaCheck| {
         let initial = check.initial.as_ref().map(configuration_from_wire).transpose()?;
         Ok(ReplicaCheck {
