@@ -82,8 +82,18 @@ impl AdminService {
         )))
     }
 
+    /// Returns `group`, or the id of the live group `name` if a request has left the id out.
+    pub(super) fn id_or_named(&self, kind: GroupKind, name: &str, group: u64) -> Result<u64, Status> {
+        if group != 0 {
+            return Ok(group);
+        }
+        let named = self.registry().group_named(name).map(|named| named.group);
+        named.ok_or_else(|| Status::not_found(format!("there is no {} {name:?}", noun(kind))))
+    }
+
     pub(super) async fn delete_group(&self, kind: GroupKind, name: String, group: u64) -> Result<(), Status> {
         self.catch_up().await;
+        let group = self.id_or_named(kind, &name, group)?;
         self.check_kind(kind, &name, group)?;
         let delete = meta_command::DeleteGroup { name, group };
         let reply = self.change(meta_command::Change::DeleteGroup(delete)).await?;

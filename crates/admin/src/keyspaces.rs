@@ -94,6 +94,7 @@ impl Keyspaces for AdminService {
             self.delete_group(GroupKind::Kv, name, id).await?;
             return Ok(Response::new(api::RetireResponse { until_ms: None }));
         }
+        let id = self.id_or_named(GroupKind::Kv, &name, id)?;
         self.check_kind(GroupKind::Kv, &name, id)?;
         let at_ms = now_ms();
         let retirement = Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) };
