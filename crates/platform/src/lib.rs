@@ -32,7 +32,8 @@ pub use simulated::*;
 /// they can be tested there.
 #[must_use]
 pub fn uses_linux_calls() -> bool {
-    static IS_FORCED: std::sync::LazyLock<bool> =
-        std::sync::LazyLock::new(|| std::env::var_os("PONTOON_PORTABLE").is_some_and(|value| !value.is_empty() && value != "0"));
+    static IS_FORCED: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        std::env::var_os("PONTOON_PORTABLE").is_some_and(|value| !value.is_empty() && value != "0")
+    });
     cfg!(target_os = "linux") && !*IS_FORCED
 }

@@ -109,7 +109,12 @@ impl<L: LogView> Group<L> {
     ///
     /// # Errors
     /// See [`ServerChangeError`].
-    pub fn replace_server(&mut self, now: u64, old: ReplicaId, new: ReplicaId) -> Result<ServerPhase, ServerChangeError> {
+    pub fn replace_server(
+        &mut self,
+        now: u64,
+        old: ReplicaId,
+        new: ReplicaId,
+    ) -> Result<ServerPhase, ServerChangeError> {
         self.raft.advance_clock(now);
         self.raft.add_server(new, Some(old))
     }

@@ -41,7 +41,11 @@ pub(crate) struct ServerChange {
 pub(crate) type ServerChanges = BTreeMap<ReplicaId, ServerChange>;
 
 impl Raft {
-    pub(crate) fn add_server(&mut self, replica: ReplicaId, replaces: Option<ReplicaId>) -> Result<ServerPhase, ServerChangeError> {
+    pub(crate) fn add_server(
+        &mut self,
+        replica: ReplicaId,
+        replaces: Option<ReplicaId>,
+    ) -> Result<ServerPhase, ServerChangeError> {
         self.may_propose()?;
         let present = self.log.configuration().is_voter(replica);
         let (last, now) = (self.log.last(), self.now);

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use pontoon_node::state_machine::SNAPSHOT_CHUNK_BYTES_MAX;
 use pontoon_node::storage::disk::{Disk, DiskFile};
 use pontoon_node::{Bytes, Committed, LogIndex, MachineError, SnapshotReader, SnapshotSink, StateMachine};
-use redb::{Database, Durability, ReadableDatabase as _, ReadableTable as _, Table, TableDefinition};
+use redb::{
+    BackendError, Database, Durability, ReadableDatabase as _, ReadableTable as _, Table, TableDefinition,
+};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -185,23 +187,23 @@ impl SnapshotSink for Incoming {
 struct Backend(Arc<dyn DiskFile>);
 
 impl redb::StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_at(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read_at(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write_at(offset, data)?)
     }
 }

@@ -25,7 +25,7 @@ fn the_program_has_at_most_100_lines() {
 #[test]
 fn a_store_is_added_and_one_removed_over_tls() {
     let (dir, addresses, authority) = (tempfile::tempdir().unwrap(), addresses(4), Authority::new("map"));
-    authority.write(dir.path());
+    let _ = authority.write(dir.path());
     (1..=4).for_each(|id| drop(authority.issue(dir.path(), &id.to_string(), &[])));
     let start = |id| Process::start(env!("CARGO_BIN_EXE_map"), id, dir.path(), &addresses);
     let [mut first, mut second, third, mut fourth] = [1, 2, 3, 4].map(start);

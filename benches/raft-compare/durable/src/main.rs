@@ -1,0 +1,176 @@
+//! Compares a replicated map on `pontoon-node` with one on openraft 0.9: three processes, a durable log, no TLS.
+//!
+//! Closed-loop clients put 100-byte values. They are spread evenly over the groups, and run in the process that leads
+//! their group, because openraft does not forward commands. A put completes when the leader has applied it.
+//!
+//! openraft brings no log and no network. It gets one append-only file per process, with group commit across all groups
+//! and its entries cached in memory, and one TCP connection per group and peer. That log is never read back or
+//! compacted, and openraft takes no snapshots. Pontoon runs with its defaults, which include snapshots and the
+//! deduplication of retries.
+
+mod open_raft;
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use pontoon_node::{Store, StoreId, TypedState};
+use serde::{Deserialize, Serialize};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+type Put = (String, String);
+
+const KEYS: u64 = 1000;
+const WARM_UP: Duration = Duration::from_secs(2);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Map(BTreeMap<String, String>);
+
+impl TypedState for Map {
+    type Command = Put;
+    type Query = String;
+    type Reply = Option<String>;
+
+    fn execute(&mut self, (key, value): Put) -> Option<String> {
+        self.0.insert(key, value)
+    }
+
+    fn read(&self, key: String) -> Option<String> {
+        self.0.get(&key).cloned()
+    }
+}
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
+}
+
+fn duration() -> Duration {
+    Duration::from_secs(setting("PONTOON_BENCH_SECONDS", 10))
+}
+
+/// Reports to the parent process, and waits until all three stores have done so.
+async fn rendezvous(report: String) -> Result<(), Error> {
+    println!("{report}");
+    tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await??;
+    Ok(())
+}
+
+/// Runs the clients of the groups that this process leads, and reports their latencies in microseconds.
+async fn load<G, F>(led: Vec<G>, groups: u64, put: fn(G, Put) -> F) -> Result<(), Error>
+where
+    G: Clone + Send + 'static,
+    F: Future<Output = Result<(), Error>> + Send + 'static,
+{
+    rendezvous(led.len().to_string()).await?;
+    let start = Instant::now() + WARM_UP;
+    let end = start + duration();
+    let mut clients = tokio::task::JoinSet::new();
+    for group in &led {
+        for client in 0..setting("PONTOON_BENCH_CLIENTS", 300).div_ceil(groups) {
+            let group = group.clone();
+            clients.spawn(async move {
+                let (mut latencies, mut key) = (Vec::new(), client);
+                while Instant::now() < end {
+                    key = (key + 7) % KEYS;
+                    let began = Instant::now();
+                    put(group.clone(), (key.to_string(), "v".repeat(100))).await?;
+                    if (start..end).contains(&Instant::now()) {
+                        latencies.push(began.elapsed().as_micros());
+                    }
+                }
+                Ok::<_, Error>(latencies)
+            });
+        }
+    }
+    let latencies = clients.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    rendezvous(latencies.concat().iter().map(|micros| format!("{micros} ")).collect()).await
+}
+
+async fn run_pontoon(id: u64, dir: &Path, addresses: &[String], groups: u64) -> Result<(), Error> {
+    let store =
+        Store::builder(StoreId(id), dir, (1..).map(StoreId).zip(addresses)).manage::<Map>().start().await?;
+    let mut all = Vec::new();
+    for group in 0..groups {
+        all.push(store.create_group(&format!("map-{group}"), 3).await?);
+    }
+    for group in &all {
+        group.clone().typed::<Map>().query(String::new()).await?;
+    }
+    rendezvous(String::new()).await?;
+    let led =
+        all.into_iter().filter(|group| store.node().leads(group.id())).map(|group| group.typed::<Map>());
+    load(led.collect(), groups, |map, put| async move { Ok(map.propose(put).await.map(drop)?) }).await
+}
+
+/// Runs three stores of one library, and returns the sorted latencies.
+fn measure(library: &str, groups: u64) -> Result<Vec<u64>, Error> {
+    let dir = tempfile::tempdir()?;
+    let sockets = (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+    let addresses =
+        sockets.into_iter().map(|it| Ok(it.local_addr()?.to_string())).collect::<Result<Vec<_>, Error>>()?;
+    let mut stores = Vec::new();
+    for id in ["1", "2", "3"] {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args([library, id, &groups.to_string()]).arg(dir.path().join(id)).args(&addresses);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        stores.push((BufReader::new(child.stdout.take().ok_or("no pipe")?), child));
+    }
+    let mut numbers = || {
+        let mut text = String::new();
+        for (output, _) in &mut stores {
+            if output.read_line(&mut text)? == 0 {
+                return Err("a store has exited".into());
+            }
+        }
+        for (_, child) in &mut stores {
+            writeln!(child.stdin.as_mut().ok_or("no pipe")?)?;
+        }
+        Ok::<_, Error>(text.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>()?)
+    };
+    let mut run = || {
+        numbers()?;
+        if numbers()?.iter().sum::<u64>() != groups {
+            return Err("a leader has changed during the start".into());
+        }
+        numbers()
+    };
+    let result = run();
+    for (_, child) in &mut stores {
+        child.kill().and_then(|()| child.wait())?;
+    }
+    let mut latencies = result?;
+    latencies.sort_unstable();
+    Ok(latencies)
+}
+
+fn main() -> Result<(), Error> {
+    let arguments: Vec<_> = std::env::args().collect();
+    if let [_, library, id, groups, dir, addresses @ ..] = &arguments[..] {
+        let (id, dir, groups) = (id.parse()?, Path::new(dir), groups.parse()?);
+        let runtime = tokio::runtime::Runtime::new()?;
+        return match library.as_str() {
+            "pontoon" => runtime.block_on(run_pontoon(id, dir, addresses, groups)),
+            _ => runtime.block_on(async {
+                let led = open_raft::start(id, dir, addresses, groups).await?;
+                rendezvous(String::new()).await?;
+                load(led, groups, |raft, put| async move { Ok(raft.client_write(put).await.map(drop)?) })
+                    .await
+            }),
+        };
+    }
+    println!("groups  library   commands/s   p50 ms   p99 ms");
+    for groups in [1, 100] {
+        for library in ["pontoon", "openraft"] {
+            let latencies = measure(library, groups)?;
+            let ms = |percent| {
+                latencies.get(latencies.len() * percent / 100).map_or(f64::NAN, |it| *it as f64 / 1e3)
+            };
+            let rate = latencies.len() as f64 / duration().as_secs_f64();
+            println!("{groups:>6}  {library:<8} {rate:>11.0} {:>8.2} {:>8.2}", ms(50), ms(99));
+        }
+    }
+    Ok(())
+}
