@@ -128,6 +128,7 @@ impl Store {
         let Opened { log, engine, registry, machine, header, mut own, granted, registry_lost } = opened;
         let known = Arc::clone(&registry.borrow());
         let node = start_node(&config, &header, &known, log, &tls)?;
+        node.trust_registry();
         if config.lease_reads {
             node.use_leases();
         }

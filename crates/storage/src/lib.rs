@@ -102,6 +102,7 @@ mod checkpoint;
 mod codec;
 mod cold;
 mod config;
+pub mod conformance;
 pub mod disk;
 mod error;
 mod index;

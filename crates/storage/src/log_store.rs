@@ -321,6 +321,22 @@ impl LogStore {
     /// # Errors
     /// Fails if the key or the value is too long, or if the store has failed.
     pub fn put_note(&self, key: &str, value: &[u8]) -> Result<(), NoteError> {
+        let (sender, receiver) = mpsc::channel();
+        let done = Box::new(move |outcome| {
+            let _ = sender.send(outcome); // the receiver waits below
+        });
+        self.submit_note(key, value, done)?;
+        receiver.recv().unwrap_or_else(|_| Err(closed_error()))?;
+        Ok(())
+    }
+
+    /// Queues a note like [`put_note`](Self::put_note), without waiting for the disk. It is durable before any later
+    /// batch is.
+    ///
+    /// # Errors
+    /// As `put_note`.
+    #[doc(hidden)]
+    pub fn submit_note(&self, key: &str, value: &[u8], done: Done) -> Result<(), NoteError> {
         if key.len() > NOTE_KEY_BYTES_MAX || value.len() > NOTE_VALUE_BYTES_MAX {
             return Err(NoteError::TooLong {
                 key: key.len(),
@@ -333,7 +349,6 @@ impl LogStore {
         codec::encode_batch_begin(&mut bytes);
         codec::encode_note(&mut bytes, key, value);
         let bytes = Bytes::from(bytes);
-        let (sender, receiver) = mpsc::channel();
         let shared = &self.inner.shared;
         {
             let mut state = shared.lock();
@@ -348,12 +363,9 @@ impl LogStore {
                 state.notes.entry(key.to_owned()).or_insert(Note { value: Bytes::new(), dirty: CLEAN });
             note.value = Bytes::copy_from_slice(value);
             note.dirty = note.dirty.min(number);
-            let done = Box::new(move |outcome| {
-                let _ = sender.send(outcome); // the receiver waits below
-            });
             self.enqueue(state, Pending { number, bytes, entries: 0, done });
         }
-        Ok(receiver.recv().unwrap_or_else(|_| Err(closed_error()))?)
+        Ok(())
     }
 
     /// Returns the sequence number of the last durable write batch. The number keeps increasing across

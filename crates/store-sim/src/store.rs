@@ -61,6 +61,7 @@ pub(crate) fn start_node(startup: &Startup, log: LogStore, seed: u64) -> Result<
     transport.advertise = peer_address(store);
     transport.limits = profile.transport.clone();
     let node = Node::start(NodeConfig { store, ..profile.node.clone() }, seed, log, transport)?;
+    node.trust_registry();
     if profile.uses_leases {
         node.use_leases();
     }

@@ -369,7 +369,8 @@ pub struct Hello {
     /// Feature bits; unknown bits are ignored. Bit 0: sends admission reports (`LaneFrame.admitted`). Bit 1: accepts
     /// coalesced heartbeats (`LaneFrame.beats`). Bit 2: grants and respects credits on the log lane (`LaneReply.credit`).
     /// Bit 3: accepts fragmented messages on the log lane (`LaneFrame.pieces`). Bit 4: accepts kinds 3 and 4 in `Beats`.
-    /// Bit 5: sends snapshots to replicas that have lost their state (`LaneFrame.states_wanted`).
+    /// Bit 5: sends snapshots to replicas that have lost their state (`LaneFrame.states_wanted`). Bit 22: responds to
+    /// `LaneFrame.replica_checks`.
     #[prost(uint64, tag = "7")]
     pub features: u64,
     /// A random id of the process, which distinguishes a restarted store from a slow one.
@@ -479,6 +480,33 @@ pub struct LaneFrame {
     /// The dialer's disk is almost full, so its replicas drop appends that need space. Control lane only.
     #[prost(bool, tag = "14")]
     pub disk_full: bool,
+    /// Checks between replicas that exchange Raft messages. Control lane only; requires feature bit 22.
+    #[prost(message, repeated, tag = "15")]
+    pub replica_checks: ::prost::alloc::vec::Vec<ReplicaCheck>,
+}
+/// A replica's description of its origin. Replicas with different initial voters ignore each other's Raft messages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaCheck {
+    #[prost(uint64, tag = "1")]
+    pub group: u64,
+    /// The sending replica's number on the dialer's store.
+    #[prost(uint64, tag = "2")]
+    pub from_number: u64,
+    /// The receiving replica's number on the acceptor's store.
+    #[prost(uint64, tag = "3")]
+    pub to_number: u64,
+    /// The configuration with which the sender was created. Absent if it joined later, or does not know.
+    #[prost(message, optional, tag = "4")]
+    pub initial: ::core::option::Option<Configuration>,
+    /// The sender's log has entries, so its group has had a leader.
+    #[prost(bool, tag = "5")]
+    pub has_entries: bool,
+    /// The receiver should respond with its own check.
+    #[prost(bool, tag = "6")]
+    pub wants_reply: bool,
+    /// If not 0, the sender leads in this term, and its committed configuration does not include the receiver.
+    #[prost(uint64, tag = "7")]
+    pub removed_in_term: u64,
 }
 /// A replica's request for a snapshot. Its log is intact, so Raft would not send one by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

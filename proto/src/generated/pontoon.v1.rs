@@ -1209,7 +1209,7 @@ pub struct DeleteKeyspaceRequest {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its id, which must match the keyspace that currently has the name.
+    /// Its id, which must match the keyspace that currently has the name; 0 matches any.
     #[prost(uint64, tag = "2")]
     pub id: u64,
 }
@@ -1291,7 +1291,7 @@ pub struct DeleteLogRequest {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Its id, which must match the log that currently has the name.
+    /// Its id, which must match the log that currently has the name; 0 matches any.
     #[prost(uint64, tag = "2")]
     pub id: u64,
 }
@@ -5742,7 +5742,7 @@ pub struct RetireRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Its id, which must match the keyspace that currently has the name, or a deleted keyspace of this
-    /// name.
+    /// name. 0 selects the former.
     #[prost(uint64, tag = "2")]
     pub id: u64,
     /// The grace period, in milliseconds; 0 removes the data immediately. If absent, it is one day, or

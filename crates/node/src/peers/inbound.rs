@@ -15,7 +15,7 @@ use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Ter
 use pontoon_storage::{LogStore, Space};
 use pontoon_transport::{
     Claim, EntrySource, Inbound, OnDisk, PeerRejected, ProposalReply, ReceivePermit, Refused,
-    RelayedProposal, Report, SnapshotSink, StateWanted,
+    RelayedProposal, ReplicaCheck, Report, SnapshotSink, StateWanted,
 };
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -106,6 +106,10 @@ impl Inbound for Delivery {
 
     fn states_wanted(&self, _from: StoreId, wanted: Vec<StateWanted>) {
         self.spread(wanted, |w| w.group, |wanted| Input::StatesWanted { wanted });
+    }
+
+    fn replica_checks(&self, _from: StoreId, checks: Vec<ReplicaCheck>) {
+        self.spread(checks, |check| check.group, |checks| Input::Checks { checks });
     }
 
     fn features(&self, store: StoreId, features: u64) {

@@ -20,6 +20,7 @@ type FileId = u64;
 enum Op {
     Create { name: String, file: FileId },
     Write { file: FileId, offset: u64, bytes: Vec<u8> },
+    SetLen { file: FileId, len: u64 },
     Sync { file: FileId },
     FailedSync { file: FileId },
     Rename { from: String, to: String },
@@ -59,6 +60,10 @@ impl Contents {
             own.resize(end, 0);
         }
         own[offset as usize..end].copy_from_slice(bytes);
+    }
+
+    fn set_len(&mut self, file: FileId, len: u64) {
+        self.files.entry(file).or_default().resize(len as usize, 0);
     }
 }
 
@@ -172,17 +177,21 @@ impl MemoryDisk {
         let record = inner.record.as_deref().unwrap_or_default();
         let mut random = Random(seed);
         let mut durable = inner.start.clone();
-        let mut unsynced: BTreeMap<FileId, Vec<(u64, &[u8])>> = BTreeMap::new();
+        let mut unsynced: BTreeMap<FileId, Vec<&Op>> = BTreeMap::new();
         let mut unsynced_names: Vec<&Op> = Vec::new();
         let mut mark = None;
         for op in &record[..at.min(record.len())] {
             match op {
-                Op::Write { file, offset, bytes } => {
-                    unsynced.entry(*file).or_default().push((*offset, bytes));
+                Op::Write { file, .. } | Op::SetLen { file, .. } => {
+                    unsynced.entry(*file).or_default().push(op)
                 }
                 Op::Sync { file } => {
-                    for (offset, bytes) in unsynced.remove(file).unwrap_or_default() {
-                        durable.write(*file, offset, bytes);
+                    for op in unsynced.remove(file).unwrap_or_default() {
+                        match op {
+                            Op::Write { offset, bytes, .. } => durable.write(*file, *offset, bytes),
+                            Op::SetLen { len, .. } => durable.set_len(*file, *len),
+                            _ => {}
+                        }
                     }
                 }
                 // A failed sync drops the dirty data, as on Linux: no later sync writes it.
@@ -198,10 +207,16 @@ impl MemoryDisk {
         unsynced_names[..names].iter().for_each(|op| durable.rename(op));
         let chance = random.below(5);
         for (file, writes) in unsynced {
-            for (offset, bytes) in writes {
+            for op in writes {
+                if let Op::SetLen { len, .. } = op
+                    && random.below(4) < chance
+                {
+                    durable.set_len(file, *len);
+                }
+                let Op::Write { offset, bytes, .. } = op else { continue };
                 let mut from = 0;
                 while from < bytes.len() {
-                    let at = offset as usize + from;
+                    let at = *offset as usize + from;
                     let to = (from + SECTOR - at % SECTOR).min(bytes.len());
                     if random.below(4) < chance {
                         durable.write(file, at as u64, &bytes[from..to]);
@@ -417,6 +432,24 @@ impl DiskFile for MemoryFile {
         inner.now.write(self.file, offset, bytes);
         inner.note(|| Op::Write { file: self.file, offset, bytes: bytes.to_vec() });
         if failed { Err(failure()) } else { Ok(bytes.len()) }
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let mut inner = self.disk.lock();
+        let growth = len.saturating_sub(inner.now.files.get(&self.file).map_or(0, Vec::len) as u64);
+        if inner.faults.capacity.is_some_and(|capacity| inner.used() + growth > capacity) && growth > 0 {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "injected: no space left"));
+        }
+        let InMemory { dirty, lost } = inner.in_memory.entry(self.file).or_default();
+        for undo in [dirty, lost] {
+            undo.retain_mut(|(offset, covered)| {
+                covered.truncate((len as usize).saturating_sub(*offset));
+                !covered.is_empty()
+            });
+        }
+        inner.now.set_len(self.file, len);
+        inner.note(|| Op::SetLen { file: self.file, len });
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
