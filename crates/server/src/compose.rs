@@ -130,6 +130,7 @@ impl Store {
         let known = Arc::clone(&registry.borrow());
         let node = start_node(&config, &header, &known, log, &tls)?;
         RegistryMachine::record_initial(node.log(), &known).context("cannot write to the log")?;
+        node.trust_registry();
         if config.lease_reads {
             node.use_leases();
         }

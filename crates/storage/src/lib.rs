@@ -106,6 +106,7 @@ mod checkpoint;
 mod codec;
 mod cold;
 mod config;
+pub mod conformance;
 mod damage;
 pub mod disk;
 mod error;
