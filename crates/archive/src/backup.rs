@@ -22,7 +22,7 @@ use prost::Message as _;
 use serde::Serialize;
 
 use crate::error::{Error, unusable};
-use crate::format::catalogue::GroupKind;
+use crate::format::catalogue::{Extras, GroupKind};
 use crate::format::{Hex, history, piece};
 use crate::reader::location::BackupLocation;
 use crate::reader::manifest::MANIFEST;
@@ -79,6 +79,9 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     let cluster = Hex(list_stores.await?.cluster).to_string();
     let groups = select_groups(&options.exclude, session).await?;
     let bucket = open_history(root, &cluster).await?;
+    if root.key_id().is_none() {
+        session.note("warning: the backup is not encrypted, and holds all keys, values and password hashes; see --encryption-key");
+    }
     let earlier = piece::copies(&bucket).map_ok(|(group, piece, bytes)| (group, (piece, bytes)));
     let mut earlier: HashMap<_, _> = earlier.try_collect().await?;
 
@@ -130,10 +133,9 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     // Date the catalogue (the backup's manifest) at the time of the first full copy. `restore --at` refuses
     // times before the catalogue's, and must accept every time that `backup list` shows.
     let (name, catalogue) = (Catalogue::object(first_ms), build_catalogue(saved, session).await?);
-    session
-        .failures
-        .around_async(DriverStep::WriteManifest, bucket.put(&name, catalogue.to_bytes().into()))
-        .await?;
+    let revoked = session.with_failover(async |store| definition::orphaned_revocations(&store).await).await?;
+    let catalogue = catalogue.to_bytes_with(&Extras { revoked, ..Extras::default() });
+    session.failures.around_async(DriverStep::WriteManifest, bucket.put(&name, catalogue.into())).await?;
     Ok(report)
 }
 
@@ -211,7 +213,7 @@ async fn skip_or_fail(group: &SavedGroup, error: anyhow::Error, session: &Sessio
     if !group.is_log
         && let Ok(store) = session.connect().await
         && let Ok(found) = store.look(name).await
-        && found.is_none_or(|found| found.restore.is_some())
+        && found.is_none_or(|found| found.restore.is_some() || found.awaits_restore)
     {
         session.note(&format!(
             "keyspace {name} is left out: it was deleted, or its restore or import is not finished"

@@ -13,6 +13,7 @@ pub(crate) mod batch;
 pub(crate) mod catalogue;
 pub(crate) mod chain;
 pub(crate) mod envelope;
+pub(crate) mod fence;
 pub(crate) mod history;
 pub(crate) mod piece;
 pub(crate) mod records;
@@ -27,3 +28,6 @@ impl std::fmt::Display for Hex {
         write!(f, "{:016x}", self.0)
     }
 }
+
+/// The least amount by which a restore raises a keyspace's revision if writes may have been lost, as Kubernetes recommends.
+pub(crate) const SAFE_BUMP: u64 = 1_000_000_000;

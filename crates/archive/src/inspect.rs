@@ -133,15 +133,17 @@ impl BackupListing {
         verifies: bool,
     ) -> anyhow::Result<()> {
         // Read all catalogues (backup manifests), because the newest does not list deleted groups.
-        let (mut groups, mut live) = (BTreeMap::new(), HashSet::new());
+        let (mut groups, mut live, mut restored) = (BTreeMap::new(), HashSet::new(), HashSet::new());
         let times = Catalogue::times(bucket).await?;
         if times.is_empty() {
             self.problems.push(no_catalogue(history));
         }
-        let mut catalogues = stream::iter(times).map(|at_ms| Catalogue::read(bucket, at_ms)).buffered(8);
+        let mut catalogues =
+            stream::iter(times).map(|at_ms| Catalogue::read_with_extras(bucket, at_ms)).buffered(8);
         while let Some(catalogue) = catalogues.next().await {
             match catalogue {
-                Ok(Some(catalogue)) => {
+                Ok(Some((catalogue, extras))) => {
+                    restored = extras.restored.into_iter().collect();
                     live = catalogue.groups.iter().map(|group| group.id).collect();
                     groups.extend(catalogue.groups.into_iter().map(|group| (group.id, group)));
                 }
@@ -164,7 +166,11 @@ impl BackupListing {
         by_name.sort_by_key(|group| (group.is_log, &group.name));
         let mut checked = stream::iter(by_name).map(check).buffered(concurrency);
         while let Some(checked) = checked.next().await {
-            let (row, problems) = checked?;
+            let (row, mut problems) = checked?;
+            // A keyspace has no backup while a restore or an import fills it.
+            if row.objects == 0 && u64::from_str_radix(&row.id, 16).is_ok_and(|id| restored.contains(&id)) {
+                problems.clear();
+            }
             self.problems.extend(
                 problems.iter().map(|problem| format!("{} {}: {problem}", row.kind.noun(), row.name)),
             );
@@ -198,15 +204,21 @@ async fn inspect_group(
     let found = inventory.survey(group.id).await?;
     let mut problems = if verifies { found.verify_objects(bucket, group).await } else { Vec::new() };
     if found.piece_count == 0 && is_live {
-        problems.push(
-            "the backup has nothing of it: it is new or being imported, or its objects were deleted".into(),
-        );
+        problems.push("the backup has nothing of it: it is new, or its objects were deleted".into());
     } else if found.piece_count > 0 && !found.is_latest_restorable {
         problems.push("objects are missing, so its newest changes cannot be restored".into());
     }
     for pair in found.ranges.windows(2) {
         let (from, to) = (format_time(pair[0].last.at_ms), format_time(pair[1].first.at_ms));
-        problems.push(format!("objects are missing between {from} and {to}"));
+        let (last, first) = (pair[0].last.revision, pair[1].first.revision);
+        problems.push(if pair[1].follows_compaction {
+            format!(
+                "the revisions between {last} ({from}) and {first} ({to}) cannot be restored: they were compacted before their \
+                 upload, or their objects were deleted"
+            )
+        } else {
+            format!("objects are missing between {from} and {to}")
+        });
     }
     let range = |range: &crate::Range| ListedRange {
         first_revision: range.first.revision,

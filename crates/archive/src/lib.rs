@@ -14,6 +14,7 @@
 //!   PREFIX/HISTORY/index/SEGMENT              a summary of up to 256 batches
 //!   PREFIX/HISTORY/copies/ID_PIECE            a full copy in an object of its own
 //!   PREFIX/HISTORY/PRUNED                     the time before which objects were deleted
+//!   PREFIX/HISTORY/FENCE, HEARTBEAT           a standby's promotions, and the primary's response
 //!   PREFIX/HISTORY/groups/ID/KIND/PIECE       one object per piece; only earlier versions write these
 //! ```
 //! A [`Piece`] is a full copy of a keyspace or a log, or the changes since an earlier piece. The store that leads a group
@@ -33,7 +34,8 @@
 //! - `reader`: finds a restore point in a backup of any release, and assembles a group from its pieces.
 //! - `migration`: live import from and export to an etcd.
 //! - [`session`], [`snapshot`]: the connection to a cluster; snapshots and files of single groups.
-//! - `backup`, `restore`, `rewind`, `inspect`: the operations.
+//! - `backup`, `restore`, `rewind`, `inspect`, `rekey`: the operations.
+//! - `standby`: follows another cluster's continuous backup ([`StandbyTask`]).
 
 mod backup;
 mod continuous;
@@ -42,10 +44,12 @@ mod format;
 mod inspect;
 mod migration;
 mod reader;
+mod rekey;
 mod restore;
 mod rewind;
 pub mod session;
 pub mod snapshot;
+mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -64,14 +68,19 @@ pub use reader::download::{Download, locate, plan};
 pub use reader::location::BackupLocation;
 pub use reader::restore_point::{Plan, PlanError, RestorePoint, Until};
 pub use reader::survey::{CheckedBatches, Inventory, Range, Survey, survey, verify, verify_batches};
+pub use rekey::{RekeyReport, rekey_backup};
 pub use restore::keyspace::{RestoredKeyspace, RevisionBump, clone_keyspace, restore_keyspace};
 pub use restore::{
-    KeyspaceRestoreOptions, Reached, RestoreOptions, RestoreReport, restore, restore_keyspace_from_backup,
+    FailedGroup, KeyspaceRestoreOptions, Reached, RestoreMode, RestoreOptions, RestoreReport, restore,
+    restore_keyspace_from_backup, restore_keyspace_from_backup_with, restore_keyspace_from_file,
+    restore_with,
 };
-pub use rewind::{RewindOptions, RewindReport, rewind};
+pub use rewind::scope::RewindScope;
+pub use rewind::{RewindOptions, RewindReport, rewind, rewind_scope};
 pub use session::{Event, Operation, Session};
 pub use snapshot::definition::{KeyspaceSpec, Overrides};
 pub use snapshot::download::{SavedKeyspace, SnapshotFormat, save_keyspace};
+pub use standby::{LiftedFence, StandbyTask, lift_fence};
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,31 +1,79 @@
 //! Restores a backup of any format into a cluster that has none of its groups.
 //!
-//! A restore may be killed at any point and run again. An existing keyspace counts as restored if it has the saved keys and users
-//! at the saved revision, and a log that is a prefix of the saved one is completed. Any other group of the same name is left
-//! unchanged and reported.
+//! A restore may be killed at any point and run again. An existing keyspace counts as restored if the registry records that it
+//! was restored from the same data, or if it has the saved keys and users at the saved revision. A log that is a prefix of the
+//! saved one is completed. Any other group of the same name is left unchanged and reported.
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::UsageError;
+use pontoon_cluster::{UsageError, one_line};
 use pontoon_kv::archive::{Contents, ContentsHasher};
+use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::AUDIT_NAME;
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
+use pontoon_proto::v1::{AddRevocationsRequest, KeyspaceCertificate, NewKeyspace};
 use serde::Serialize;
 
 use crate::error::Error;
+use crate::format::SAFE_BUMP;
 use crate::format::catalogue::GroupKind;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Data, Query, Selection, select};
-use crate::session::Session;
+use crate::session::{Retry, Session};
 use crate::snapshot::definition::{KeyspaceSpec, Overrides};
 use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
-use crate::{SavedGroup, Until};
-use keyspace::{RestoredKeyspace, RevisionBump, create_empty, restore_from};
+use crate::{SavedGroup, Until, format_time, now_ms};
+use keyspace::{Attempt, RestoredKeyspace, RevisionBump, create_empty, fingerprint, restore_from};
 use operators::{OperatorRestore, has_admin};
 
+pub(crate) mod definition;
 pub(crate) mod keyspace;
 mod log;
-mod operators;
+pub(crate) mod operators;
+
+/// The most revocations in one call.
+const REVOCATIONS_PER_CALL: usize = 1000;
+
+/// Choices that all kinds of restore share. The default is the safe choice for each.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreMode {
+    /// Checks the backup and the cluster, reports what would be restored, and changes nothing.
+    pub dry_run: bool,
+    /// The change of each keyspace's revision. By default a keyspace that is restored under its saved name gets at least
+    /// [`RevisionBump::SAFE`], because its clients may have seen later writes. A copy under another name keeps its revisions.
+    pub bump: Option<RevisionBump>,
+    /// Lets a copy under another name accept the original's client certificates and CAs. Revoking one then revokes it for both.
+    pub with_credentials: bool,
+}
+
+impl RestoreMode {
+    /// Returns the keyspace to create from a saved definition, and the change of its revision. `age_ms` is the age of its data.
+    fn resolve(
+        self,
+        name: &str,
+        saved: NewKeyspace,
+        overrides: &Overrides,
+        age_ms: u64,
+        session: &Session,
+    ) -> (KeyspaceSpec, RevisionBump) {
+        // The file of an earlier release does not name its keyspace, so it may be either.
+        let (is_copy, may_replace) = (saved.name != name, saved.name == name || saved.name.is_empty());
+        let certificates = saved.certificates.clone();
+        let mut wanted = overrides.apply(name, Some(saved));
+        if self.with_credentials {
+            wanted.definition.certificates = certificates;
+        } else if is_copy && certificates.iter().any(|certificate| !certificate.revoked) {
+            session.note(&format!(
+                "keyspace {name} does not get the saved client certificates and CAs; issue its own with `pontoon keyspace \
+                 credentials {name}`, or restore with --with-credentials"
+            ));
+        }
+        let default = if may_replace { RevisionBump::safe_after(age_ms) } else { RevisionBump::default() };
+        (wanted, self.bump.unwrap_or(default))
+    }
+}
 
 /// The options of [`restore`]. The default restores the latest state of everything.
 #[derive(Clone, Debug, Default)]
@@ -72,6 +120,32 @@ pub struct RestoreReport {
     pub empty: Vec<String>,
     /// The state to which each keyspace and log was restored.
     pub groups: Vec<Reached>,
+    /// The keyspaces and logs that could not be restored.
+    pub failed: Vec<FailedGroup>,
+    /// Whether this was a dry run, which changes nothing.
+    pub dry_run: bool,
+}
+
+/// A keyspace or a log that a restore has left out.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct FailedGroup {
+    /// Keyspace or log.
+    pub kind: GroupKind,
+    /// The group's name in the backup.
+    pub name: String,
+    /// The cause, and the fix.
+    pub error: String,
+}
+
+impl RestoreReport {
+    /// Describes the groups that could not be restored; `None` if there are none.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        let line = |group: &FailedGroup| format!("{} {}: {}", group.kind.noun(), group.name, group.error);
+        let lines: Vec<_> = self.failed.iter().map(line).collect();
+        (!lines.is_empty()).then(|| format!("not everything is restored: {}", lines.join("; ")))
+    }
 }
 
 /// The state to which a group was restored.
@@ -82,8 +156,13 @@ pub struct Reached {
     pub kind: GroupKind,
     /// The name of the keyspace or log in the restored cluster.
     pub name: String,
-    /// The keyspace's revision. For a log, the index of its last entry in the saved cluster.
+    /// The saved revision that was restored. For a log, the index of its last entry in the saved cluster.
     pub revision: i64,
+    /// The raised revision at which the keyspace continues, if this run has raised it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bumped_revision: Option<i64>,
+    /// Whether the group was left as it is, because it was restored already.
+    pub kept: bool,
     /// A time by which the restored revision was committed, in RFC 3339.
     pub time: String,
     /// Set if a restore to a time may have stopped too early because commit times are missing. The revisions
@@ -94,9 +173,10 @@ pub struct Reached {
 }
 
 impl Reached {
-    fn new(group: &SavedGroup, name: String, data: &Data) -> Self {
+    fn new(group: &SavedGroup, name: &str, data: &Data, kept: bool) -> Self {
         let ((revision, time), uncertain_until) = (data.position(), data.uncertain_until());
-        Self { kind: GroupKind::of(group), name, revision, time, uncertain_until, closed: group.is_closed }
+        let (kind, name, closed) = (GroupKind::of(group), name.to_owned(), group.is_closed);
+        Self { kind, name, revision, bumped_revision: None, kept, time, uncertain_until, closed }
     }
 }
 
@@ -128,84 +208,177 @@ async fn check_access(
 
 /// Returns an unused name under which to restore the backup's audit log, because the new cluster has an audit
 /// log of its own.
-fn audit_name(backup: &Selection) -> String {
+pub(crate) fn audit_name<'a>(groups: impl Iterator<Item = &'a SavedGroup> + Clone) -> String {
     let names = (1..)
         .map(|n| if n == 1 { format!("{AUDIT_NAME}-before") } else { format!("{AUDIT_NAME}-before-{n}") });
-    let is_free = |name: &String| backup.groups.iter().all(|(group, _)| group.name != *name);
-    names.take(backup.groups.len() + 1).find(is_free).unwrap_or_default()
+    let is_free = |name: &String| groups.clone().all(|group| group.name != *name);
+    names.take(groups.clone().count() + 1).find(is_free).unwrap_or_default()
 }
 
-/// Restores a backup into the cluster. After an interruption, the same call completes the restore.
+/// Restores a backup into the cluster, in the default [`RestoreMode`]. After an interruption, the same call completes the
+/// restore.
 ///
 /// # Errors
-/// The backup is damaged or lacks the requested point, a group of the same name has other contents, or a store rejects a call.
+/// As for [`restore_with`], or a group could not be restored.
 pub async fn restore(
     session: &Session,
     from: &BackupLocation,
     options: &RestoreOptions,
 ) -> Result<RestoreReport, Error> {
-    Ok(run(session, from, options).await?)
+    let report = restore_with(session, from, options, RestoreMode::default()).await?;
+    report.failure().map_or(Ok(report), |failure| Err(Error::Failed(failure)))
+}
+
+/// Restores every group of a backup that can be restored. The others are in [`RestoreReport::failed`].
+///
+/// # Errors
+/// The backup lacks the requested point, the cluster is unavailable, or the only requested keyspace cannot be restored.
+pub async fn restore_with(
+    session: &Session,
+    from: &BackupLocation,
+    options: &RestoreOptions,
+    mode: RestoreMode,
+) -> Result<RestoreReport, Error> {
+    Ok(run(session, from, options, mode).await?)
+}
+
+/// Selects a restore point, and shows the warnings about it.
+async fn select_for(session: &Session, from: &BackupLocation, query: Query<'_>) -> anyhow::Result<Selection> {
+    let backup = select(&from.bucket(), Query { own: &session.lineages().await?, ..query }).await?;
+    backup.warnings.iter().for_each(|warning| session.note(warning));
+    let last_ms = backup.groups.iter().map(|(_, data)| data.at_ms()).max().unwrap_or(0);
+    if !backup.is_one_off && backup.groups.iter().all(|(_, data)| data.ends_before(query.until)) {
+        session.note(&format!(
+            "warning: the last upload of this data is from {}; any writes between then and --at are missing",
+            format_time(last_ms)
+        ));
+    }
+    Ok(backup)
+}
+
+/// Revokes the certificates that the backup's cluster had revoked, before any keyspace can accept them.
+async fn revoke(certificates: &[KeyspaceCertificate], session: &Session) -> anyhow::Result<()> {
+    for certificates in certificates.chunks(REVOCATIONS_PER_CALL) {
+        let request = AddRevocationsRequest { certificates: certificates.to_vec() };
+        let add = async |channel| DisasterRecoveryClient::new(channel).add_revocations(request.clone()).await;
+        session
+            .call(Retry::Idempotent, add)
+            .await
+            .context("the backup's revoked certificates cannot be revoked here")?;
+    }
+    Ok(())
 }
 
 async fn run(
     session: &Session,
     from: &BackupLocation,
     args: &RestoreOptions,
+    mode: RestoreMode,
 ) -> anyhow::Result<RestoreReport> {
     if args.rename.is_some() && args.keyspace.is_none() {
-        return Err(UsageError::new("--rename needs --keyspace").into());
+        return Err(UsageError::new("--as needs --keyspace").into());
     }
-    let (root, history) = (from.bucket(), args.history.as_deref());
-    let mut backup =
-        select(&root, Query { until: args.at, history, keyspace: args.keyspace.as_deref() }).await?;
-    backup.warnings.iter().for_each(|warning| session.note(warning));
-    if root.is_directory() {
-        // Verify a local backup first, so that damage is detected before anything is created. Reading local
-        // files twice is cheap.
-        for (group, data) in &backup.groups {
-            let checked = data.copy_to(group, std::io::sink()).await;
-            checked.map_err(|error| {
-                UsageError::new(format!("{}: {error:#}; nothing was restored", group.name))
-            })?;
-        }
-    }
+    let query = Query {
+        until: args.at,
+        history: args.history.as_deref(),
+        keyspace: args.keyspace.as_deref(),
+        ..Query::default()
+    };
+    let mut backup = select_for(session, from, query).await?;
     let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
     let operators = OperatorRestore::new(operators.unwrap_or_default(), session).await?;
     backup.groups.iter_mut().for_each(|(group, _)| group.is_closed |= args.close && !group.is_log);
     check_access(&mut backup, args.open, operators.has_admin(), session).await?;
-    // Add the operators first: an admin must exist before a keyspace can be made private.
-    operators.add_all_but_owners(session).await?;
-    let (task, failures) = (session.begin("restore", "", &from.shown()), &session.failures);
-    let (total, mut kept, mut groups) = (backup.groups.len(), 0, Vec::new());
+    let total = backup.groups.len();
+    if args.keyspace.is_none() {
+        let history = backup.history.as_ref().map(|name| format!("history {name} of ")).unwrap_or_default();
+        let verb = if mode.dry_run { "would restore" } else { "restoring" };
+        let (cluster, target) = (&backup.cluster, session.describe_target().await?);
+        session.note(&format!(
+            "{verb} {total} keyspaces and logs from {history}cluster {cluster} in {from} into {target}"
+        ));
+    }
+    if !mode.dry_run {
+        revoke(&backup.revoked, session).await?;
+        // Add the operators first: an admin must exist before a keyspace can be made private.
+        operators.add_all_but_owners(session).await?;
+    }
+    let task = session.begin("restore", "", &from.shown());
+    let failure = |group: &SavedGroup, error| FailedGroup {
+        kind: GroupKind::of(group),
+        name: group.name.clone(),
+        error,
+    };
+    let with_advice = |(group, error): &(SavedGroup, String)| {
+        let only = format!("restore with --keyspace {} --at", group.name);
+        failure(group, if group.is_log { error.clone() } else { error.replace("restore with --at", &only) })
+    };
+    let (mut failed, mut groups): (Vec<_>, _) = (backup.failed.iter().map(with_advice).collect(), Vec::new());
+    let mut names = std::collections::HashMap::new();
     for (n, (group, data)) in backup.groups.iter().enumerate() {
         let noun = GroupKind::of(group).noun();
         session.note(&format!("{} of {total}: {noun} {}", n + 1, group.name));
         task.at(n as u64, total as u64, "keyspaces");
         let name = match &args.rename {
             Some(name) => name.clone(),
-            None if group.name == AUDIT_NAME => audit_name(&backup),
+            None if group.name == AUDIT_NAME => audit_name(backup.groups.iter().map(|(group, _)| group)),
             None => group.name.clone(),
         };
-        let restored = async {
-            let file = data.copy_to(group, Scratch::new()?).await?;
-            if group.is_log {
-                return log::restore_log(&name, file.path(), group.replicas, session).await;
+        let restored = restore_group(session, (group, data), &name, args.user.as_deref(), mode);
+        match session.failures.around_async(DriverStep::RestoreGroup, restored).await {
+            Ok(reached) => {
+                names.insert(group.id, name);
+                groups.push(reached);
             }
-            let wanted = KeyspaceSpec::as_saved(&name, group.definition());
-            keyspace(&wanted, data.source(&file)?, args.user.as_deref(), session).await
-        };
-        let was_kept = failures.around_async(DriverStep::RestoreGroup, restored).await;
-        kept += usize::from(was_kept.with_context(|| {
-            format!("{noun} {}: not everything is restored; run it again to continue", group.name)
-        })?);
-        groups.push(Reached::new(group, name, data));
+            // Each further group would wait for the same timeout if the whole cluster is unavailable.
+            Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => {
+                return Err(error.context(format!(
+                    "{noun} {}: not everything is restored; run it again to continue",
+                    group.name
+                )));
+            }
+            Err(error) => failed.push(failure(group, one_line(&error))),
+        }
     }
-    let names =
-        backup.groups.iter().zip(&groups).map(|((group, _), reached)| (group.id, reached.name.clone()));
-    operators.add_owners(&names.collect(), session).await?;
+    if !mode.dry_run {
+        operators.add_owners(&names, session).await?;
+    }
     let logs = groups.iter().filter(|group| group.kind == GroupKind::Log).count();
+    let (keyspaces, kept) = (groups.len() - logs, groups.iter().filter(|group| group.kept).count());
     let Selection { history, cluster: cluster_saved, empty, .. } = backup;
-    Ok(RestoreReport { history, cluster_saved, keyspaces: total - logs, logs, kept, empty, groups })
+    Ok(RestoreReport {
+        history,
+        cluster_saved,
+        keyspaces,
+        logs,
+        kept,
+        empty,
+        groups,
+        failed,
+        dry_run: mode.dry_run,
+    })
+}
+
+/// Downloads and verifies one group, and restores it under the name `name`.
+pub(crate) async fn restore_group(
+    session: &Session,
+    (group, data): (&SavedGroup, &Data),
+    name: &str,
+    user: Option<&str>,
+    mode: RestoreMode,
+) -> anyhow::Result<Reached> {
+    let file = data.copy_to(group, Scratch::new()?).await?;
+    if group.is_log {
+        let kept = !mode.dry_run && log::restore_log(name, file.path(), group.replicas, session).await?;
+        return Ok(Reached::new(group, name, data, kept));
+    }
+    // The saved audit log is restored under another name, and has no clients.
+    let mode = RestoreMode { bump: mode.bump.filter(|_| group.name != AUDIT_NAME), ..mode };
+    let age_ms = now_ms().saturating_sub(data.at_ms());
+    let (wanted, bump) = mode.resolve(name, group.definition(), &Overrides::default(), age_ms, session);
+    let restored = keyspace(&wanted, data.source(&file)?, bump, user, mode.dry_run, session).await?;
+    let reached = Reached::new(group, name, data, restored.is_none());
+    Ok(Reached { bumped_revision: restored.filter(|revision| *revision > reached.revision), ..reached })
 }
 
 /// The options of [`restore_keyspace_from_backup`].
@@ -221,7 +394,7 @@ pub struct KeyspaceRestoreOptions {
     /// Changes to the saved definition.
     pub overrides: Overrides,
     /// Raises the restored keyspace's revision above the saved one, and optionally marks earlier revisions as
-    /// compacted.
+    /// compacted. Its default value selects that of [`RestoreMode::bump`].
     pub bump: RevisionBump,
 }
 
@@ -235,11 +408,24 @@ pub async fn restore_keyspace_from_backup(
     name: &str,
     options: &KeyspaceRestoreOptions,
 ) -> Result<RestoredKeyspace, Error> {
+    restore_keyspace_from_backup_with(session, from, name, options, RestoreMode::default()).await
+}
+
+/// Like [`restore_keyspace_from_backup`], in a given mode.
+///
+/// # Errors
+/// As for [`restore_keyspace_from_backup`].
+pub async fn restore_keyspace_from_backup_with(
+    session: &Session,
+    from: &BackupLocation,
+    name: &str,
+    options: &KeyspaceRestoreOptions,
+    mode: RestoreMode,
+) -> Result<RestoredKeyspace, Error> {
     let keyspace = Some(options.saved_name.as_deref().unwrap_or(name));
-    let backup =
-        select(&from.bucket(), Query { until: options.at, history: options.history.as_deref(), keyspace })
-            .await?;
-    backup.warnings.iter().for_each(|warning| session.note(warning));
+    let query =
+        Query { until: options.at, history: options.history.as_deref(), keyspace, ..Query::default() };
+    let backup = select_for(session, from, query).await?;
     let (group, data) = &backup.groups[0];
     if let Some(last) = data.uncertain_until() {
         session.note(&format!(
@@ -247,38 +433,123 @@ pub async fn restore_keyspace_from_backup(
         ));
     }
     let file = data.copy_to(group, Scratch::new()?).await?;
-    let wanted = options.overrides.apply(name, Some(group.definition()));
-    Ok(restore_from(&wanted, data.source(&file)?, options.bump, None, session).await?)
+    if !mode.dry_run {
+        revoke(&backup.revoked, session).await?;
+    }
+    let own_bump = Some(options.bump).filter(|bump| bump.bump_revision > 0 || bump.mark_compacted);
+    let (mode, age_ms) =
+        (RestoreMode { bump: mode.bump.or(own_bump), ..mode }, now_ms().saturating_sub(data.at_ms()));
+    let (wanted, bump) = mode.resolve(name, group.definition(), &options.overrides, age_ms, session);
+    Ok(restore_one(&wanted, data.source(&file)?, bump, mode.dry_run, session).await?)
 }
 
-/// Restores a keyspace. Returns whether an earlier run had done so.
+/// Creates the keyspace `name` from a saved file or an etcd's database. The latter keeps its revisions by default, as with
+/// `etcdutl snapshot restore`.
+///
+/// # Errors
+/// As for [`crate::restore_keyspace`].
+pub async fn restore_keyspace_from_file(
+    session: &Session,
+    from: Source,
+    name: &str,
+    overrides: &Overrides,
+    mut mode: RestoreMode,
+) -> Result<RestoredKeyspace, Error> {
+    let (Source::Saved { path, .. } | Source::Etcd { path, .. }) = &from;
+    if from.etcd_hash().is_some() && mode.bump.is_none() {
+        mode.bump = Some(RevisionBump::default());
+        if !path.is_dir() {
+            session.note(&format!(
+                "the keyspace continues at the snapshot's revision; if the etcd took later writes, its watchers miss events \
+                 unless you restore with --bump-revision {SAFE_BUMP} --mark-compacted"
+            ));
+        }
+    }
+    let age =
+        std::fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
+    let age_ms = age.map_or(0, |age| age.as_millis() as u64);
+    let (wanted, bump) =
+        mode.resolve(name, from.definition().unwrap_or_default(), overrides, age_ms, session);
+    Ok(restore_one(&wanted, from, bump, mode.dry_run, session).await?)
+}
+
+async fn restore_one(
+    wanted: &KeyspaceSpec,
+    from: Source,
+    bump: RevisionBump,
+    dry_run: bool,
+    session: &Session,
+) -> anyhow::Result<RestoredKeyspace> {
+    let (name, saved) = (&wanted.definition.name, from.revision());
+    let (verb, target) =
+        (if dry_run { "would restore" } else { "restoring" }, session.describe_target().await?);
+    session.note(&format!("{verb} revision {saved} as the keyspace {name} of {target}"));
+    if !dry_run {
+        return restore_from(wanted, from, Attempt::new(bump, None), session).await;
+    }
+    if session.connect().await?.look(name).await?.is_some_and(|found| found.restore.is_none() && !found.empty)
+    {
+        bail!("{name:?} exists already; choose another name");
+    }
+    Ok(RestoredKeyspace {
+        keyspace: name.clone(),
+        id: String::new(),
+        revision: saved.saturating_add_unsigned(bump.bump_revision),
+        bytes: from.length(),
+        etcd_hash: from.etcd_hash(),
+        closed: wanted.definition.closed,
+        dry_run,
+    })
+}
+
+/// Restores a keyspace, and returns its revision. Returns `None` if an earlier run has restored it.
 async fn keyspace(
     wanted: &KeyspaceSpec,
     source: Source,
+    bump: RevisionBump,
     user: Option<&str>,
+    dry_run: bool,
     session: &Session,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<Option<i64>> {
     let (name, revision, saved) = (&wanted.definition.name, source.revision(), source.contents()?);
+    let [keys, users] = [saved.keys, saved.users].map(|hash| hash.unwrap_or(0).to_le_bytes());
+    let attempt =
+        Attempt { source: fingerprint(&[&keys, &users, &revision.to_le_bytes()]), bump, follows_as: None };
+    // A blank `default` has had no clients, and stays free for another restore.
+    let is_unused = saved.is_blank && (name == DEFAULT_KEYSPACE || bump.bump_revision == 0);
     let found = session.connect().await?.look(name).await?;
-    let exists = found.is_some_and(|found| found.restore.is_none());
-    if exists {
+    let found = found.filter(|found| found.restore.is_none() && !found.awaits_restore);
+    if let Some(found) = found {
+        // Clients may have written and compacted since the restore, so only the registry's record can show it.
+        let bumped = revision.saturating_add_unsigned(bump.bump_revision.min(SAFE_BUMP));
+        if (found.source == attempt.source && found.revision >= bumped)
+            || (is_unused && !found.empty && name == DEFAULT_KEYSPACE)
+        {
+            return Ok(None);
+        }
         let existing = contents(name, revision, user, session)
             .await
             .context("it exists already, and cannot be compared")?;
         if !existing.is_blank {
             if matches(&existing, &saved) {
-                return Ok(true);
+                return Ok(None);
             }
             bail!(
                 "it exists already, and does not have the saved keys and users at revision {revision} (or has compacted that \
-                 revision); delete it, or restore with --keyspace and --rename"
+                 revision); delete it, or restore with --keyspace and --as"
             );
         }
     }
-    if saved.is_blank {
-        return create_empty(wanted, session).await.map(|()| exists);
+    if is_unused {
+        if !dry_run {
+            create_empty(wanted, session).await?;
+        }
+        return Ok(found.is_none().then_some(revision));
     }
-    restore_from(wanted, source, RevisionBump::default(), None, session).await?;
+    if dry_run {
+        return Ok(Some(revision.saturating_add_unsigned(bump.bump_revision)));
+    }
+    let revision = restore_from(wanted, source, attempt, session).await?.revision;
     match contents(name, revision, user, session).await {
         // Skip the comparison if `keys` is `None`: the keyspace's clients have already compacted the restored revision.
         Ok(existing) if existing.keys.is_some() && existing.keys != saved.keys => {
@@ -291,7 +562,7 @@ async fn keyspace(
             ));
         }
     }
-    Ok(false)
+    Ok(Some(revision))
 }
 
 /// Whether a keyspace matches the backup. Users are ignored if the saved keyspace had none.

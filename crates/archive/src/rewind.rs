@@ -1,16 +1,19 @@
 //! Writes an earlier state of a live keyspace as new revisions, so that watchers stay correct.
 //!
+//! An operator's rewind is one revision, so that no client sees a part of it.
+//!
 //! Keys with a lease, then or now, are left alone: they belong to sessions and locks, which a rewind must not revive or break.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use pontoon_cluster::UsageError;
 use pontoon_kv::archive::{LiveKeys, RevisionAt};
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::request_op::Request;
+use pontoon_proto::etcdserverpb::response_op::Response;
 use pontoon_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
@@ -18,19 +21,31 @@ use pontoon_proto::mvccpb::KeyValue;
 use serde::Serialize;
 use tonic::Code;
 
-use crate::Until;
 use crate::error::{Error, unusable};
 use crate::format::Hex;
 use crate::reader::location::BackupLocation;
-use crate::reader::selection::{Query, select};
-use crate::session::{Session, Store, addressed};
+use crate::reader::selection::{Query, Selection, check_not_future, select};
+use crate::session::Session;
 use crate::snapshot::download::SnapshotStream;
+use crate::{Until, format_time};
+use client::Keyspace;
+use scope::RewindScope;
+
+mod client;
+pub(crate) mod scope;
 
 /// Keys per range request.
 const PAGE_KEYS: i64 = 256;
-/// The most keys and bytes in one transaction of a rewind, well below the stores' default limits.
+/// The most keys and bytes in one transaction through the etcd API, well below the stores' default limits.
 const TXN_KEYS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 256 * 1024;
+/// The most bytes in one transaction of an operator's rewind.
+const REWRITE_BYTES_MAX: usize = 32 << 20;
+/// An upper bound on the bytes that frame one key's change in a transaction.
+const EDIT_OVERHEAD_BYTES: usize = 64;
+/// The time for which a rewind waits for the backup to reach the requested time, and the polling interval.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const UPLOAD_POLL: Duration = Duration::from_millis(500);
 
 /// The options of [`rewind`].
 #[derive(Clone, Debug, Default)]
@@ -80,47 +95,8 @@ pub struct RewindReport {
     pub leased: Vec<String>,
     /// Keys that were skipped because a client changed them during the rewind.
     pub conflicts: Vec<String>,
-}
-
-/// An etcd client of one keyspace.
-struct Keyspace<'a> {
-    store: Store,
-    name: &'a str,
-    token: Option<String>,
-    /// The cluster id in the keyspace's response headers.
-    cluster: u64,
-}
-
-impl<'a> Keyspace<'a> {
-    /// Creates a client of the keyspace `name` at `store`, and logs in if `user` is set. Also returns the
-    /// keyspace's current revision.
-    async fn log_in(store: Store, name: &'a str, user: Option<&str>) -> anyhow::Result<(Self, i64)> {
-        let token = match user {
-            Some(user) => store.log_in(name, user).await?,
-            None => None,
-        };
-        let keyspace = Self { store, name, token, cluster: 0 };
-        let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-        let counted = keyspace.store.in_time(keyspace.client().range(keyspace.request(count)?)).await;
-        let header = counted.map_err(|status| keyspace.refusal(&status))?.header.unwrap_or_default();
-        Ok((Self { cluster: header.cluster_id, ..keyspace }, header.revision))
-    }
-
-    fn client(&self) -> KvClient<crate::session::Channel> {
-        KvClient::new(self.store.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    fn request<T>(&self, message: T) -> anyhow::Result<tonic::Request<T>> {
-        addressed(message, self.name, self.token.as_deref())
-    }
-
-    fn refusal(&self, status: &tonic::Status) -> anyhow::Error {
-        if status.message().ends_with("etcdserver: permission denied") {
-            let message = format!("{}; log in as a user with the role root", self.store.refusal(status));
-            return Error::Rejected { code: status.code(), message }.into();
-        }
-        self.store.refusal(status)
-    }
+    /// The number of transactions. With more than one, clients can see a part of the rewind.
+    pub steps: usize,
 }
 
 /// A put or deletion that rewinds one key. It is applied only if no client has changed the key since it was
@@ -142,14 +118,35 @@ fn shown(key: &[u8]) -> String {
 /// # Errors
 /// The old state is compacted or not in the backup, or a store rejects a call. Calling again continues a partial rewind.
 pub async fn rewind(session: &Session, name: &str, options: &RewindOptions) -> Result<RewindReport, Error> {
-    Ok(run(session, name, options).await?)
+    rewind_scope(session, name, options, &RewindScope::default()).await
 }
 
-async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Result<RewindReport> {
-    let (prefix, user) = (args.prefix.as_deref().unwrap_or_default().as_bytes(), args.user.as_deref());
-    let (keyspace, _) =
+/// Like [`rewind`], for the keys of `scope` and those with [`RewindOptions::prefix`].
+///
+/// # Errors
+/// As for [`rewind`].
+pub async fn rewind_scope(
+    session: &Session,
+    name: &str,
+    options: &RewindOptions,
+    scope: &RewindScope,
+) -> Result<RewindReport, Error> {
+    let mut scope = scope.clone();
+    scope.prefixes.extend(options.prefix.clone());
+    Ok(run(session, name, options, &scope).await?)
+}
+
+async fn run(
+    session: &Session,
+    name: &str,
+    args: &RewindOptions,
+    scope: &RewindScope,
+) -> anyhow::Result<RewindReport> {
+    check_not_future(args.to)?;
+    let user = args.user.as_deref();
+    let (keyspace, revision) =
         session.with_failover(async |store| Keyspace::log_in(store, name, user).await).await?;
-    let (to_revision, mut old) = old_state(args, prefix, &keyspace).await?;
+    let (to_revision, mut old) = old_state(args, scope, &keyspace, revision).await?;
     // Log in again, because the auth token may have expired during the download. Reuse the connection, because a second
     // one could exceed the keyspace's connection limit.
     let (keyspace, current_revision) = Keyspace::log_in(keyspace.store, name, user).await?;
@@ -172,15 +169,31 @@ async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Res
             });
         }
     };
-    scan(&keyspace, args, from_revision, |now| compare(old.remove(&now.key), Some(now))).await?;
+    scan(&keyspace, args, scope, from_revision, |now| compare(old.remove(&now.key), Some(now))).await?;
     old.into_values().for_each(|then| compare(Some(then), None));
     edits.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    let steps = split(&edits, keyspace.is_operator);
+    if steps.len() > 1 {
+        let why = if keyspace.is_operator {
+            "it changes more than 32 MiB"
+        } else {
+            "only an operator can write it as one"
+        };
+        session.note(&format!("warning: clients see this rewind in {} steps, because {why}", steps.len()));
+    }
     let conflicts = if args.dry_run {
         Vec::new()
     } else {
-        session.note(&format!("changing {} keys; `--to {from_revision}` undoes that", edits.len()));
-        apply(&keyspace, &edits).await.context("the rewind is incomplete; run it again to continue")?
+        let deletions = edits.iter().filter(|edit| edit.value.is_none()).count();
+        session.note(&format!(
+            "rewinding keyspace {name} of cluster {} to revision {to_revision}: changing {} keys, of which {deletions} are deleted; \
+             `--at {from_revision}` undoes that",
+            Hex(keyspace.cluster),
+            edits.len()
+        ));
+        apply(&keyspace, &steps).await.context("the rewind is incomplete; run it again to continue")?
     };
+    let steps = steps.len();
     edits.retain(|edit| conflicts.binary_search(&edit.key).is_err());
     let keys = |is_put| {
         edits.iter().filter(|edit| edit.value.is_some() == is_put).map(|edit| shown(&edit.key)).collect()
@@ -194,14 +207,16 @@ async fn run(session: &Session, name: &str, args: &RewindOptions) -> anyhow::Res
         deleted: keys(false),
         leased,
         conflicts: conflicts.iter().map(|key| shown(key)).collect(),
+        steps,
     })
 }
 
-/// Returns the revision to rewind to, and its keys.
+/// Returns the revision to rewind to, and its keys. `current_revision` is the live keyspace's.
 async fn old_state(
     args: &RewindOptions,
-    prefix: &[u8],
+    scope: &RewindScope,
     keyspace: &Keyspace<'_>,
+    current_revision: i64,
 ) -> anyhow::Result<(i64, BTreeMap<Bytes, KeyValue>)> {
     let Some(location) = &args.backup else {
         let revision = match args.to {
@@ -210,43 +225,70 @@ async fn old_state(
             Until::Now => return Err(UsageError::new("name the revision or time to rewind to").into()),
         };
         let mut keys = BTreeMap::new();
-        scan(keyspace, args, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
+        scan(keyspace, args, scope, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
         return Ok((revision, keys));
     };
-    let (name, session) = (keyspace.name, keyspace.store.session());
-    let query = Query { until: args.to, history: args.history.as_deref(), keyspace: Some(name) };
-    let backup = select(&location.bucket(), query).await?;
-    backup.warnings.iter().for_each(|warning| session.note(warning));
+    let backup = select_complete(args, location, keyspace, current_revision).await?;
     let (group, data) = &backup.groups[0];
-    if (args.history.is_none() || args.same_keyspace)
-        && !is_same_keyspace(keyspace, &backup.cluster, group.id).await?
-    {
-        let fix = match backup.history.as_ref().filter(|_| !args.same_keyspace) {
-            Some(history) => format!("to take its keys anyway, add --history {history}"),
-            None => "restore it under another name instead".to_owned(),
-        };
-        let why = format!(
-            "the keyspace {name} in the backup is a different one, of another cluster or deleted since; {fix}"
-        );
-        return Err(unusable(location, &why));
-    }
     let (revision, _) = data.position();
     if let Some(last) = data.uncertain_until() {
         let why = format!(
-            "at that time the keyspace had a revision from {revision} to {last}; give one of them with --to"
+            "at that time the keyspace had a revision from {revision} to {last}; give one of them with --at"
         );
         return Err(unusable(location, &why));
     }
-    let keys = LiveKeys::new(prefix).limited_to(args.memory_bytes_max.unwrap_or(u64::MAX));
-    Ok((revision, data.copy_to(group, keys).await?.finish()?))
+    let keys = LiveKeys::new(scope.common_prefix()).limited_to(args.memory_bytes_max.unwrap_or(u64::MAX));
+    let mut keys = data.copy_to(group, keys).await?.finish()?;
+    keys.retain(|key, _| scope.covers(key));
+    Ok((revision, keys))
 }
 
-/// Whether the live keyspace has these cluster and group ids. A keyspace that only shares its name may be another tenant's.
-async fn is_same_keyspace(keyspace: &Keyspace<'_>, cluster: &str, group: u64) -> anyhow::Result<bool> {
-    if keyspace.store.look(keyspace.name).await?.is_none_or(|found| found.id != group) {
-        return Ok(false);
+/// Selects the restore point, and makes sure that the backup has every write before it. A backup that ends earlier looks like
+/// that of an idle keyspace, and a rewind to its last state would delete keys that existed at the requested time.
+async fn select_complete(
+    args: &RewindOptions,
+    location: &BackupLocation,
+    keyspace: &Keyspace<'_>,
+    current_revision: i64,
+) -> anyhow::Result<Selection> {
+    let (name, session, begun) = (keyspace.name, keyspace.store.session(), Instant::now());
+    let (history, own) = (args.history.as_deref(), session.lineages().await?);
+    let query = Query { until: args.to, history, keyspace: Some(name), own: &own, prefers_own: true };
+    loop {
+        let backup = select(&location.bucket(), query).await?;
+        let (group, data) = &backup.groups[0];
+        // A keyspace that only shares the name may be another tenant's. A rebuilt cluster can have the same cluster id.
+        let is_same_cluster = match backup.is_one_off || own.is_empty() {
+            true => backup.cluster == Hex(keyspace.cluster).to_string(),
+            false => backup.is_own,
+        };
+        let is_same =
+            is_same_cluster && keyspace.store.look(name).await?.is_some_and(|found| found.id == group.id);
+        if !is_same && (args.history.is_none() || args.same_keyspace) {
+            let fix = match backup.history.as_ref().filter(|_| !args.same_keyspace) {
+                Some(history) => format!("to take its keys anyway, add --history {history}"),
+                None => "restore it under another name instead".to_owned(),
+            };
+            let why = format!(
+                "the keyspace {name} in the backup is a different one, of another cluster or deleted since; {fix}"
+            );
+            return Err(unusable(location, &why));
+        }
+        let (revision, _) = data.position();
+        if !data.ends_before(args.to) || (is_same && revision >= current_revision) {
+            backup.warnings.iter().for_each(|warning| session.note(warning));
+            return Ok(backup);
+        }
+        if backup.is_one_off || !is_same || begun.elapsed() > UPLOAD_TIMEOUT {
+            let why = format!(
+                "the backup of {name} ends at {}, with revision {revision}, and may lack writes from before the requested time; \
+                 nothing was changed; give that revision with --at to accept their loss, or a later one without --backup",
+                format_time(data.at_ms())
+            );
+            return Err(unusable(location, &why));
+        }
+        tokio::time::sleep(UPLOAD_POLL).await;
     }
-    Ok(Hex(keyspace.cluster).to_string() == cluster)
 }
 
 /// Finds the revision that the keyspace had at a time. It searches the write times that `--record-authors`
@@ -262,89 +304,106 @@ async fn revision_at(time_ms: u64, keyspace: &Keyspace<'_>, user: Option<&str>) 
     search.finish()?.ok_or_else(|| UsageError::new(why).into())
 }
 
-/// Reads the keys with the options' prefix at a revision, in pages.
+/// Reads the keys of `scope` at a revision, in pages.
 async fn scan(
     keyspace: &Keyspace<'_>,
     args: &RewindOptions,
+    scope: &RewindScope,
     revision: i64,
     mut take: impl FnMut(KeyValue),
 ) -> anyhow::Result<()> {
-    let (prefix, mut bytes) = (args.prefix.as_deref().unwrap_or_default().as_bytes(), 0);
-    // The range ends at the prefix with its last byte incremented. That cannot overflow, because UTF-8 never
-    // contains the byte 255.
-    let (mut key, range_end): (Bytes, Bytes) = match prefix.split_last() {
-        Some((last, rest)) => (prefix.to_vec().into(), [rest, &[last + 1]].concat().into()),
-        None => ("\0".into(), "\0".into()),
-    };
-    let mut client = keyspace.client();
-    loop {
-        let range = RangeRequest {
-            key,
-            range_end: range_end.clone(),
-            revision,
-            limit: PAGE_KEYS,
-            ..Default::default()
+    let mut bytes = 0;
+    for prefix in scope.ranges().into_iter().map(str::as_bytes) {
+        // The range ends at the prefix with its last byte incremented. That cannot overflow, because UTF-8 never
+        // contains the byte 255.
+        let (key, range_end): (Bytes, Bytes) = match prefix.split_last() {
+            Some((last, rest)) => (prefix.to_vec().into(), [rest, &[last + 1]].concat().into()),
+            None => ("\0".into(), "\0".into()),
         };
-        let page = match keyspace.store.in_time(client.range(keyspace.request(range)?)).await {
-            Ok(page) => page,
-            Err(status) if status.code() == Code::OutOfRange && status.message().contains("compacted") => {
-                bail!("revision {revision} is compacted; take it from a backup with --backup DIR|URL")
+        let mut range =
+            RangeRequest { key, range_end, revision, limit: PAGE_KEYS, ..RangeRequest::default() };
+        loop {
+            let mut page = match keyspace.range(&range).await {
+                Ok(page) => page,
+                Err(status)
+                    if status.code() == Code::OutOfRange && status.message().contains("compacted") =>
+                {
+                    bail!("revision {revision} is compacted; take it from a backup with --backup DIR|URL")
+                }
+                // The page exceeds a limit on the size of responses.
+                Err(status) if status.code() == Code::ResourceExhausted && range.limit > 1 => {
+                    range.limit /= 2;
+                    continue;
+                }
+                Err(status) => return Err(keyspace.refusal(&status)),
+            };
+            let next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
+            page.kvs.retain(|pair| scope.covers(&pair.key));
+            bytes += page.kvs.iter().map(LiveKeys::footprint).sum::<u64>();
+            if let Some(bytes_max) = args.memory_bytes_max.filter(|bytes_max| bytes > *bytes_max) {
+                return Err(LiveKeys::too_large(bytes_max).into());
             }
-            Err(status) => return Err(keyspace.refusal(&status)),
-        };
-        bytes += page.kvs.iter().map(LiveKeys::footprint).sum::<u64>();
-        if let Some(bytes_max) = args.memory_bytes_max.filter(|bytes_max| bytes > *bytes_max) {
-            return Err(LiveKeys::too_large(bytes_max).into());
+            page.kvs.into_iter().for_each(&mut take);
+            let Some(next) = next else { break };
+            range.key = next.into();
         }
-        let next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
-        page.kvs.into_iter().for_each(&mut take);
-        let Some(next) = next else { return Ok(()) };
-        key = next.into();
     }
+    Ok(())
 }
 
-/// Writes sorted edits in transactions. Returns the keys that a client has changed meanwhile, sorted.
-async fn apply(keyspace: &Keyspace<'_>, mut edits: &[Edit]) -> anyhow::Result<Vec<Bytes>> {
-    let mut conflicts = Vec::new();
+/// Splits edits into the fewest transactions that the caller may send.
+fn split(mut edits: &[Edit], is_operator: bool) -> Vec<&[Edit]> {
+    let (keys_max, bytes_max) =
+        if is_operator { (usize::MAX, REWRITE_BYTES_MAX) } else { (TXN_KEYS_MAX, TXN_BYTES_MAX) };
+    let mut steps = Vec::new();
     while !edits.is_empty() {
         let mut bytes = 0;
         let fits = |edit: &&Edit| {
-            bytes += 2 * edit.key.len() + edit.value.as_ref().map_or(0, Bytes::len);
-            bytes <= TXN_BYTES_MAX
+            bytes += EDIT_OVERHEAD_BYTES + 2 * edit.key.len() + edit.value.as_ref().map_or(0, Bytes::len);
+            bytes <= bytes_max
         };
-        let batch;
-        (batch, edits) = edits.split_at(edits.iter().take(TXN_KEYS_MAX).take_while(fits).count().max(1));
-        if commit(keyspace, batch).await? {
-            continue;
-        }
-        for single in batch.chunks(1) {
-            if !commit(keyspace, single).await? {
-                conflicts.push(single[0].key.clone());
+        let step;
+        (step, edits) = edits.split_at(edits.iter().take(keys_max).take_while(fits).count().max(1));
+        steps.push(step);
+    }
+    steps
+}
+
+/// Writes each step atomically. Returns the keys that were left out because a client has changed them meanwhile, in order.
+async fn apply(keyspace: &Keyspace<'_>, steps: &[&[Edit]]) -> anyhow::Result<Vec<Bytes>> {
+    let mut conflicts = Vec::new();
+    for step in steps {
+        let txn = TxnRequest { success: step.iter().map(if_unchanged).collect(), ..TxnRequest::default() };
+        let response = keyspace.txn(&txn).await.map_err(|status| keyspace.refusal(&status))?;
+        for (edit, outcome) in step.iter().zip(response.responses) {
+            if !matches!(outcome.response, Some(Response::ResponseTxn(nested)) if nested.succeeded) {
+                conflicts.push(edit.key.clone());
             }
         }
     }
     Ok(conflicts)
 }
 
-/// Writes edits atomically. Returns `false` if one of the keys has changed.
-async fn commit(keyspace: &Keyspace<'_>, edits: &[Edit]) -> anyhow::Result<bool> {
-    let is_unchanged = |edit: &Edit| Compare {
+/// Returns the nested transaction that makes an edit unless its key has changed.
+fn if_unchanged(edit: &Edit) -> RequestOp {
+    let is_unchanged = Compare {
         key: edit.key.clone(),
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
         target_union: Some(TargetUnion::ModRevision(edit.mod_revision)),
         ..Compare::default()
     };
-    let write = |edit: &Edit| {
-        let key = edit.key.clone();
-        let request = match edit.value.clone() {
-            Some(value) => Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
-        };
-        RequestOp { request: Some(request) }
+    let key = edit.key.clone();
+    let write = match edit.value.clone() {
+        Some(value) => Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }),
+        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
     };
-    let (compare, success) = (edits.iter().map(is_unchanged).collect(), edits.iter().map(write).collect());
-    let request = keyspace.request(TxnRequest { compare, success, failure: Vec::new() })?;
-    let response = keyspace.store.in_time(keyspace.client().txn(request)).await;
-    Ok(response.map_err(|status| keyspace.refusal(&status))?.succeeded)
+    let success = vec![RequestOp { request: Some(write) }];
+    RequestOp {
+        request: Some(Request::RequestTxn(TxnRequest {
+            compare: vec![is_unchanged],
+            success,
+            failure: Vec::new(),
+        })),
+    }
 }

@@ -13,8 +13,9 @@ use pontoon_proto::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::metadata::{KEYSPACE, STALE};
 use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
-use pontoon_proto::v1::{LookRequest, LookResponse};
+use pontoon_proto::v1::{DescribeRecoveryRequest, IdentityRequest, LookRequest, LookResponse};
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -310,6 +311,30 @@ impl Session {
             Retry::Idempotent => self.with_failover(attempt).await,
             Retry::Never => attempt(self.connect().await?).await,
         }
+    }
+
+    /// Returns the data-directory ids of the cluster's stores; none if the caller may not ask, or the store is too old.
+    pub(crate) async fn lineages(&self) -> anyhow::Result<Vec<u64>> {
+        let describe = async |channel| match DisasterRecoveryClient::new(channel)
+            .describe_recovery(DescribeRecoveryRequest {})
+            .await
+        {
+            Err(status) if is_denied(&status) => Ok(Response::new(Default::default())),
+            described => described,
+        };
+        Ok(self.call(Retry::Idempotent, describe).await?.lineages)
+    }
+
+    /// Names the cluster that the session reaches, for the line that announces a change.
+    pub(crate) async fn describe_target(&self) -> anyhow::Result<String> {
+        let describe = async |store: Store| {
+            let address = self.connector.address(store.endpoint);
+            match store.in_time(AdminClient::new(store.channel.clone()).identity(IdentityRequest {})).await {
+                Ok(identity) => Ok(format!("cluster {:016x} at {address}", identity.cluster)),
+                Err(status) => Err(store.refusal(&status)),
+            }
+        };
+        self.with_failover(describe).await
     }
 
     /// Like [`Self::call`], for the admin service.

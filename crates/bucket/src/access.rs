@@ -2,11 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::client::CredentialProvider;
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
@@ -21,66 +20,29 @@ use crate::profile::Profile;
 
 /// The retry timeout of a request. Temporary credentials must be valid for at least this long.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The retry timeout until the service has responded once, so that a wrong endpoint is reported quickly.
-const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest back-off between retries of a request, and so the longest delay after an outage has ended.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Returns a retry policy that is limited only by time. `object_store`'s default limit of ten attempts would
 /// give up after a few seconds.
-fn retries(retry_timeout: Duration) -> RetryConfig {
+fn retries() -> RetryConfig {
     let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, base: 3.0, ..BackoffConfig::default() };
-    RetryConfig { backoff, max_retries: usize::MAX, retry_timeout }
+    RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT }
 }
 
-/// Two clients of one service. The one with a short retry timeout is used until the service has responded
-/// once, and the one with a long timeout afterwards.
-#[derive(Debug)]
-pub(crate) struct Clients {
-    first: Arc<dyn ObjectStore>,
-    retrying: Arc<dyn ObjectStore>,
-    has_responded: AtomicBool,
-}
-
-impl Clients {
-    /// Wraps a local object store, which needs no retries.
-    pub(crate) fn local(store: impl ObjectStore) -> Self {
-        let store = Arc::new(store);
-        Self { first: store.clone(), retrying: store, has_responded: AtomicBool::new(true) }
-    }
-
-    /// Returns the client for the next request.
-    pub(crate) fn get(&self) -> &dyn ObjectStore {
-        if self.has_responded.load(Ordering::Relaxed) { &*self.retrying } else { &*self.first }
-    }
-
-    /// Records that the service has responded, if `result` shows that. From then on, errors count as an
-    /// outage and are retried for longer.
-    pub(crate) fn record<T>(&self, result: object_store::Result<T>) -> object_store::Result<T> {
-        if matches!(result, Ok(_) | Err(object_store::Error::NotFound { .. })) {
-            self.has_responded.store(true, Ordering::Relaxed);
-        }
-        result
-    }
-}
-
-/// Creates the clients for a location.
-pub(crate) fn open(place: &BucketUrl, env: &Env<'_>) -> Result<Clients, BucketError> {
+/// Creates the client for a location.
+pub(crate) fn open(place: &BucketUrl, env: &Env<'_>) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
-    let client = |timeout| match place.service {
-        Service::S3 => s3(place, &env, retries(timeout)),
-        Service::Google => google(place, &env, retries(timeout)),
-        Service::Directory => Ok(Arc::new(Directory(place.bucket.clone().into())) as _),
-        Service::Azure => azure(place, &env, retries(timeout)),
-    };
-    Ok(Clients {
-        first: client(FIRST_RETRY_TIMEOUT)?,
-        retrying: client(RETRY_TIMEOUT)?,
-        has_responded: AtomicBool::new(false),
-    })
+    let http = || Connector::new(&env).map_err(|error| BucketError::new(place, error));
+    match place.service {
+        Service::S3 => s3(place, &env, http()?),
+        Service::Google => google(place, &env, http()?),
+        Service::Directory => Ok(Arc::new(Directory(place.bucket.clone().into()))),
+        Service::Azure => azure(place, &env, http()?),
+    }
 }
 
-fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let profile = Profile::load(env);
     let setting = |names: &[&str], setting: &str| {
         names.iter().find_map(|name| env(name)).or_else(|| profile.get(setting).map(str::to_owned))
@@ -105,8 +67,13 @@ fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn 
         .with_bucket_name(&place.bucket)
         .with_region(region)
         .with_virtual_hosted_style_request(by_host)
-        .with_http_connector(Connector::new(env))
-        .with_retry(retries);
+        .with_http_connector(http)
+        .with_retry(retries());
+    // A bucket with Object Lock rejects uploads without a checksum. The setting that turns it off is that of the AWS clients.
+    let checksums = setting(&["AWS_REQUEST_CHECKSUM_CALCULATION"], "request_checksum_calculation");
+    if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
     if let Some(endpoint) = endpoint {
         let (scheme, host) = endpoint.split_once("://").unwrap_or(("https", &endpoint));
         let url = if by_host { format!("{scheme}://{}.{host}", place.bucket) } else { endpoint.clone() };
@@ -209,15 +176,11 @@ impl CredentialProvider for FromFiles {
     }
 }
 
-fn google(
-    place: &BucketUrl,
-    env: &Env<'_>,
-    retries: RetryConfig,
-) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn google(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(&place.bucket)
-        .with_http_connector(Connector::new(env))
-        .with_retry(retries);
+        .with_http_connector(http)
+        .with_retry(retries());
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_config(GoogleConfigKey::BaseUrl, endpoint);
     }
@@ -242,15 +205,11 @@ fn google(
     builder.build().map(|gs| Arc::new(gs) as _).map_err(|error| BucketError::new(place, error.to_string()))
 }
 
-fn azure(
-    place: &BucketUrl,
-    env: &Env<'_>,
-    retries: RetryConfig,
-) -> Result<Arc<dyn ObjectStore>, BucketError> {
+fn azure(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
-        .with_http_connector(Connector::new(env))
-        .with_retry(retries);
+        .with_http_connector(http)
+        .with_retry(retries());
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }
@@ -265,7 +224,17 @@ fn azure(
         ("AZURE_STORAGE_ACCOUNT_NAME", AzureConfigKey::AccountName),
         ("AZURE_CLIENT_ID", AzureConfigKey::ClientId),
         ("AZURE_TENANT_ID", AzureConfigKey::AuthorityId),
+        ("AZURE_AUTHORITY_HOST", AzureConfigKey::AuthorityHost),
     ];
+    // The Azure CLI has other names for three of the variables.
+    let env = |name: &str| match name {
+        "AZURE_STORAGE_ACCOUNT_NAME" => env(name).or_else(|| env("AZURE_STORAGE_ACCOUNT")),
+        "AZURE_STORAGE_ACCOUNT_KEY" => env(name).or_else(|| env("AZURE_STORAGE_KEY")),
+        "AZURE_STORAGE_SAS_KEY" => env(name).or_else(|| env("AZURE_STORAGE_SAS_TOKEN")),
+        // Workload identity sets this URL with a trailing slash, which would be doubled.
+        "AZURE_AUTHORITY_HOST" => env(name).map(|url| url.trim_end_matches('/').to_owned()),
+        _ => env(name),
+    };
     let has = |names: &[&str]| names.iter().all(|name| env(name).is_some());
     let application = ["AZURE_CLIENT_ID", "AZURE_TENANT_ID"];
     let is_known = ways[..2].iter().any(|(name, _)| has(&[*name]))

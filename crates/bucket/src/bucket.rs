@@ -7,13 +7,13 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use object_store::{Error as StoreError, ObjectStoreExt as _, PutPayload, WriteMultipart};
+use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt as _, PutPayload, WriteMultipart};
 
-use crate::access::Clients;
+use crate::compress::{Compressor, Damaged, Decompressor};
 use crate::directory::Directory;
 use crate::error::BucketError;
 use crate::place::{BucketUrl, Service};
-use crate::seal::{HEADER_BYTES, Key, Opener, Sealer, sealed_bytes};
+use crate::seal::{HEADER_BYTES, Key, Opener, Sealer, key_id_in, sealed_bytes};
 use crate::{Env, access};
 
 /// The minimum part size of a multipart upload. S3 rejects small parts, except for the last one.
@@ -30,7 +30,7 @@ const PARTS_IN_FLIGHT_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub struct Bucket {
     place: BucketUrl,
-    clients: Arc<Clients>,
+    client: Arc<dyn ObjectStore>,
     key: Option<Key>,
 }
 
@@ -49,30 +49,26 @@ impl Bucket {
     /// # Errors
     /// There are no credentials, or a setting is invalid.
     pub fn open(place: &BucketUrl, key: Option<Key>, env: &Env<'_>) -> Result<Self, BucketError> {
-        Ok(Self { place: place.clone(), clients: Arc::new(access::open(place, env)?), key })
+        Ok(Self { place: place.clone(), client: access::open(place, env)?, key })
     }
 
     /// Creates an in-memory bucket, for tests.
     #[must_use]
     pub fn in_memory(place: &BucketUrl, key: Option<Key>) -> Self {
-        Self { place: place.clone(), clients: Arc::new(Clients::local(InMemory::new())), key }
+        Self { place: place.clone(), client: Arc::new(InMemory::new()), key }
     }
 
     /// Creates a client of a test's own object store, without retries or encryption.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn with_store(place: &BucketUrl, store: impl object_store::ObjectStore) -> Self {
-        Self { place: place.clone(), clients: Arc::new(Clients::local(store)), key: None }
+    pub fn with_store(place: &BucketUrl, store: impl ObjectStore) -> Self {
+        Self { place: place.clone(), client: Arc::new(store), key: None }
     }
 
     /// Creates a client for a local directory, which the first write creates. Its calls block the thread.
     #[must_use]
     pub fn directory(path: &std::path::Path, key: Option<Key>) -> Self {
-        Self {
-            place: BucketUrl::directory(path),
-            clients: Arc::new(Clients::local(Directory(path.to_owned()))),
-            key,
-        }
+        Self { place: BucketUrl::directory(path), client: Arc::new(Directory(path.to_owned())), key }
     }
 
     /// Whether the objects are local files, and so cheap to read twice.
@@ -93,10 +89,40 @@ impl Bucket {
         Self { place: self.place.below(directory), ..self.clone() }
     }
 
-    /// Returns a client for unencrypted objects at the same location.
+    /// Returns a client for plain objects, neither encrypted nor compressed, at the same location.
     #[must_use]
     pub fn without_key(&self) -> Self {
-        Self { key: None, ..self.clone() }
+        Self { key: None, ..self.clone().compressed(false) }
+    }
+
+    /// Sets whether new objects are compressed, as `?compression=lz4` in the URL does. Every client reads both kinds.
+    #[must_use]
+    pub fn compressed(mut self, compresses: bool) -> Self {
+        self.place.compresses = compresses;
+        self
+    }
+
+    /// Whether this client can read objects that the key with this id encrypts. `None` stands for unencrypted objects.
+    #[must_use]
+    pub fn has_key(&self, id: Option<&str>) -> bool {
+        match (&self.key, id) {
+            (Some(key), Some(id)) => key.find(id).is_some(),
+            (key, id) => key.is_none() && id.is_none(),
+        }
+    }
+
+    /// Returns the id of the key that encrypts an object; `None` if it is not encrypted.
+    ///
+    /// # Errors
+    /// The object does not exist, or the service rejects the request.
+    pub async fn key_of(&self, name: &str) -> Result<Option<String>, BucketError> {
+        let (mut stream, mut head) = (self.read(name).await?.stream, Vec::new());
+        while head.len() < HEADER_BYTES
+            && let Some(bytes) = stream.next().await
+        {
+            head.extend_from_slice(&bytes.map_err(|error| self.error(name, &error))?);
+        }
+        Ok(key_id_in(&head))
     }
 
     /// The id of the encryption key, if there is one.
@@ -127,6 +153,10 @@ impl Bucket {
     /// # Errors
     /// The service rejects the request, or is unreachable for two minutes.
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
+        let bytes = match self.place.compresses.then(Compressor::new) {
+            Some(mut compressor) => [compressor.push(&bytes), compressor.finish()].concat().into(),
+            None => bytes,
+        };
         let stored = match &self.key {
             None => PutPayload::from_bytes(bytes),
             Some(key) => {
@@ -134,11 +164,11 @@ impl Bucket {
                 [sealer.push(&bytes), sealer.finish()].into_iter().collect()
             }
         };
-        let put = self.clients.get().put(&self.path(name), stored).await;
-        self.clients.record(put).map(drop).map_err(|error| self.error(name, &error))
+        let put = self.client.put(&self.path(name), stored).await;
+        put.map(drop).map_err(|error| self.error(name, &error))
     }
 
-    /// The stored length of an object with `bytes` of content.
+    /// The stored length of an object with `bytes` of content, if it is not compressed.
     #[must_use]
     pub fn stored_bytes(&self, bytes: u64) -> u64 {
         if self.key.is_some() { sealed_bytes(bytes) } else { bytes }
@@ -150,6 +180,7 @@ impl Bucket {
         Upload {
             part_bytes: usize::try_from((expected_bytes / PARTS_TARGET).max(PART_BYTES_MIN))
                 .unwrap_or(usize::MAX),
+            compressor: self.place.compresses.then(Compressor::new),
             sealer: self.key.as_ref().map(|key| Sealer::new(key, name)),
             bucket: self.clone(),
             name: name.to_owned(),
@@ -182,14 +213,15 @@ impl Bucket {
     /// # Errors
     /// The object does not exist, or the service rejects the request.
     pub async fn read(&self, name: &str) -> Result<Reading, BucketError> {
-        let found = self.clients.get().get(&self.path(name)).await;
-        let found = self.clients.record(found).map_err(|error| self.error(name, &error))?;
+        let found = self.client.get(&self.path(name)).await;
+        let found = found.map_err(|error| self.error(name, &error))?;
         Ok(Reading {
             stream: found.into_stream().fuse().boxed(),
             bucket: self.clone(),
             name: name.to_owned(),
             head: Some(BytesMut::new()),
             opener: None,
+            decompressor: Decompressor::default(),
         })
     }
 
@@ -201,8 +233,8 @@ impl Bucket {
     ) -> BoxStream<'static, Result<Listed, BucketError>> {
         let prefix = self.path(directory);
         let found = match after {
-            Some(after) => self.clients.get().list_with_offset(Some(&prefix), &self.path(after)),
-            None => self.clients.get().list(Some(&prefix)),
+            Some(after) => self.client.list_with_offset(Some(&prefix), &self.path(after)),
+            None => self.client.list(Some(&prefix)),
         };
         let (bucket, skipped) = (self.clone(), self.place.prefix.as_ref().len());
         let listed = move |found: object_store::Result<object_store::ObjectMeta>| match found {
@@ -220,9 +252,8 @@ impl Bucket {
     /// # Errors
     /// The service rejects the request.
     pub async fn directories(&self, directory: &str) -> Result<Vec<String>, BucketError> {
-        let found = self.clients.get().list_with_delimiter(Some(&self.path(directory))).await;
-        let found =
-            self.clients.record(found).map_err(|error| self.error("the list of directories", &error))?;
+        let found = self.client.list_with_delimiter(Some(&self.path(directory))).await;
+        let found = found.map_err(|error| self.error("the list of directories", &error))?;
         Ok(found.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
 
@@ -234,7 +265,7 @@ impl Bucket {
         let mut deleted = 0;
         for names in names.chunks(DELETES_PER_REQUEST) {
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-            let mut gone = self.clients.get().delete_stream(stream::iter(paths).boxed());
+            let mut gone = self.client.delete_stream(stream::iter(paths).boxed());
             while let Some(gone) = gone.next().await {
                 match gone {
                     Ok(_) | Err(StoreError::NotFound { .. }) => deleted += 1,
@@ -251,6 +282,7 @@ impl Bucket {
 pub struct Upload {
     bucket: Bucket,
     name: String,
+    compressor: Option<Compressor>,
     sealer: Option<Sealer>,
     /// The object's first bytes. They are sent in one request if the object stays small, and otherwise start
     /// a multipart upload.
@@ -273,6 +305,10 @@ impl Upload {
     /// # Errors
     /// The service rejects a request.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), BucketError> {
+        let bytes = match &mut self.compressor {
+            Some(compressor) => compressor.push(&bytes),
+            None => bytes,
+        };
         let stored = match &mut self.sealer {
             Some(sealer) => sealer.push(&bytes),
             None => bytes,
@@ -289,13 +325,8 @@ impl Upload {
             if self.first_bytes < self.part_bytes {
                 return Ok(());
             }
-            let upload = self
-                .bucket
-                .clients
-                .get()
-                .put_multipart(&self.bucket.path(&self.name))
-                .await
-                .map_err(failed)?;
+            let upload =
+                self.bucket.client.put_multipart(&self.bucket.path(&self.name)).await.map_err(failed)?;
             let mut parts = WriteMultipart::new_with_chunk_size(upload, self.part_bytes);
             self.first.drain(..).for_each(|bytes| parts.put(bytes));
             self.parts = Some(parts);
@@ -311,18 +342,21 @@ impl Upload {
     /// # Errors
     /// The service rejects a request, and the object is not created.
     pub async fn finish(mut self) -> Result<u64, BucketError> {
-        if let Some(sealer) = self.sealer.take() {
-            let last = sealer.finish();
-            if let Err(error) = self.store(last).await {
-                self.abort().await;
-                return Err(error);
-            }
+        let mut last = self.compressor.take().map(Compressor::finish).unwrap_or_default();
+        if let Some(mut sealer) = self.sealer.take() {
+            last = [sealer.push(&last), sealer.finish()].concat().into();
+        }
+        if !last.is_empty()
+            && let Err(error) = self.store(last).await
+        {
+            self.abort().await;
+            return Err(error);
         }
         let finished = match self.parts.take() {
             Some(parts) => parts.finish().await.map(drop),
             None => {
                 let whole: PutPayload = self.first.drain(..).collect();
-                self.bucket.clients.get().put(&self.bucket.path(&self.name), whole).await.map(drop)
+                self.bucket.client.put(&self.bucket.path(&self.name), whole).await.map(drop)
             }
         };
         finished.map_err(|error| self.bucket.error(&self.name, &error))?;
@@ -346,6 +380,7 @@ pub struct Reading {
     /// The first bytes, buffered until they show whether the object is encrypted.
     head: Option<BytesMut>,
     opener: Option<Opener>,
+    decompressor: Decompressor,
 }
 
 impl std::fmt::Debug for Reading {
@@ -360,6 +395,19 @@ impl Reading {
     /// # Errors
     /// The service rejects a request, or the object cannot be decrypted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BucketError> {
+        loop {
+            let decrypted = self.next_decrypted().await?;
+            let is_end = decrypted.is_none();
+            let plain = self.decompressor.push(decrypted).map_err(|Damaged| {
+                self.bucket.unusable(format!("{} is damaged: it cannot be decompressed", self.name))
+            })?;
+            if is_end || !plain.is_empty() {
+                return Ok(Some(plain).filter(|plain| !plain.is_empty()));
+            }
+        }
+    }
+
+    async fn next_decrypted(&mut self) -> Result<Option<Bytes>, BucketError> {
         loop {
             let stored = self.stream.next().await.transpose();
             let stored = stored.map_err(|error| self.bucket.error(&self.name, &error))?;

@@ -43,6 +43,11 @@ impl BucketError {
                     code.unwrap_or_default()
                 )
             }
+            (Some(code @ ("AuthenticationFailed" | "InvalidAuthenticationInfo")), _) => {
+                format!(
+                    "the credentials are refused ({code}); check the account's name and key, and this machine's clock"
+                )
+            }
             (Some("RequestTimeTooSkewed"), _) => {
                 "the clock of this machine differs too much from the server's; correct the clock".to_owned()
             }
@@ -54,6 +59,12 @@ impl BucketError {
                 ),
                 _,
             ) => {
+                format!(
+                    "the bucket {} is in another region; set it with --region or AWS_REGION",
+                    place.bucket
+                )
+            }
+            _ if text.contains("redirect without LOCATION") => {
                 format!(
                     "the bucket {} is in another region; set it with --region or AWS_REGION",
                     place.bucket

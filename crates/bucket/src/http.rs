@@ -1,24 +1,26 @@
-//! The HTTP client: hyper, with rustls and ring for TLS, as in the rest of Pontoon. It does not use HTTP proxies and
-//! does not follow redirects.
+//! The HTTP client: hyper, with rustls and ring for TLS, as in the rest of Pontoon. It uses the environment's HTTP proxies,
+//! and follows redirects.
 //!
-//! `object_store` 0.14 has its own client, built on reqwest 0.13, which is not used for three reasons:
+//! `object_store` 0.14 has its own client, built on reqwest 0.13, which is not used for four reasons:
 //!
 //! - Its timeouts do not depend on the request's size, and run during the upload. A timeout that detects a hung
 //!   server would abort large uploads on slow links.
+//! - It drops the signature at a redirect to another host, which S3 uses for new buckets.
 //! - To use ring, it needs a process-wide default crypto provider, which a library should not install.
 //! - It adds six crates to the binary, among them a second version of `tower-http`.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::header::USER_AGENT;
+use http::header::{AUTHORIZATION, HOST, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderValue, Uri};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::rt::{Read, ReadBufCursor, Write};
@@ -40,6 +42,7 @@ use tokio_util::either::Either;
 use tower::Service;
 
 use crate::Env;
+use crate::proxy::Proxies;
 
 /// The timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,6 +52,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 100_000;
 /// The idle timeout of pooled connections, short enough to close them before the server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Until the service has responded once, requests are retried only for this long, so that a wrong endpoint is reported quickly.
+const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const REDIRECTS_MAX: usize = 5;
 
 /// The usual paths of the system's CA bundle.
 const BUNDLES: [&str; 5] = [
@@ -63,6 +69,7 @@ const BUNDLES: [&str; 5] = [
 #[derive(Clone)]
 pub(crate) struct Connector {
     tls: Result<TlsConnector, Arc<str>>,
+    proxies: Arc<Proxies>,
 }
 
 impl std::fmt::Debug for Connector {
@@ -72,8 +79,8 @@ impl std::fmt::Debug for Connector {
 }
 
 impl Connector {
-    /// Trusts the CA bundle that the environment names, or else the system's.
-    pub(crate) fn new(env: &Env<'_>) -> Self {
+    /// Trusts the CA bundle that the environment names, or else the system's. Fails if a proxy setting is invalid.
+    pub(crate) fn new(env: &Env<'_>) -> Result<Self, String> {
         let named = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"]
             .into_iter()
             .find_map(|name| env(name).filter(|f| !f.is_empty()));
@@ -82,7 +89,7 @@ impl Connector {
             Some(path) => connector_trusting(&path).map_err(|error| format!("{}: {error}", path.display())),
             None => Err("no CA bundle was found; install ca-certificates, or set SSL_CERT_FILE".to_owned()),
         };
-        Self { tls: tls.map_err(Arc::from) }
+        Ok(Self { tls: tls.map_err(Arc::from), proxies: Arc::new(Proxies::new(env)?) })
     }
 }
 
@@ -107,14 +114,43 @@ impl HttpConnector for Connector {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(Dialer { tls: self.tls.clone() });
-        Ok(HttpClient::new(Requests { client }))
+            .build(self.clone());
+        let (has_responded, first_request) = (AtomicBool::new(false), OnceLock::new());
+        Ok(HttpClient::new(Requests { client, connector: self.clone(), has_responded, first_request }))
     }
 }
 
 #[derive(Debug)]
 struct Requests {
-    client: Client<Dialer, HttpRequestBody>,
+    client: Client<Connector, HttpRequestBody>,
+    connector: Connector,
+    /// Whether the service has sent any response, even an error. From then on, a failure counts as an outage.
+    has_responded: AtomicBool,
+    first_request: OnceLock<Instant>,
+}
+
+impl Requests {
+    async fn send(&self, mut request: HttpRequest) -> Result<http::Response<Incoming>, HttpError> {
+        let proxy =
+            self.connector.proxies.of(request.uri()).filter(|_| request.uri().scheme_str() == Some("http"));
+        if let Some(login) = proxy.and_then(|proxy| proxy.authorization.clone()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, login);
+        }
+        let sends = request.body().content_length() as u64;
+        let timeout = READ_TIMEOUT + Duration::from_secs(sends / UPLOAD_BYTES_PER_SECOND_MIN);
+        let first_request = self.first_request.get_or_init(Instant::now);
+        let response = tokio::time::timeout(timeout, self.client.request(request)).await;
+        let has_responded = matches!(response, Ok(Ok(_)));
+        let may_retry = self.has_responded.fetch_or(has_responded, Ordering::Relaxed)
+            || first_request.elapsed() < FIRST_RETRY_TIMEOUT;
+        let error = match response {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => HttpError::new(kind(&error), error),
+            Err(_elapsed) => timed_out(timeout),
+        };
+        // `object_store` does not retry an error of an unknown kind.
+        Err(if may_retry { error } else { HttpError::new(HttpErrorKind::Unknown, error) })
+    }
 }
 
 #[async_trait]
@@ -122,18 +158,45 @@ impl HttpService for Requests {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let agent = HeaderValue::from_static(concat!("pontoon/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        let sends = request.body().content_length() as u64;
-        let timeout = READ_TIMEOUT + Duration::from_secs(sends / UPLOAD_BYTES_PER_SECOND_MIN);
-        match tokio::time::timeout(timeout, self.client.request(request)).await {
-            Ok(Ok(answer)) => {
-                let (parts, body) = answer.into_parts();
-                let body = HttpResponseBody::new(TimeoutBody { body, timeout: None });
-                Ok(HttpResponse::from_parts(parts, body))
-            }
-            Ok(Err(error)) => Err(HttpError::new(kind(&error), error)),
-            Err(_elapsed) => Err(timed_out(timeout)),
+        let mut response = self.send(request.clone()).await?;
+        for _ in 0..REDIRECTS_MAX {
+            let is_redirect = [301, 302, 307, 308].contains(&response.status().as_u16());
+            let location = response.headers().get(LOCATION).filter(|_| is_redirect);
+            let Some(next) = location.and_then(|location| redirected(&request, location)) else { break };
+            request = next;
+            response = self.send(request.clone()).await?;
         }
+        Ok(response.map(|body| HttpResponseBody::new(TimeoutBody { body, timeout: None })))
     }
+}
+
+/// Returns the request for the location of a redirect; `None` if that is invalid, or would leave TLS.
+///
+/// An AWS signature is valid only for this very request, with its `Host` header, so both are kept. Any other credential is
+/// dropped when the origin changes.
+fn redirected(request: &HttpRequest, location: &HeaderValue) -> Option<HttpRequest> {
+    let (from, mut to) = (request.uri(), location.to_str().ok()?.parse::<Uri>().ok()?.into_parts());
+    to.path_and_query.as_ref()?;
+    to.scheme = to.scheme.or_else(|| from.scheme().cloned());
+    to.authority = to.authority.or_else(|| from.authority().cloned());
+    let to = Uri::from_parts(to)
+        .ok()
+        .filter(|to| [from.scheme_str(), Some("https")].contains(&to.scheme_str()))?;
+    let mut next = request.clone();
+    let is_signed =
+        request.headers().get(AUTHORIZATION).is_some_and(|value| value.as_bytes().starts_with(b"AWS4-"));
+    if to.authority() != from.authority() && !is_signed {
+        let kept = |name: &str| {
+            name.starts_with("content-")
+                || ["range", "user-agent", "x-ms-version", "x-ms-blob-type"].contains(&name)
+        };
+        let headers = request.headers().iter().filter(|(name, _)| kept(name.as_str()));
+        *next.headers_mut() = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
+    } else if !next.headers().contains_key(HOST) {
+        next.headers_mut().insert(HOST, from.authority()?.as_str().parse().ok()?);
+    }
+    *next.uri_mut() = to;
+    Some(next)
 }
 
 /// Classifies an error for the retry logic.
@@ -181,12 +244,7 @@ impl Body for TimeoutBody {
 }
 
 /// Opens TCP and TLS connections.
-#[derive(Clone)]
-struct Dialer {
-    tls: Result<TlsConnector, Arc<str>>,
-}
-
-impl Service<Uri> for Dialer {
+impl Service<Uri> for Connector {
     type Response = HyperStream;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<HyperStream>>;
@@ -196,33 +254,42 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let tls = self.tls.clone();
+        let connector = self.clone();
         Box::pin(async move {
-            let dialled = tokio::time::timeout(CONNECT_TIMEOUT, dial(&uri, tls)).await;
+            let dialled = tokio::time::timeout(CONNECT_TIMEOUT, dial(&uri, connector)).await;
             dialled.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
         })
     }
 }
 
-async fn dial(uri: &Uri, tls: Result<TlsConnector, Arc<str>>) -> io::Result<HyperStream> {
+async fn dial(uri: &Uri, Connector { tls, proxies }: Connector) -> io::Result<HyperStream> {
     let host = uri.host().ok_or_else(|| io::Error::other("an address without a host"))?;
     let encrypted = uri.scheme_str() == Some("https");
     let port = uri.port_u16().unwrap_or(if encrypted { 443 } else { 80 });
-    let tcp = pontoon_tls::dial(&format!("{host}:{port}"), None).await?;
+    let (target, proxy) = (format!("{host}:{port}"), proxies.of(uri));
+    let mut tcp = match proxy {
+        Some(proxy) => pontoon_tls::dial(&proxy.address, None)
+            .await
+            .map_err(|error| io::Error::other(format!("the proxy {}: {error}", proxy.address)))?,
+        None => pontoon_tls::dial(&target, None).await?,
+    };
     if !encrypted {
-        return Ok(HyperStream(TokioIo::new(Either::Left(tcp))));
+        return Ok(HyperStream(TokioIo::new(Either::Left(tcp)), proxy.is_some()));
+    }
+    if let Some(proxy) = proxy {
+        proxy.tunnel(&mut tcp, &target).await?;
     }
     let tls = tls.map_err(|why| io::Error::other(why.to_string()))?;
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    Ok(HyperStream(TokioIo::new(Either::Right(tls.connect(name, tcp).await?))))
+    Ok(HyperStream(TokioIo::new(Either::Right(tls.connect(name, tcp).await?)), false))
 }
 
-/// A connection, adapted to hyper's traits.
-struct HyperStream(TokioIo<Either<pontoon_tls::Stream, TlsStream<pontoon_tls::Stream>>>);
+/// A connection, adapted to hyper's traits, and whether its requests go to a proxy in the clear.
+pub(crate) struct HyperStream(TokioIo<Either<pontoon_tls::Stream, TlsStream<pontoon_tls::Stream>>>, bool);
 
 impl Connection for HyperStream {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().proxy(self.1)
     }
 }
 
@@ -247,5 +314,24 @@ impl Write for HyperStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirect_never_leaks_a_bearer_token_or_leaves_tls() {
+        let follow = |login: &str, location: &'static str| {
+            let request = http::Request::get("https://a.test/x").header(AUTHORIZATION, login);
+            let request = request.body(HttpRequestBody::empty()).expect("valid");
+            let next = redirected(&request, &HeaderValue::from_static(location))?;
+            Some((next.uri().to_string(), next.headers().contains_key(AUTHORIZATION)))
+        };
+        assert_eq!(follow("Bearer t", "/y"), Some(("https://a.test/y".into(), true)));
+        assert_eq!(follow("Bearer t", "https://b.test/x"), Some(("https://b.test/x".into(), false)));
+        assert_eq!(follow("AWS4-HMAC-SHA256 s", "https://b.test/x"), Some(("https://b.test/x".into(), true)));
+        assert_eq!(follow("AWS4-HMAC-SHA256 s", "http://b.test/x"), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Object storage for backups: S3 and compatible servers, Google Cloud Storage, and Azure.
 //!
-//! A [`BucketUrl`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can encrypt its objects
-//! with the operator's key.
+//! A [`BucketUrl`] is a location (`s3://BUCKET/PREFIX`). A [`Bucket`] is a client for that location, and can compress its objects
+//! and encrypt them with the operator's key.
 //!
 //! ```no_run
 //! use pontoon_bucket::{Bucket, BucketUrl};
@@ -22,18 +22,20 @@
 //! - Credentials come only from the sources that the environment names. The instance metadata service is used only on request.
 //!
 //! # Modules
-//! `place` URLs · `access` credentials · `profile` AWS profile files · `http` connections · `bucket` objects ·
-//! `directory` local files · `seal` encryption · `error` error messages.
+//! `place` URLs · `access` credentials · `profile` AWS profile files · `http` connections · `proxy` HTTP proxies ·
+//! `bucket` objects · `directory` local files · `compress` compression · `seal` encryption · `error` error messages.
 //!
-//! The crate `object_store` implements the protocols. Its HTTP client is not used, because it would add a second TLS library.
+//! The crate `object_store` implements the protocols. `http.rs` says why its HTTP client is not used.
 
 mod access;
 mod bucket;
+mod compress;
 mod directory;
 mod error;
 mod http;
 mod place;
 mod profile;
+mod proxy;
 mod seal;
 #[cfg(feature = "testing")]
 pub mod testing;

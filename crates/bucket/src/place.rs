@@ -47,6 +47,8 @@ pub struct BucketUrl {
     pub(crate) endpoint: Option<String>,
     pub(crate) region: Option<String>,
     pub(crate) addressing: Addressing,
+    /// Whether new objects are compressed.
+    pub(crate) compresses: bool,
 }
 
 impl BucketUrl {
@@ -58,6 +60,7 @@ impl BucketUrl {
             endpoint: None,
             region: None,
             addressing: Addressing::Auto,
+            compresses: false,
         }
     }
 
@@ -148,6 +151,7 @@ impl FromStr for BucketUrl {
             endpoint: None,
             region: None,
             addressing: Addressing::Auto,
+            compresses: false,
         };
         for setting in settings.split('&').filter(|setting| !setting.is_empty()) {
             match setting.split_once('=').unwrap_or((setting, "")) {
@@ -156,9 +160,11 @@ impl FromStr for BucketUrl {
                 ("addressing", "path") => place.addressing = Addressing::Path,
                 ("addressing", "virtual") => place.addressing = Addressing::Virtual,
                 ("addressing", "auto") => place.addressing = Addressing::Auto,
+                ("compression", name @ ("lz4" | "none")) => place.compresses = name == "lz4",
                 _ => {
                     return Err(format!(
-                        "unknown setting {setting:?}; the settings are endpoint=URL, region=NAME and addressing=path|virtual|auto"
+                        "unknown setting {setting:?}; the settings are endpoint=URL, region=NAME, addressing=path|virtual|auto and \
+                         compression=lz4|none"
                     ));
                 }
             }

@@ -34,9 +34,9 @@ pub(crate) const fn sealed_bytes(plain: u64) -> u64 {
     HEADER_BYTES as u64 + plain + TAG_BYTES as u64 * if chunks == 0 { 1 } else { chunks }
 }
 
-/// The operator's master encryption key.
+/// The operator's master encryption key, and any further keys that only decrypt.
 #[derive(Clone)]
-pub struct Key([u8; KEY_BYTES]);
+pub struct Key([u8; KEY_BYTES], Vec<Self>);
 
 /// Prints only the key's id.
 impl std::fmt::Debug for Key {
@@ -68,7 +68,8 @@ pub enum KeyError {
 }
 
 impl Key {
-    /// Reads a key: 64 hexadecimal digits, the same in base64, or the 32 bytes themselves.
+    /// Reads a key: 64 hexadecimal digits, the same in base64, or the 32 bytes themselves. For a rotation, the file may
+    /// have several keys, one per line: the first encrypts, and all decrypt.
     ///
     /// # Errors
     /// The file cannot be read, or holds something else.
@@ -80,16 +81,26 @@ impl Key {
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         if let Ok(key) = bytes.try_into() {
-            return Some(Self(key));
+            return Some(Self(key, Vec::new()));
         }
-        let text = std::str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}').trim();
+        let lines = std::str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let mut keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Self::parse_line);
+        Some(Self(keys.next()??.0, keys.collect::<Option<_>>()?))
+    }
+
+    /// Returns the key with this id: this one, or one that only decrypts.
+    pub(crate) fn find(&self, id: &str) -> Option<&Self> {
+        std::iter::once(self).chain(&self.1).find(|key| key.id() == id)
+    }
+
+    fn parse_line(text: &str) -> Option<Self> {
         let key: Vec<u8> = if text.len() == 2 * KEY_BYTES && text.is_ascii() {
             let digits = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).ok();
             (0..text.len()).step_by(2).map(digits).collect::<Option<_>>()?
         } else {
             BASE64_STANDARD.decode(text).ok()?
         };
-        key.try_into().ok().map(Self)
+        key.try_into().ok().map(|key| Self(key, Vec::new()))
     }
 
     /// A fingerprint that identifies the key without revealing it.
@@ -119,7 +130,9 @@ impl Key {
 pub(crate) enum SealError {
     #[error("it is encrypted with the key {0}; give that key's file")]
     NeedsKey(String),
-    #[error("it is encrypted with the key {with}, and the one given is {given}; give the first key's file")]
+    #[error(
+        "it is encrypted with the key {with}, and the one given is {given}; add the first key to the key file"
+    )]
     OtherKey { with: String, given: String },
     #[error(
         "it is not encrypted, and a key was given: it may not be authentic; leave the key out to read it"
@@ -196,6 +209,11 @@ impl Sealer {
     }
 }
 
+/// Returns the id of the key that encrypts the object which begins with `head`; `None` if it is not encrypted.
+pub(crate) fn key_id_in(head: &[u8]) -> Option<String> {
+    head.strip_prefix(MAGIC)?.get(..ID_BYTES).map(hex::encode)
+}
+
 /// Decrypts one object.
 pub(crate) struct Opener {
     key: LessSafeKey,
@@ -213,9 +231,7 @@ impl Opener {
         let (id, salt) = rest.split_at(ID_BYTES);
         let with = || hex::encode(id);
         let key = key.ok_or_else(|| SealError::NeedsKey(with()))?;
-        if key.id_bytes() != id {
-            return Err(SealError::OtherKey { with: with(), given: key.id() });
-        }
+        let key = key.find(&with()).ok_or_else(|| SealError::OtherKey { with: with(), given: key.id() })?;
         Ok(Some(Self {
             key: key.of_object(&salt[..SALT_BYTES]),
             name: name.to_owned(),
@@ -277,7 +293,7 @@ mod tests {
 
     #[test]
     fn only_the_key_opens_it_and_only_as_it_was() {
-        let (key, other) = (Key([7; KEY_BYTES]), Key([8; KEY_BYTES]));
+        let (key, other) = (Key([7; KEY_BYTES], Vec::new()), Key([8; KEY_BYTES], Vec::new()));
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
             let plain: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             let sealed = seal(&key, &plain, 40_000);
@@ -286,6 +302,7 @@ mod tests {
             assert_eq!(open(Some(&key), "a/c", &sealed), Err(SealError::Damaged));
             assert!(matches!(open(None, "a/b", &sealed), Err(SealError::NeedsKey(id)) if id == key.id()));
             assert!(matches!(open(Some(&other), "a/b", &sealed), Err(SealError::OtherKey { .. })));
+            assert_eq!(open(Some(&Key(other.0, vec![key.clone()])), "a/b", &sealed), Ok(plain));
             let cut = sealed.len() - 1;
             assert_eq!(open(Some(&key), "a/b", &sealed[..cut]), Err(SealError::Damaged));
             let mut changed = sealed;
@@ -308,6 +325,7 @@ mod tests {
             format!("{hex}\n"),
             format!("\u{feff}{}\r\n", hex.to_uppercase()),
             BASE64_STANDARD.encode([15; 32]),
+            format!("# current\n{hex}\n\n{}\n", "1e".repeat(KEY_BYTES)),
         ] {
             assert_eq!(Key::parse(text.as_bytes()).expect("a key").id(), key, "{text:?}");
         }

@@ -1,4 +1,5 @@
-//! The arguments and output of `pontoon backup`, `restore`, `keyspace restore` and `keyspace rewind`. `pontoon-archive` does the work.
+//! The arguments and output of `pontoon backup`, `restore`, `standby`, `keyspace restore` and `keyspace rewind`.
+//! `pontoon-archive` does the work.
 
 use clap::Args;
 use pontoon_archive::BackupOptions;
@@ -10,15 +11,18 @@ use place::{Access, Target};
 
 mod inspect;
 mod keyspace;
+mod mode;
 mod place;
 mod restore;
 mod rewind;
 mod session;
+mod standby;
 
 pub(crate) use keyspace::{KeyspaceRestoreArgs, print_restored, restore_one};
 pub(crate) use restore::{RestoreArgs, restore};
 pub(crate) use rewind::{RewindArgs, rewind};
 pub(crate) use session::{Endpoints, session};
+pub(crate) use standby::{StandbyCommand, standby};
 
 /// Arguments of `backup`.
 #[derive(Args, Debug)]

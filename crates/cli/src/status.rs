@@ -160,6 +160,9 @@ struct ClusterDocument {
     /// The state of the continuous backup; present only if a store runs one.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<backup::BackupStatus>,
+    /// The lag of a standby cluster; absent on any other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    standby: Option<backup::StandbyStatus>,
     #[serde(flatten)]
     verdict: Verdict,
 }
@@ -184,6 +187,7 @@ impl ClusterDocument {
             leftovers: status.leftovers,
             troubles: status.troubles,
             backup: None,
+            standby: None,
         }
     }
 }
@@ -230,6 +234,7 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         args.wanted.keep(&mut status)?;
         let mut document = ClusterDocument::new(status, found.clone());
         document.backup = backup::BackupStatus::new(&health);
+        document.standby = backup::StandbyStatus::new(&health);
         for store in &mut document.stores {
             let report = health.reports.iter().find(|report| Hex(report.store) == store.store);
             store.size = report.and_then(|report| report.size).map(Size::from);

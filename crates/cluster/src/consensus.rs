@@ -9,13 +9,13 @@ use pontoon_kv::consensus::{
     Consensus, MemberChange, MemberChangeError, MemberInfo, MoveLeaderError, ReplicaStatus,
 };
 use pontoon_node::meta::{
-    DEFAULT_GROUP, META_GROUP, Registry, StoreRecord, StoreState, may_go, meta_command,
+    DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, StoreState, may_go, meta_command,
 };
 use pontoon_node::{Lacking, Node, ProposeError, ReadError, StopReason};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use pontoon_storage::Header;
 use pontoon_tls::ServerTls;
-use pontoon_transport::{FEATURE_AUTHORS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS};
+use pontoon_transport::{FEATURE_AUTHORS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS, FEATURE_RECOVERY};
 use tokio::sync::watch;
 
 use crate::membership::driver::observed;
@@ -36,6 +36,7 @@ pub struct NodeConsensus {
     schemes: Schemes,
     /// The TLS configuration of the client listeners.
     client_tls: Option<ServerTls>,
+    is_standby: bool,
 }
 
 /// Selects `http` or `https` for member URLs. All stores of a cluster are assumed to use the same schemes.
@@ -56,7 +57,15 @@ impl NodeConsensus {
         election_timeout: Duration,
         schemes: Schemes,
     ) -> Self {
-        Self { node, registry, cluster: header.cluster, election_timeout, schemes, client_tls: None }
+        Self {
+            node,
+            registry,
+            cluster: header.cluster,
+            election_timeout,
+            schemes,
+            client_tls: None,
+            is_standby: false,
+        }
     }
 
     /// Sets the client listeners' TLS configuration. Member lists then use a per-store host name for a
@@ -64,6 +73,13 @@ impl NodeConsensus {
     #[must_use]
     pub fn with_client_tls(self, client_tls: Option<ServerTls>) -> Self {
         Self { client_tls, ..self }
+    }
+
+    /// Declares that the store was started as a standby. The keyspace `default` then rejects clients from the first
+    /// request on, and not only once the primary's backup is found.
+    #[must_use]
+    pub fn with_standby(self, is_standby: bool) -> Self {
+        Self { is_standby, ..self }
     }
 }
 
@@ -193,6 +209,17 @@ impl Consensus for NodeConsensus {
 
     fn all_follow(&self) -> Result<(), Lacking> {
         self.node.all_know(&self.registry.borrow(), FEATURE_FOLLOWS)
+    }
+
+    fn all_replay(&self) -> Result<(), Lacking> {
+        self.node.all_know(&self.registry.borrow(), FEATURE_RECOVERY)
+    }
+
+    fn restore_source(&self, group: GroupId) -> Option<u64> {
+        let registry = self.registry.borrow();
+        let is_first_copy =
+            self.is_standby && group == DEFAULT_GROUP && !registry.standby().is_some_and(|it| it.is_complete);
+        registry.restore_source(group.0).or_else(|| is_first_copy.then_some(RestoreCommand::STANDBY_SOURCE))
     }
 
     fn all_decode_deep_txns(&self) -> Result<(), Lacking> {

@@ -165,6 +165,20 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Checks that every store of the cluster can apply the records of a backup to a standby's copy.
+    ///
+    /// # Errors
+    /// A store may be too old. The error names it.
+    fn all_replay(&self) -> Result<(), Lacking> {
+        Ok(())
+    }
+
+    /// The id of the data from which a keyspace was, or is about to be, restored. Such a keyspace rejects clients while it
+    /// is blank.
+    fn restore_source(&self, _group: GroupId) -> Option<u64> {
+        None
+    }
+
     /// Checks that every store of the cluster can apply transactions that are nested more than 49 levels
     /// deep.
     ///

@@ -75,7 +75,9 @@ impl AdminService {
                     "the keyspace {name:?} has authentication enabled; only an admin may read it without its root password"
                 )));
             }
-            if keyspace.unfinished_restore().is_some() {
+            let awaits_restore =
+                self.registry().restore_source(record.group).is_some() && keyspace.is_blank();
+            if awaits_restore || keyspace.unfinished_restore().is_some() {
                 return Err(Status::failed_precondition(format!("the keyspace {name:?} is being restored")));
             }
             Ok(())

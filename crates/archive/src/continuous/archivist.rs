@@ -19,6 +19,7 @@ use crate::now_ms;
 use uploader::Uploader;
 
 mod catalogues;
+mod fencing;
 mod segments;
 mod uploader;
 
@@ -77,6 +78,11 @@ impl Archivist {
 
     async fn archive(self, interval: Duration) {
         let work = self.engine.works().begin("archive", 0, &self.bucket.place().to_string());
+        if self.bucket.key_id().is_none() {
+            tracing::warn!(
+                "the backup is not encrypted, and holds all keys, values and password hashes; set --encryption-key"
+            );
+        }
         loop {
             let bucket = self.attach(&work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
@@ -84,11 +90,12 @@ impl Archivist {
             pontoon_platform::select! {
                 () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
                 () = self.maintain_catalogues(&bucket, &trouble) => {}
+                () = self.obey_fences(&bucket) => {}
                 () = self.until_emptied(&bucket) => {}
             }
             tracing::error!(
                 place = %bucket.place(),
-                "the backup was deleted from the bucket, and its restore points are lost; uploading everything again"
+                "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
             );
         }
     }
@@ -126,7 +133,7 @@ impl Archivist {
         }
     }
 
-    /// Completes when this cluster's history (its backup directory) has been deleted from the bucket.
+    /// Completes when this cluster's history (its backup directory) has lost its first object, and perhaps all.
     async fn until_emptied(&self, bucket: &Bucket) {
         loop {
             tokio::time::sleep(self.check_period().min(IDENTITY_CHECK_INTERVAL_MAX)).await;

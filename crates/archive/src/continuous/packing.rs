@@ -136,6 +136,7 @@ pub(crate) fn pack(tasks: Vec<Task>, slots: Slots, observed_ms: u64) -> Packed {
 impl Packed {
     fn add(&mut self, mut task: Task, observed_ms: u64) -> Result<(), Skipped> {
         let snapshot = task.source.snapshot(task.term).map_err(Skipped::Failed)?;
+        task.header.fence = snapshot.fence();
         let has_moved = task.since.as_ref().map_or(Ok(true), |since| snapshot.is_after(since));
         let (has_moved, mark) = (has_moved.map_err(Skipped::Failed)?, snapshot.position.mark);
         if task.header.timeline.last().is_none_or(|sample| sample.index < mark.moment.index) {

@@ -22,7 +22,7 @@ const FULL_COPY_COST_BYTES_MIN: u64 = 4 << 20;
 /// A recovery from quorum loss raises a group's Raft term by this amount. If the term is this far ahead of
 /// the group's last backup, that backup may hold entries that the recovery lost, so the next one must be a
 /// full copy.
-const RECOVERED_TERMS: u64 = 1_000_000;
+pub(crate) const RECOVERED_TERMS: u64 = 1_000_000;
 
 /// The local replica of a group.
 #[derive(Clone, Debug)]
@@ -91,6 +91,11 @@ impl Source {
         }
     }
 
+    /// Whether the replica is a keyspace that has never been written to.
+    pub(crate) fn is_blank(&self) -> bool {
+        matches!(self, Self::Keyspace(keyspace) if keyspace.is_blank())
+    }
+
     /// Takes a read snapshot of the replica for an upload. `term` is the term in which this store leads the
     /// group.
     pub(crate) fn snapshot(&self, term: u64) -> Result<Snapshot, UploadError> {
@@ -157,6 +162,14 @@ impl PayloadReader {
 }
 
 impl Snapshot {
+    /// The id of the fence that stops the keyspace as of this snapshot.
+    pub(crate) fn fence(&self) -> Option<u64> {
+        match &self.state {
+            State::Keyspace(cut) => cut.fence(),
+            State::Log(_) => None,
+        }
+    }
+
     /// Whether the snapshot has applied Raft entries after `since`, the position at which the group's last
     /// backup ends.
     pub(crate) fn is_after(&self, since: &Position) -> Result<bool, UploadError> {

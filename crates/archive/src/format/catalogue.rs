@@ -129,7 +129,30 @@ pub struct Catalogue {
     pub operators: Option<Operators>,
 }
 
+/// The fields of a stored catalogue that [`Catalogue`] does not have. Earlier releases neither write nor read them.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Extras {
+    /// The revoked certificates of deleted keyspaces. One that is bound to a name would open a new keyspace of that name.
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) revoked: Vec<KeyspaceCertificate>,
+    /// The ids of the keyspaces that a restore or an import fills. They have no backup until that has finished.
+    #[prost(uint64, repeated, tag = "5")]
+    pub(crate) restored: Vec<u64>,
+}
+
+impl Extras {
+    pub(crate) fn new(registry: &Registry) -> Self {
+        let restored = registry.groups.keys().copied().filter(|id| registry.restore_source(*id).is_some());
+        Self { revoked: registry.orphaned_revocations(), restored: restored.collect() }
+    }
+}
+
 impl Catalogue {
+    /// Encodes the catalogue of a registry.
+    pub(crate) fn encode_registry(registry: &Registry, gone: Vec<GoneGroup>) -> Vec<u8> {
+        Self { gone, ..Self::new(registry) }.to_bytes_with(&Extras::new(registry))
+    }
+
     /// Builds the catalogue of a registry. The list of deleted groups stays empty.
     pub(crate) fn new(registry: &Registry) -> Self {
         // A deleted keyspace is not listed, even while it can still be undeleted. Its backup data stays until
@@ -157,7 +180,11 @@ impl Catalogue {
     /// Encodes the catalogue with a checksum.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = [OPENING, &self.encode_to_vec(), CLOSING].concat();
+        self.to_bytes_with(&Extras::default())
+    }
+
+    pub(crate) fn to_bytes_with(&self, extras: &Extras) -> Vec<u8> {
+        let mut bytes = [OPENING, &self.encode_to_vec(), &extras.encode_to_vec(), CLOSING].concat();
         let sum = digest(&SHA256, &bytes);
         bytes.extend_from_slice(sum.as_ref());
         bytes
@@ -186,7 +213,13 @@ impl Catalogue {
     /// # Errors
     /// The bucket cannot be read.
     pub async fn times(bucket: &Bucket) -> Result<Vec<u64>, BucketError> {
-        let listed: Vec<_> = bucket.list(DIRECTORY, None).try_collect().await?;
+        Self::times_after(bucket, None).await
+    }
+
+    /// Like [`Self::times`], for the catalogues after the one of `after_ms`.
+    pub(crate) async fn times_after(bucket: &Bucket, after_ms: Option<u64>) -> Result<Vec<u64>, BucketError> {
+        let listed: Vec<_> =
+            bucket.list(DIRECTORY, after_ms.map(Self::object).as_deref()).try_collect().await?;
         let ms = |name: &str| u64::from_str_radix(name.rsplit('/').next()?, 16).ok();
         let mut all: Vec<_> = listed.iter().filter_map(|listed| ms(&listed.name)).collect();
         all.sort_unstable();
@@ -198,9 +231,17 @@ impl Catalogue {
     /// # Errors
     /// The bucket cannot be read, or the catalogue is damaged.
     pub async fn read(bucket: &Bucket, at_ms: u64) -> Result<Option<Self>, BucketError> {
+        Ok(Self::read_with_extras(bucket, at_ms).await?.map(|(catalogue, _)| catalogue))
+    }
+
+    pub(crate) async fn read_with_extras(
+        bucket: &Bucket,
+        at_ms: u64,
+    ) -> Result<Option<(Self, Extras)>, BucketError> {
         let name = Self::object(at_ms);
         let Some(bytes) = bucket.get(&name).await? else { return Ok(None) };
         Self::from_bytes(&bytes)
+            .zip(Extras::decode(&bytes[..]).ok())
             .map(Some)
             .ok_or_else(|| damaged(bucket, &name, "its checksum or encoding is wrong"))
     }

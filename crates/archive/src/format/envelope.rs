@@ -37,6 +37,9 @@ pub(crate) struct Header {
     /// If the object is a batch, the descriptions of the backups in it.
     #[prost(message, repeated, tag = "3")]
     pub(crate) entries: Vec<EntryRecord>,
+    /// The id of the fence that stops the keyspace at the end of this piece (`fence.rs`).
+    #[prost(uint64, optional, tag = "4")]
+    pub(crate) fence: Option<u64>,
 }
 
 /// Frames a payload with a header and a checksum, for upload as the object `name`.

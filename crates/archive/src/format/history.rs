@@ -8,11 +8,15 @@ use pontoon_node::meta::Registry;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use crate::format::catalogue::Catalogue;
+use crate::format::segment;
 use crate::now_ms;
 
 /// The name of the first object in a history (backup directory). It holds a [`History`] as unencrypted JSON.
 pub(crate) const IDENTITY: &str = "IDENTITY";
 const FORMAT: u32 = 1;
+/// The cluster id of a history whose `IDENTITY` is missing.
+pub(crate) const UNKNOWN_CLUSTER: &str = "unknown";
 /// The name of an empty decoy history (backup directory) that keeps earlier builds from restoring. They
 /// cannot read batches, and would silently restore stale data. Their `restore` refuses to choose between two
 /// histories, and prints this name. Their stores ignore it, so a cluster can run mixed versions.
@@ -46,6 +50,28 @@ impl History {
     #[must_use]
     pub fn is_one_off(&self) -> bool {
         self.lineages.is_empty()
+    }
+
+    /// Whether a store with one of these data-directory ids writes this history.
+    pub(crate) fn is_written_by(&self, lineages: &[u64]) -> bool {
+        lineages.iter().any(|lineage| self.lineages.contains(&format!("{lineage:016x}")))
+    }
+
+    pub(crate) fn with_key(self, key: String) -> Self {
+        Self { key: Some(key), ..self }
+    }
+
+    /// Derives the identity of a history that has lost its `IDENTITY`, which is the first object that a lifecycle rule expires.
+    /// Returns `None` if the directory has no catalogue.
+    async fn derive(root: &Bucket, name: String) -> Result<Option<Self>, BucketError> {
+        let bucket = root.below(&name);
+        let times = Catalogue::times(&bucket).await?;
+        let (Some(first_ms), Some(last_ms)) = (times.first(), times.last()) else { return Ok(None) };
+        let key = bucket.key_of(&Catalogue::object(*last_ms)).await?;
+        let lineages =
+            segment::list(&bucket).await?.keys().map(|segment| format!("{:016x}", segment.writer)).collect();
+        let (cluster, began) = (UNKNOWN_CLUSTER.to_owned(), crate::format_time(*first_ms));
+        Ok(Some(Self { format: FORMAT, name, cluster, began, lineages, key, sha256: None }))
     }
 
     fn checksum(&self) -> String {
@@ -92,7 +118,10 @@ pub async fn histories(bucket: &Bucket) -> Result<Vec<History>, BucketError> {
     names.sort_unstable();
     let mut found = Vec::new();
     for name in names {
-        let Some(text) = bucket.get(&format!("{name}/{IDENTITY}")).await? else { continue };
+        let Some(text) = bucket.get(&format!("{name}/{IDENTITY}")).await? else {
+            found.extend(History::derive(&bucket, name).await?);
+            continue;
+        };
         match serde_json::from_slice::<History>(&text) {
             Ok(history) if history.format <= FORMAT && !history.is_intact() => {
                 return Err(bucket.unusable(format!(
@@ -116,28 +145,19 @@ fn known(registry: &Registry, own: u64) -> BTreeSet<String> {
     all.map(|lineage| format!("{lineage:016x}")).collect()
 }
 
-/// Returns the name of this cluster's history (backup directory): the one with its cluster id, its encryption
-/// key and one of `lineages`, the ids of its stores' data directories. If two match because they were created
+/// Returns this cluster's history (backup directory): the one with its cluster id, one of its encryption
+/// keys and one of `lineages`, the ids of its stores' data directories. If two match because they were created
 /// concurrently, all stores choose the first.
-async fn find_name(
-    bucket: &Bucket,
-    cluster: &str,
-    lineages: &BTreeSet<String>,
-) -> Result<Option<String>, BucketError> {
-    let found = histories(bucket).await?.into_iter().find(|history| {
-        history.cluster == cluster
-            && history.key == bucket.key_id()
-            && !history.lineages.is_disjoint(lineages)
-    });
-    Ok(found.map(|history| history.name))
-}
-
 async fn find(
     bucket: &Bucket,
     cluster: &str,
     lineages: &BTreeSet<String>,
-) -> Result<Option<Bucket>, BucketError> {
-    Ok(find_name(bucket, cluster, lineages).await?.map(|name| bucket.below(&name)))
+) -> Result<Option<History>, BucketError> {
+    Ok(histories(bucket).await?.into_iter().find(|history| {
+        [cluster, UNKNOWN_CLUSTER].contains(&history.cluster.as_str())
+            && bucket.has_key(history.key.as_deref())
+            && !history.lineages.is_disjoint(lineages)
+    }))
 }
 
 /// Returns the name of the history that the running cluster with this id and registry writes to, if it has begun one.
@@ -149,7 +169,7 @@ pub async fn current_history(
     cluster: u64,
     registry: &Registry,
 ) -> Result<Option<String>, BucketError> {
-    find_name(bucket, &format!("{cluster:016x}"), &known(registry, 0)).await
+    Ok(find(bucket, &format!("{cluster:016x}"), &known(registry, 0)).await?.map(|history| history.name))
 }
 
 /// Returns the directory of this cluster's continuous backup (its history). If there is none, creates it if
@@ -162,13 +182,20 @@ pub(crate) async fn attach(
     may_begin: bool,
 ) -> Result<Option<Bucket>, BucketError> {
     let (lineages, cluster) = (known(registry, own), format!("{cluster:016x}"));
-    let found = find(bucket, &cluster, &lineages).await?;
-    if found.is_some() || !may_begin {
-        return Ok(found);
+    if let Some(found) = find(bucket, &cluster, &lineages).await? {
+        let directory = bucket.below(&found.name);
+        if found.cluster == UNKNOWN_CLUSTER {
+            let lineages = &found.lineages | &lineages;
+            write_identity(bucket, History { cluster, lineages, ..found }).await?;
+        }
+        return Ok(Some(directory));
+    }
+    if !may_begin {
+        return Ok(None);
     }
     let name = create(bucket, &cluster, lineages.clone(), own).await?;
     tracing::info!(place = %bucket.place(), name, "starting a new backup history");
-    find(bucket, &cluster, &lineages).await
+    Ok(find(bucket, &cluster, &lineages).await?.map(|history| bucket.below(&history.name)))
 }
 
 /// Creates the history of a one-off backup, and returns its directory.
@@ -188,10 +215,16 @@ async fn create(
     // The directory name starts with the creation time, so that names sort by time.
     let name = format!("{}-{:08x}", began.replace(':', "-"), (salt ^ now_ms()) & 0xffff_ffff);
     let (cluster, key) = (cluster.to_owned(), bucket.key_id());
-    let mut history =
-        History { format: FORMAT, name: String::new(), cluster, began, lineages, key, sha256: None };
+    write_identity(
+        bucket,
+        History { format: FORMAT, name: name.clone(), cluster, began, lineages, key, sha256: None },
+    )
+    .await?;
+    Ok(name)
+}
+
+pub(crate) async fn write_identity(root: &Bucket, mut history: History) -> Result<(), BucketError> {
     history.sha256 = Some(history.checksum());
     let text = serde_json::to_vec_pretty(&history).unwrap_or_default();
-    bucket.without_key().put(&format!("{name}/{IDENTITY}"), text.into()).await?;
-    Ok(name)
+    root.without_key().put(&format!("{}/{IDENTITY}", history.name), text.into()).await
 }

@@ -211,21 +211,16 @@ async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result
     let file: Arc<File> = Arc::new(tempfile::tempfile().map_err(|error| spool_error(bucket, &error))?);
     let batches: Vec<_> =
         needed.into_iter().flat_map(|(segment, batches)| batches.iter().map(move |n| (segment, n))).collect();
-    let extract = |(segment, number)| extract(bucket, segment, number, selections);
+    let extract = |(segment, number)| {
+        let is_selected =
+            move |entry: &Entry| selections.get(&entry.group).is_some_and(|it| it.has(&entry.piece, segment));
+        extract(bucket, segment, number, is_selected)
+    };
     let (mut extracts, mut offset) =
         (stream::iter(batches).map(extract).buffer_unordered(CONCURRENT_DOWNLOADS), 0);
-    while let Some(Extract { segment, number, entries, bytes }) = extracts.try_next().await? {
-        file.write_all_at(&bytes, offset).map_err(|error| spool_error(bucket, &error))?;
-        for Entry { group, piece, header, bytes } in entries {
-            let stored = match bytes {
-                Some(bytes) => {
-                    let location =
-                        Location::Spooled { file: Arc::clone(&file), offset, header_bytes: header.len() };
-                    offset += header.len() as u64 + bytes;
-                    (piece, bytes, location)
-                }
-                None => (piece, STREAMED_BYTES_MIN, Location::Streamed(segment, number)),
-            };
+    while let Some(extracted) = extracts.try_next().await? {
+        file.write_all_at(&extracted.bytes, offset).map_err(|error| spool_error(bucket, &error))?;
+        for (group, stored) in extracted.locate(&file, &mut offset) {
             located.entry(group).or_default().push(stored);
         }
     }
@@ -237,25 +232,42 @@ async fn spool(bucket: &Bucket, selections: &BTreeMap<u64, Selection>) -> Result
 const STREAMED_BYTES_MIN: u64 = crate::continuous::packing::PIECE_BYTES_MAX as u64;
 
 /// The backups in one downloaded batch that the restore needs.
-struct Extract {
+pub(crate) struct Extract {
     segment: Segment,
     number: u8,
     entries: Vec<Entry>,
     /// The concatenated headers and payloads of the backups in `entries`. A large backup is left out, and is
     /// streamed from the bucket later.
-    bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
 }
 
-async fn extract(
+impl Extract {
+    /// Returns each backup's group and location, given that `bytes` were written to `file` at `offset`. Advances `offset`.
+    pub(crate) fn locate(self, file: &Arc<File>, offset: &mut u64) -> Vec<(u64, (Piece, u64, Location))> {
+        let locate = |Entry { group, piece, header, bytes }| {
+            let Some(bytes) = bytes else {
+                return (group, (piece, STREAMED_BYTES_MIN, Location::Streamed(self.segment, self.number)));
+            };
+            let location =
+                Location::Spooled { file: Arc::clone(file), offset: *offset, header_bytes: header.len() };
+            *offset += header.len() as u64 + bytes;
+            (group, (piece, bytes, location))
+        };
+        self.entries.into_iter().map(locate).collect()
+    }
+}
+
+/// Downloads a batch, and keeps the selected backups.
+pub(crate) async fn extract(
     bucket: &Bucket,
     segment: Segment,
     number: u8,
-    selections: &BTreeMap<u64, Selection>,
+    is_selected: impl Fn(&Entry) -> bool,
 ) -> Result<Extract, BucketError> {
     let mut reader = BatchReader::open(bucket, &segment.batch(number)).await?;
     let mut extract = Extract { segment, number, entries: Vec::new(), bytes: Vec::new() };
     while let Some(entry) = reader.next_entry().await? {
-        if !selections.get(&entry.group).is_some_and(|selection| selection.has(&entry.piece, segment)) {
+        if !is_selected(&entry) {
             continue;
         }
         extract.entries.push(entry.clone());

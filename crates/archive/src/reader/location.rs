@@ -23,7 +23,9 @@ impl BackupLocation {
     #[must_use]
     pub fn is_backup(directory: &Path) -> bool {
         let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-        directory.join(MANIFEST).exists() || entries.any(|entry| entry.path().join(IDENTITY).exists())
+        directory.join(MANIFEST).exists()
+            || entries
+                .any(|entry| [IDENTITY, "catalogue"].iter().any(|name| entry.path().join(name).exists()))
     }
 
     pub(crate) fn bucket(&self) -> Bucket {

@@ -63,6 +63,9 @@ pub struct RestorePoint {
     /// Whether the state lies within the last backup of the plan, so that only part of that backup is
     /// applied.
     pub(crate) is_mid_piece: bool,
+    /// Whether a time was requested, and the backup has nothing later than this state. The group may then have had later
+    /// writes by that time, which were not uploaded.
+    pub(crate) is_last: bool,
     pub(crate) locations: Locations,
 }
 
@@ -71,7 +74,7 @@ impl RestorePoint {
     pub(crate) fn end_of(pieces: Vec<(Piece, u64)>) -> Self {
         let (revision, at_ms) = pieces.last().map_or((0, 0), |(piece, _)| (piece.revision, piece.at_ms));
         let (plan, locations) = (Plan { pieces, revision }, Locations::default());
-        Self { plan, at_ms, uncertain_until: None, is_mid_piece: false, locations }
+        Self { plan, at_ms, uncertain_until: None, is_mid_piece: false, is_last: false, locations }
     }
 
     /// Returns the restore point at the revision of `sample`, a commit time recorded in the last backup of
@@ -85,6 +88,7 @@ impl RestorePoint {
             at_ms: sample.at_ms,
             uncertain_until: None,
             is_mid_piece,
+            is_last: false,
             locations: Locations::default(),
         })
     }
@@ -227,6 +231,7 @@ async fn from_full_copies(
                     at_ms,
                     uncertain_until: None,
                     is_mid_piece: true,
+                    is_last: false,
                     locations: Locations::default(),
                 })
             }
@@ -236,7 +241,7 @@ async fn from_full_copies(
         _ if later().any(|m| precedes(&links[m].piece)) => Err(gap),
         Until::Now => Ok(point),
         Until::Time(ms) => {
-            let Some(m) = later().next() else { return Ok(point) };
+            let Some(m) = later().next() else { return Ok(RestorePoint { is_last: true, ..point }) };
             // Of the backups that end at the same position, prefer one that is reachable from a full copy.
             let m = next.filter(|next| links[*next].piece.at == links[m].piece.at).unwrap_or(m);
             let piece = links[m].piece;

@@ -4,24 +4,25 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::Bucket;
-use pontoon_cluster::UsageError;
-use pontoon_node::meta::Operators;
+use pontoon_cluster::{UsageError, one_line};
+use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, Operators};
+use pontoon_proto::v1::KeyspaceCertificate;
 
 use super::manifest::{FileEntry, Manifest};
 use crate::error::unusable;
 use crate::snapshot::{Scratch, Source};
 use crate::{
     AssemblyError, Catalogue, Download, History, PlanError, RestorePoint, SavedGroup, Until, assemble,
-    format_time, histories,
+    format_time, histories, now_ms, survey,
 };
 
 /// The number of groups whose objects are listed concurrently.
 pub(crate) const CONCURRENT_LISTINGS: usize = 32;
 
 /// The part of a backup to select.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Query<'a> {
     pub(crate) until: Until,
     /// The history (one cluster's continuous backup, or one one-off backup) to read. May be omitted if the
@@ -29,9 +30,14 @@ pub(crate) struct Query<'a> {
     pub(crate) history: Option<&'a str>,
     /// `None` selects all keyspaces and logs.
     pub(crate) keyspace: Option<&'a str>,
+    /// The data-directory ids of the caller's cluster, by which its own history is recognised.
+    pub(crate) own: &'a [u64],
+    /// Whether the cluster's own history is the default. Otherwise it is the one that is least likely meant.
+    pub(crate) prefers_own: bool,
 }
 
 /// The definitions, the operators and the location of each group's data at one restore point.
+#[derive(Default)]
 pub(crate) struct Selection {
     /// The id of the saved cluster.
     pub(crate) cluster: String,
@@ -42,6 +48,14 @@ pub(crate) struct Selection {
     pub(crate) groups: Vec<(SavedGroup, Data)>,
     /// The names of the groups that existed at the restore point, but had not been uploaded.
     pub(crate) empty: Vec<String>,
+    /// The groups that cannot be restored to the restore point, each with the reason.
+    pub(crate) failed: Vec<(SavedGroup, String)>,
+    /// The revoked certificates that the selected definitions may not list.
+    pub(crate) revoked: Vec<KeyspaceCertificate>,
+    /// Whether the caller's cluster writes the selected history.
+    pub(crate) is_own: bool,
+    /// Whether the backup has a single restore point.
+    pub(crate) is_one_off: bool,
     /// Lines to show to the user.
     pub(crate) warnings: Vec<String>,
 }
@@ -74,6 +88,24 @@ impl Data {
         }
     }
 
+    /// The time by which the state was committed, in milliseconds since 1970.
+    pub(crate) fn at_ms(&self) -> u64 {
+        match self {
+            Self::Pieces(_, point) => point.at_ms,
+            Self::File(.., at) => {
+                let since =
+                    humantime::parse_rfc3339(at).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+                since.map_or(0, |since| since.as_millis() as u64)
+            }
+        }
+    }
+
+    /// Whether the backup ends with this state, before the time `until`. It then does not show what was written in between.
+    pub(crate) fn ends_before(&self, until: Until) -> bool {
+        let is_last = !matches!(self, Self::Pieces(_, point) if !point.is_last);
+        is_last && matches!(until, Until::Time(ms) if self.at_ms() < ms)
+    }
+
     /// Downloads and verifies the group, and writes it to `out` as a saved keyspace or a log file.
     pub(crate) async fn copy_to<W: Write>(&self, group: &SavedGroup, out: W) -> anyhow::Result<W> {
         match self {
@@ -97,20 +129,21 @@ impl Data {
     }
 }
 
-/// Locates the restore point of every selected group. The result has at least one group.
+/// Locates the restore point of every selected group. The result for one keyspace has exactly that group.
 pub(crate) async fn select(root: &Bucket, query: Query<'_>) -> anyhow::Result<Selection> {
     if matches!(query.until, Until::Revision(_)) && query.keyspace.is_none() {
         let why =
             "--at is a revision, and each keyspace has its own; name one with --keyspace, or give a time";
         return Err(UsageError::new(why).into());
     }
+    check_not_future(query.until)?;
     let all = histories(root).await?;
     let selection = if all.is_empty() {
         from_manifest(root, query).await?
     } else {
-        from_history(root, choose_history(root, all, query.history)?, query).await?
+        from_history(root, pick_history(root, all, query).await?, query).await?
     };
-    if selection.groups.is_empty() {
+    if selection.groups.is_empty() && selection.failed.is_empty() {
         let why = format!(
             "the backup has no keyspace {} at that point; `pontoon backup list` shows its keyspaces, including deleted ones, \
              and their restore points",
@@ -119,6 +152,63 @@ pub(crate) async fn select(root: &Bucket, query: Query<'_>) -> anyhow::Result<Se
         return Err(unusable(root.place(), &why));
     }
     Ok(selection)
+}
+
+/// Refuses a time that has not come yet, with a margin for the difference between two clocks.
+pub(crate) fn check_not_future(until: Until) -> anyhow::Result<()> {
+    const CLOCK_SKEW_MS: u64 = 2000;
+    match until {
+        Until::Time(ms) if ms > now_ms() + CLOCK_SKEW_MS => Err(UsageError::new(format!(
+            "{} is in the future, as it is now {}; a time without an offset is in UTC",
+            format_time(ms),
+            format_time(now_ms())
+        ))
+        .into()),
+        _ => Ok(()),
+    }
+}
+
+/// Selects the history that the query names, or else the only one that can be meant. A cluster that was rebuilt with the same
+/// `--backup-to` has begun a history of its own beside the one that it is to be restored from.
+pub(crate) async fn pick_history(
+    root: &Bucket,
+    all: Vec<History>,
+    query: Query<'_>,
+) -> anyhow::Result<History> {
+    if query.history.is_some() || all.len() == 1 {
+        return choose_history(root, all, query.history);
+    }
+    let has_own = all.iter().any(|history| history.is_written_by(query.own));
+    let mut candidates = Vec::new();
+    for history in &all {
+        let is_own = history.is_written_by(query.own);
+        let is_candidate = match query.prefers_own && has_own {
+            true => is_own,
+            false if is_own && query.keyspace.is_none() => false,
+            false if check_key(root, history).is_err() => true,
+            false => has_data(&root.below(&history.name), query.keyspace.filter(|_| is_own)).await?,
+        };
+        candidates.extend(is_candidate.then(|| history.clone()));
+    }
+    choose_history(root, if candidates.len() == 1 { candidates } else { all }, None)
+}
+
+/// Whether a history has more than a new cluster has. With `keyspace`, only that one counts.
+async fn has_data(history: &Bucket, keyspace: Option<&str>) -> anyhow::Result<bool> {
+    let is_meant = |group: &&SavedGroup| keyspace.map_or(group.name != AUDIT_NAME, |name| group.name == name);
+    let mut has_default = false;
+    // Older catalogues count too, because they list the deleted keyspaces.
+    for at_ms in Catalogue::times(history).await?.into_iter().rev() {
+        for group in Catalogue::read(history, at_ms).await?.unwrap_or_default().groups.iter().filter(is_meant)
+        {
+            if group.id != DEFAULT_GROUP.0 {
+                return Ok(true);
+            }
+            has_default = true;
+        }
+    }
+    Ok(has_default
+        && survey(history, DEFAULT_GROUP.0).await?.ranges.iter().any(|range| range.last.revision > 1))
 }
 
 impl Query<'_> {
@@ -182,36 +272,70 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     if history.is_one_off() && matches!(query.until, Until::Time(_)) {
         warnings.push(single_point_warning(&format_time(oldest_ms)));
     }
-    if let (Some(then), Some(newest_ms), None) = (&operators, later.last(), query.keyspace) {
-        let newest = Catalogue::read(&bucket, *newest_ms).await?.and_then(|newest| newest.operators);
-        warnings.extend(newest.and_then(|newest| revoked_access_warning(then, &newest)));
+    let newest = Catalogue::read_with_extras(&bucket, times[times.len() - 1]).await?;
+    let (newest, extras) = newest.unwrap_or_default();
+    if let (Some(then), Some(now), None) = (&operators, &newest.operators, query.keyspace) {
+        warnings.extend(revoked_access_warning(then, now));
     }
+    let revoked = unlisted_revocations(&groups, newest, extras.revoked);
 
     let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
     let download = Download::new(&bucket, &ids, query.until).await?;
     let points = stream::iter(&groups).map(|group| locate(&bucket, &download, group));
-    let points: Vec<_> = points.buffered(CONCURRENT_LISTINGS).try_collect().await?;
-    let (mut located, mut empty) = (Vec::new(), Vec::new());
+    let points: Vec<_> = points.buffered(CONCURRENT_LISTINGS).collect().await;
+    let (mut located, mut empty, mut failed) = (Vec::new(), Vec::new(), Vec::new());
     for (group, point) in groups.into_iter().zip(points) {
-        match point {
-            Some(point) => located.push((group, Data::Pieces(bucket.clone(), point))),
+        let error = match point {
+            Ok(Some(point)) => {
+                located.push((group, Data::Pieces(bucket.clone(), point)));
+                continue;
+            }
             // A one-off backup lists a group only after saving it, so a listed group without data means that
             // the backup is damaged.
-            None if history.is_one_off() => {
-                let why = format!("the copy of {} is missing; use another copy of the backup", group.name);
-                return Err(unusable(root.place(), &why));
+            Ok(None) if history.is_one_off() => unusable(
+                root.place(),
+                &format!("the copy of {} is missing; use another copy of the backup", group.name),
+            ),
+            Ok(None) => {
+                empty.push(group.name);
+                continue;
             }
-            None => empty.push(group.name),
+            Err(error) => error,
+        };
+        if query.keyspace.is_some() {
+            return Err(error);
         }
+        failed.push((group, one_line(&error)));
     }
     Ok(Selection {
+        is_own: history.is_written_by(query.own),
+        is_one_off: history.is_one_off(),
         cluster: history.cluster,
         history: Some(history.name),
         operators,
         groups: located,
         empty,
+        failed,
+        revoked,
         warnings,
     })
+}
+
+/// Returns the unexpired revocations, of other or deleted keyspaces, that matter to the `selected` ones. A client certificate
+/// may be bound to any name, whereas a CA opens only the keyspaces that list it.
+fn unlisted_revocations(
+    selected: &[SavedGroup],
+    newest: Catalogue,
+    mut revoked: Vec<KeyspaceCertificate>,
+) -> Vec<KeyspaceCertificate> {
+    let listed = selected.iter().flat_map(|group| &group.certificates);
+    let listed: HashMap<_, _> =
+        listed.map(|certificate| (&certificate.key_sha256, certificate.revoked)).collect();
+    revoked.extend(newest.groups.into_iter().flat_map(|group| group.certificates).filter(|it| it.revoked));
+    revoked.retain(|it| {
+        it.ends_ms > now_ms() && listed.get(&it.key_sha256).map_or(!it.is_ca, |is_revoked| !is_revoked)
+    });
+    revoked
 }
 
 /// Reads the newest of the catalogues (backup manifests) that `times` names. For a restore to a revision,
@@ -297,7 +421,14 @@ async fn from_manifest(root: &Bucket, query: Query<'_>) -> anyhow::Result<Select
         .into_iter()
         .map(|(group, entry)| (group, Data::File(root.clone(), entry, at.clone())))
         .collect();
-    Ok(Selection { cluster: manifest.cluster, history: None, operators, groups, empty: Vec::new(), warnings })
+    Ok(Selection {
+        cluster: manifest.cluster,
+        operators,
+        groups,
+        is_one_off: true,
+        warnings,
+        ..Selection::default()
+    })
 }
 
 /// Checks the encryption key before any download. The error names the required key.
@@ -306,7 +437,7 @@ pub(crate) fn check_key(bucket: &Bucket, history: &History) -> anyhow::Result<()
         (Some(with), None) => {
             format!("it is encrypted with the key {with}; pass that key's file with --encryption-key")
         }
-        (Some(with), Some(given)) if *with != given => {
+        (Some(with), Some(given)) if !bucket.has_key(Some(with)) => {
             format!(
                 "it is encrypted with the key {with}, and the one given is {given}; pass the first key's file"
             )

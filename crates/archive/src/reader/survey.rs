@@ -7,6 +7,7 @@ use pontoon_bucket::{Bucket, BucketError};
 use pontoon_kv::archive::Moment;
 
 use crate::continuous::{cleaning, pruning};
+use crate::format::SAFE_BUMP;
 use crate::format::catalogue::SavedGroup;
 use crate::format::chain::Chain;
 use crate::format::piece::{self, Kind, Piece};
@@ -25,6 +26,8 @@ pub struct Range {
     pub first: Piece,
     /// The full or incremental backup at the end of the range.
     pub last: Piece,
+    /// Whether the range follows a gap that a compaction explains, rather than pieces that cannot be restored.
+    pub follows_compaction: bool,
 }
 
 /// A summary of a group's pieces, derived from object names and indexes without reading payloads.
@@ -181,12 +184,27 @@ impl Inventory {
 fn ranges(chain: &Chain) -> Vec<Range> {
     let (mut ranges, mut after_gap) = (Vec::<Range>::new(), false);
     for link in &chain.links {
+        // A full copy that follows a compaction during an outage lacks the revisions before that compaction.
+        let piece = link.piece;
+        let is_bridged = || {
+            let mut incremental =
+                chain.links.iter().filter(|other| other.is_reachable && other.piece.kind != Kind::Whole);
+            incremental.any(|other| other.piece.after < piece.at && piece.at <= other.piece.at)
+        };
+        let skips = |range: &Range| range.last.revision + 1 < piece.compact_revision && !is_bridged();
+        let follows_compaction = !after_gap && piece.kind == Kind::Whole && ranges.last().is_some_and(skips);
+        if follows_compaction {
+            after_gap = true;
+            // A restore into a blank keyspace skips revisions that never existed.
+            ranges
+                .pop_if(|range| range.last.revision == 1 && piece.compact_revision > SAFE_BUMP.cast_signed());
+        }
         match ranges.last_mut() {
             _ if !link.is_reachable => after_gap = true,
             // A restorable incremental backup extends the current range even if unrestorable ones precede it,
             // because it does not depend on them. Only a full copy after a gap starts a new range.
             Some(range) if !after_gap || link.piece.kind != Kind::Whole => range.last = link.piece,
-            _ => ranges.push(Range { first: link.piece, last: link.piece }),
+            _ => ranges.push(Range { first: piece, last: piece, follows_compaction }),
         }
         after_gap &= !link.is_reachable;
     }

@@ -4,9 +4,12 @@
 //!
 //! | killed | state | the next run |
 //! |---|---|---|
-//! | before the first byte was sent | an empty keyspace | fills it, unless a client has written to it |
+//! | before the first byte was sent | an empty keyspace that rejects all requests | fills it |
 //! | later | a keyspace that rejects all requests | aborts the unfinished restore, deletes the keyspace, starts over |
 //! | after the restore was aborted | the same | deletes the keyspace, starts over |
+//!
+//! The restore is announced to the registry before the keyspace is created, so no client gets in before the data is complete.
+//! The keyspace `default` cannot be deleted; a restore of the same snapshot into it is resumed instead.
 //!
 //! A running restore is never aborted: the command observes an unfinished restore briefly, and aborts it only if it makes no
 //! progress.
@@ -18,30 +21,30 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use pontoon_cluster::random_id;
+use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
+use pontoon_node::meta::RestoreCommand;
 use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_proto::v1::credentials_client::CredentialsClient;
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::limits_client::LimitsClient;
-use pontoon_proto::v1::operators_client::OperatorsClient;
-use pontoon_proto::v1::placement_client::PlacementClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{
-    AddCertificatesRequest, CloseKeyspaceRequest, CreateManyRequest, DeleteKeyspaceRequest, FillRequest,
-    FillResponse, GiveUpRequest, KeyspaceOutcome, KeyspaceSettings, LookResponse, NewKeyspace,
-    SetKeyspaceRequest, SetLimitsRequest, UnfinishedRestore,
+    CreateManyRequest, DeleteKeyspaceRequest, ExpectRestoreRequest, FillRequest, FillResponse, GiveUpRequest,
+    KeyspaceOutcome, LookResponse, NewKeyspace, UnfinishedRestore,
 };
 use prost::Message as _;
+use ring::digest::{Context, SHA256};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
+use super::definition::Definer;
 use crate::error::Error;
-use crate::format::Hex;
-use crate::session::{Channel, Session, Store, addressed};
+use crate::format::{Hex, SAFE_BUMP};
+use crate::session::{Channel, Session, Store, addressed, is_denied};
 use crate::snapshot::definition::{KeyspaceSpec, Overrides, describe};
 use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
@@ -67,9 +70,40 @@ pub struct RevisionBump {
     pub mark_compacted: bool,
 }
 
-/// Whether the store applied the requested revision bump.
-fn is_bumped(saved: i64, restored: i64, bump: RevisionBump) -> bool {
-    i64::try_from(bump.bump_revision).is_ok_and(|by| saved.checked_add(by) == Some(restored))
+impl RevisionBump {
+    /// The bump for a snapshot that may lack writes. Every client that has seen one of them is told to list the keys again.
+    pub const SAFE: Self = Self { bump_revision: SAFE_BUMP, mark_compacted: true };
+
+    /// Like [`Self::SAFE`], for a snapshot of this age. It allows for 100,000 writes a second since then, so a second restore
+    /// of the same snapshot also passes the revisions that followed the first.
+    pub(crate) fn safe_after(age_ms: u64) -> Self {
+        Self { bump_revision: SAFE_BUMP + age_ms.min(1 << 40) * 100, ..Self::SAFE }
+    }
+}
+
+/// Hashes byte strings to an id that is not 0, and not one of a standby's copy.
+pub(crate) fn fingerprint(parts: &[&[u8]]) -> u64 {
+    let mut sum = Context::new(&SHA256);
+    parts.iter().for_each(|part| sum.update(part));
+    let id = sum.finish().as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    (id & !RestoreCommand::STANDBY_SOURCE).max(1)
+}
+
+/// The parameters of one restore of a keyspace.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempt {
+    /// The id of the data, which the registry records. A later run recognises its own work by it.
+    pub(crate) source: u64,
+    pub(crate) bump: RevisionBump,
+    /// The id of an import or of a standby's copy. The keyspace then serves no clients yet, and accepts further changes.
+    pub(crate) follows_as: Option<u64>,
+}
+
+impl Attempt {
+    /// An attempt whose result no later run has to recognise.
+    pub(crate) fn new(bump: RevisionBump, follows_as: Option<u64>) -> Self {
+        Self { source: 1, bump, follows_as }
+    }
 }
 
 /// The result of [`restore_keyspace`] and [`clone_keyspace`].
@@ -88,6 +122,9 @@ pub struct RestoredKeyspace {
     pub etcd_hash: Option<u32>,
     /// Whether the keyspace is closed (private).
     pub closed: bool,
+    /// Whether this was a dry run, which creates nothing. `id` is then empty.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// The state of one attempt to restore a keyspace.
@@ -96,6 +133,7 @@ struct Restore<'a> {
     wanted: &'a KeyspaceSpec,
     /// An id that distinguishes this restore from concurrent ones.
     attempt: u64,
+    source: u64,
     bump: RevisionBump,
     goes_on: bool,
     store: Store,
@@ -115,7 +153,7 @@ pub async fn restore_keyspace(
     bump: RevisionBump,
     import: Option<u64>,
 ) -> Result<RestoredKeyspace, Error> {
-    Ok(restore_from(wanted, from, bump, import, session).await?)
+    Ok(restore_from(wanted, from, Attempt::new(bump, import), session).await?)
 }
 
 /// Copies a live keyspace with its history and definition. `user` is `NAME:PASSWORD`, for a caller that is not an admin.
@@ -133,29 +171,30 @@ pub async fn clone_keyspace(
     let download = SnapshotStream::as_cluster(name, user, session).await?;
     download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
     let source = Source::open(file.path(), true)?;
-    let mut wanted = overrides.apply(new_name, source.definition());
-    // Drop the valid client certificates, so that the original's clients get no access to the copy. Keep the
-    // revocations.
-    wanted.definition.certificates.retain(|certificate| certificate.revoked);
+    let wanted = overrides.apply(new_name, source.definition());
     restore_keyspace(session, &wanted, source, RevisionBump::default(), None).await
 }
 
-/// Creates a keyspace without data, or applies the definition in `wanted` to an existing empty keyspace.
+/// Applies the definition in `wanted` to an existing empty keyspace, or creates one that serves clients at once.
 pub(crate) async fn create_empty(wanted: &KeyspaceSpec, session: &Session) -> anyhow::Result<()> {
-    Restore::new(wanted, RevisionBump::default(), None, session).await?.claim().await.map(drop)
+    let attempt = Attempt { source: 0, ..Attempt::new(RevisionBump::default(), None) };
+    Restore::new(wanted, attempt, 0, session).await?.claim().await.map(drop)
 }
 
-/// Creates a keyspace from a snapshot. If `import` is set, it is the id of an import attempt: the keyspace
-/// then serves no clients yet, and accepts the changes of the source etcd.
+/// Creates a keyspace from a snapshot.
 pub(crate) async fn restore_from(
     wanted: &KeyspaceSpec,
     from: Source,
-    bump: RevisionBump,
-    import: Option<u64>,
+    attempt: Attempt,
     session: &Session,
 ) -> anyhow::Result<RestoredKeyspace> {
     let (saved, etcd_hash) = (from.revision(), from.etcd_hash());
-    let restore = Restore::new(wanted, bump, import, session).await?;
+    let id = match attempt.follows_as {
+        Some(id) => id,
+        None if wanted.definition.name == DEFAULT_KEYSPACE => content_id(&from)?,
+        None => random_id()?,
+    };
+    let restore = Restore::new(wanted, attempt, id, session).await?;
     let (name, failures) = (restore.name, &session.failures);
     let (id, closed) = failures.around_async(DriverStep::ClaimKeyspace, restore.claim()).await?;
     let filled = async {
@@ -165,13 +204,21 @@ pub(crate) async fn restore_from(
         }
     };
     let filled: FillResponse = failures.around_async(DriverStep::FillKeyspace, filled).await?;
-    if !is_bumped(saved, filled.revision, bump) {
+    if attempt.bump.bump_revision > 0 && filled.revision == saved {
         bail!(
             "the store is too old for --bump-revision: keyspace {name} with id {} is restored at revision {}; \
              delete it, and try again when all stores are upgraded",
             Hex(id),
             filled.revision
         );
+    }
+    if (1..filled.size_bytes).contains(&filled.quota_bytes) {
+        let [size, quota] =
+            [filled.size_bytes, filled.quota_bytes].map(|bytes| bytes as f64 / f64::from(1 << 20));
+        session.note(&format!(
+            "warning: keyspace {name} holds {size:.1} MiB with its history, and its quota is {quota:.1} MiB, so it may reject \
+             writes; raise the quota with `pontoon keyspace limit {name} --storage SIZE`"
+        ));
     }
     Ok(RestoredKeyspace {
         keyspace: name.to_owned(),
@@ -180,26 +227,51 @@ pub(crate) async fn restore_from(
         bytes: filled.bytes,
         etcd_hash,
         closed,
+        dry_run: false,
     })
+}
+
+/// Returns an id that only snapshots with the same bytes share.
+fn content_id(from: &Source) -> anyhow::Result<u64> {
+    let mut sum = Context::new(&SHA256);
+    from.read(&mut |bytes| {
+        sum.update(&bytes);
+        true
+    })?;
+    Ok(fingerprint(&[sum.finish().as_ref()]))
 }
 
 impl<'a> Restore<'a> {
     async fn new(
         wanted: &'a KeyspaceSpec,
-        bump: RevisionBump,
-        import: Option<u64>,
+        attempt: Attempt,
+        id: u64,
         session: &'a Session,
     ) -> anyhow::Result<Self> {
-        let (store, attempt) = (session.connect().await?, import.map_or_else(random_id, Ok)?);
-        Ok(Self {
-            name: &wanted.definition.name,
-            wanted,
-            attempt,
-            bump,
-            goes_on: import.is_some(),
-            store,
-            session,
-        })
+        let (Attempt { source, bump, follows_as }, store) = (attempt, session.connect().await?);
+        let (name, goes_on) = (wanted.definition.name.as_str(), follows_as.is_some());
+        Ok(Self { name, wanted, attempt: id, source, bump, goes_on, store, session })
+    }
+
+    /// Records `source` for the keyspace, which from then on rejects clients until it is restored.
+    async fn announce(&self, source: u64) -> anyhow::Result<()> {
+        let request = ExpectRestoreRequest { name: self.name.to_owned(), source };
+        let mut client = DisasterRecoveryClient::new(self.store.channel.clone());
+        match self.store.in_time(client.expect_restore(request)).await {
+            Ok(_) => Ok(()),
+            Err(status) if matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition) => {
+                if source != 0 {
+                    self.session.note(&format!(
+                        "warning: not all stores are upgraded, so a client that writes to {} too early stops its restore",
+                        self.name
+                    ));
+                }
+                Ok(())
+            }
+            // The calls that follow fail too, with a message that names the role that they need.
+            Err(status) if is_denied(&status) => Ok(()),
+            Err(status) => Err(self.store.refusal(&status)),
+        }
     }
 
     fn admin(&self) -> AdminClient<Channel> {
@@ -215,7 +287,23 @@ impl<'a> Restore<'a> {
     async fn claim(&self) -> anyhow::Result<(u64, bool)> {
         let (name, mut definition) = (self.name, self.wanted.definition.clone());
         for _ in 0..ATTEMPTS {
-            let outcome = self.create(&definition).await?;
+            // Never change the record of a keyspace that has data.
+            let before = self.store.look(name).await?;
+            if before
+                .is_none_or(|found| found.empty && found.restore.is_none() && found.source != self.source)
+            {
+                self.announce(self.source).await?;
+            }
+            let outcome = self.create(&definition).await;
+            let is_refused = match &outcome {
+                Ok(outcome) => outcome.id == 0,
+                Err(error) => matches!(error.downcast_ref(), Some(Error::Rejected { .. })),
+            };
+            if before.is_none() && is_refused {
+                // The refusal is the error to report.
+                let _ = self.announce(0).await;
+            }
+            let outcome = outcome?;
             if outcome.error.is_empty() && !outcome.unchanged {
                 self.wait_until_it_serves(outcome.id).await?;
                 return Ok((outcome.id, definition.closed));
@@ -247,14 +335,23 @@ impl<'a> Restore<'a> {
             }
             definition.certificates.extend(existing.certificates.iter().cloned());
             let Some(unfinished) = found.restore else {
-                self.define(&definition, &existing).await?;
+                Definer(&self.store).extend(&definition, &existing).await?;
                 return Ok((found.id, definition.closed));
             };
             if unfinished.follows && !unfinished.given_up {
                 bail!(
-                    "the keyspace {} is being imported from an etcd; continue with `pontoon keyspace import`, or delete it first",
+                    "the keyspace {} is being imported from an etcd, or is a standby's copy; continue with `pontoon keyspace \
+                     import` or `pontoon standby promote`, or delete it first",
                     self.name
                 );
+            }
+            if name == DEFAULT_KEYSPACE && !unfinished.given_up {
+                anyhow::ensure!(
+                    unfinished.attempt == self.attempt,
+                    "the keyspace {name} holds a part of another snapshot, and cannot be deleted; restore that snapshot or \
+                     restore point again, or choose another name"
+                );
+                return Ok((found.id, definition.closed));
             }
             if !unfinished.given_up {
                 tokio::time::sleep(STALL_TIMEOUT).await;
@@ -268,6 +365,7 @@ impl<'a> Restore<'a> {
                 self.give_up(&unfinished).await?;
             }
             self.delete(found.id).await?;
+            self.wait_until_gone(found.id).await;
         }
         bail!("other commands keep creating the keyspace {}; stop them and try again", self.name)
     }
@@ -288,75 +386,6 @@ impl<'a> Restore<'a> {
             .context("the store ended its response early")
     }
 
-    /// Applies a definition to an existing empty keyspace, including its limits and whether it is closed
-    /// (private).
-    async fn define(&self, definition: &NewKeyspace, existing: &NewKeyspace) -> anyhow::Result<()> {
-        // Destructure without `..`, so that a new field of the definition fails to compile until it is
-        // applied too. The replica count is fixed at creation.
-        let NewKeyspace { name, replicas: _, limits, closed, settings, certificates } = definition.clone();
-        let channel = || self.store.channel.clone();
-        if certificates.iter().any(|certificate| !existing.certificates.contains(certificate)) {
-            let request = AddCertificatesRequest { name: name.clone(), certificates, from_backup: true };
-            let added = self.store.in_time(CredentialsClient::new(channel()).add_certificates(request)).await;
-            added.map_err(|status| self.store.refusal(&status))?;
-        }
-        if closed && !existing.closed {
-            let request = CloseKeyspaceRequest { name: name.clone(), open: false };
-            let closed = self.store.in_time(OperatorsClient::new(channel()).close_keyspace(request)).await;
-            closed
-                .map_err(|status| self.store.refusal(&status))
-                .context("the keyspace must be closed, or restored with --open")?;
-        }
-        if let Some(settings) = settings {
-            self.apply_settings(settings, &existing.settings.clone().unwrap_or_default()).await?;
-        }
-        if limits != existing.limits {
-            let request = SetLimitsRequest { name, change: limits };
-            let limited = self.store.in_time(LimitsClient::new(channel()).set_limits(request)).await;
-            limited.map_err(|status| self.store.refusal(&status))?;
-        }
-        Ok(())
-    }
-
-    /// Adds the settings that an existing keyspace lacks. An unknown zone, or an alias that another keyspace has, only causes a
-    /// warning.
-    async fn apply_settings(
-        &self,
-        saved: KeyspaceSettings,
-        existing: &KeyspaceSettings,
-    ) -> anyhow::Result<()> {
-        let KeyspaceSettings { leader_zone, aliases, auto_compaction } = saved;
-        let empty = SetKeyspaceRequest { name: self.name.to_owned(), ..SetKeyspaceRequest::default() };
-        let mut requests = Vec::new();
-        if existing.auto_compaction.is_none() && auto_compaction.is_some() {
-            requests.push(SetKeyspaceRequest { auto_compaction, ..empty.clone() });
-        }
-        if leader_zone != existing.leader_zone {
-            requests.push(SetKeyspaceRequest { leader_zone: Some(leader_zone), ..empty.clone() });
-        }
-        let missing = aliases.into_iter().filter(|alias| !existing.aliases.contains(alias));
-        requests
-            .extend(missing.map(|alias| SetKeyspaceRequest { add_aliases: vec![alias], ..empty.clone() }));
-        for request in requests {
-            match self
-                .store
-                .in_time(PlacementClient::new(self.store.channel.clone()).set_keyspace(request))
-                .await
-            {
-                Ok(_) => {}
-                Err(status) if status.code() == tonic::Code::InvalidArgument => {
-                    self.session.note(&format!(
-                        "a setting of {} is not restored: {}",
-                        self.name,
-                        status.message()
-                    ));
-                }
-                Err(status) => return Err(self.store.refusal(&status)),
-            }
-        }
-        Ok(())
-    }
-
     /// Waits until the store resolves the keyspace's name to `id`. It may still resolve the name to a deleted
     /// keyspace for a while.
     async fn wait_until_it_serves(&self, id: u64) -> anyhow::Result<()> {
@@ -370,6 +399,16 @@ impl<'a> Restore<'a> {
                 Err(error) if begun.elapsed() > READY_TIMEOUT => return Err(error),
                 _ => tokio::time::sleep(POLL).await,
             }
+        }
+    }
+
+    /// Waits until the store no longer resolves the keyspace's name to the deleted keyspace `id`.
+    async fn wait_until_gone(&self, id: u64) {
+        let begun = Instant::now();
+        while begun.elapsed() < READY_TIMEOUT
+            && !self.store.look(self.name).await.is_ok_and(|it| it.is_none_or(|it| it.id != id))
+        {
+            tokio::time::sleep(POLL).await;
         }
     }
 
@@ -398,8 +437,17 @@ impl<'a> Restore<'a> {
     /// attempt. Returns the error to report.
     async fn roll_back(&self, why: &Status) -> anyhow::Error {
         let (why, name) = (self.store.refusal(why), self.name);
+        if name == DEFAULT_KEYSPACE && self.look().await.is_ok_and(|found| found.restore.is_some()) {
+            return anyhow!("{why}; run the same command again to continue");
+        }
         let rolled_back = async {
             let found = self.look().await?;
+            if found.restore.is_none()
+                && !found.awaits_restore
+                && why.to_string().contains("only a new keyspace")
+            {
+                self.announce(0).await?;
+            }
             let Some(unfinished) = found.restore.filter(|r| r.attempt == self.attempt) else {
                 return anyhow::Ok(false);
             };

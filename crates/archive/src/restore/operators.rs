@@ -12,6 +12,7 @@ use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, NewToken, OperatorRole};
 use tonic::Code;
 
+use crate::error::Error;
 use crate::session::{Retry, Session};
 
 /// Whether the cluster has an admin, which closed keyspaces require.
@@ -121,8 +122,24 @@ impl OperatorRestore {
                 ));
                 continue;
             }
-            self.add(record, AddOperatorRequest { groups, ..request(record, OperatorRole::Owner) }, session)
-                .await?;
+            let added = self
+                .add(record, AddOperatorRequest { groups, ..request(record, OperatorRole::Owner) }, session)
+                .await;
+            match added {
+                // An earlier run may have added the owner with fewer keyspaces, or its rights were changed since.
+                Err(error)
+                    if matches!(
+                        error.downcast_ref(),
+                        Some(Error::Rejected { code: Code::AlreadyExists, .. })
+                    ) =>
+                {
+                    session.note(&format!(
+                        "warning: the operator {} exists already, and keeps its rights; check them with `pontoon operator list`",
+                        record.name
+                    ));
+                }
+                added => _ = added?,
+            }
         }
         Ok(())
     }

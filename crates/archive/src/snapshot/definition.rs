@@ -1,7 +1,8 @@
 //! Reads a keyspace's definition (its replica count, access rules, limits and settings) from a cluster, and
 //! stores it in snapshot files. Both use the message `pontoon.v1.NewKeyspace`.
 //!
-//! A file has a definition only if it differs from the default. It is the last blocks before the file's checksum:
+//! A file of an earlier release has a definition only if it differs from the default, and never the keyspace's name. The
+//! definition is the last blocks before the file's checksum:
 //!
 //! ```text
 //!   zeros  definition  length:4  "PNDEFN" 0 version=1       a multiple of 512 bytes
@@ -14,13 +15,17 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::meta::AUDIT_NAME;
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{DescribeManyRequest, KeyspaceDescription, KeyspaceLimits, NewKeyspace};
+use pontoon_proto::v1::{
+    DescribeManyRequest, KeyspaceCertificate, KeyspaceDescription, KeyspaceLimits, ListRevocationsRequest,
+    NewKeyspace,
+};
 use prost::Message as _;
 use tonic::{Response, Status};
 
 use super::file::BLOCK_BYTES;
-use crate::session::{Store, require_current};
+use crate::session::{Store, is_denied, require_current};
 
 const MAGIC: &[u8; 7] = b"PNDEFN\0";
 const VERSION: u8 = 1;
@@ -69,10 +74,15 @@ fn has_default_replicas(saved: &NewKeyspace) -> bool {
 
 impl Overrides {
     /// Applies these overrides to a keyspace's saved definition, or to the default definition if none was
-    /// saved.
+    /// saved. Under another name than the saved one the keyspace gets only the revoked certificates, so that the original's
+    /// clients have no access to the copy.
     #[must_use]
     pub fn apply(&self, name: &str, saved: Option<NewKeyspace>) -> KeyspaceSpec {
-        let KeyspaceSpec { mut definition, .. } = KeyspaceSpec::as_saved(name, saved.unwrap_or_default());
+        let mut saved = saved.unwrap_or_default();
+        if saved.name != name {
+            saved.certificates.retain(|certificate| certificate.revoked);
+        }
+        let KeyspaceSpec { mut definition, .. } = KeyspaceSpec::as_saved(name, saved);
         definition.replicas = self.replicas.unwrap_or(definition.replicas);
         definition.closed = self.closed.unwrap_or(definition.closed);
         if let Some(limits) = &self.limits {
@@ -116,10 +126,19 @@ pub(crate) async fn describe_possibly_stale(
     Ok(Response::from_parts(metadata, found, extensions))
 }
 
-/// Encodes a keyspace's definition as the blocks that precede a snapshot file's checksum. The default
-/// definition needs no blocks.
+/// Returns the revoked certificates of deleted keyspaces; none if the caller may not list them, or the store is too old.
+pub(crate) async fn orphaned_revocations(store: &Store) -> anyhow::Result<Vec<KeyspaceCertificate>> {
+    let mut client = DisasterRecoveryClient::new(store.channel.clone()).max_decoding_message_size(usize::MAX);
+    match client.list_revocations(ListRevocationsRequest {}).await {
+        Ok(listed) => Ok(listed.into_inner().certificates),
+        Err(status) if is_denied(&status) => Ok(Vec::new()),
+        Err(status) => Err(store.refusal(&status)),
+    }
+}
+
+/// Encodes a keyspace's definition as the blocks that precede a snapshot file's checksum.
 pub(crate) fn blocks(definition: &NewKeyspace) -> Vec<u8> {
-    let KeyspaceSpec { definition, .. } = KeyspaceSpec::as_saved("", definition.clone());
+    let KeyspaceSpec { definition, .. } = KeyspaceSpec::as_saved(&definition.name, definition.clone());
     let encoded = definition.encode_to_vec();
     if encoded.is_empty() {
         return Vec::new();

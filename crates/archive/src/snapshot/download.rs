@@ -10,12 +10,12 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use pontoon_cluster::OperatorToken;
 use pontoon_etcd_file::{EtcdFile, FileError};
-use pontoon_node::meta::AUDIT_NAME;
+use pontoon_node::meta::{AUDIT_NAME, KEYSPACE_CERTIFICATES_MAX};
 use pontoon_proto::etcdserverpb::SnapshotRequest;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::metadata::{SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON};
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{NewKeyspace, SaveRequest};
+use pontoon_proto::v1::{KeyspaceCertificate, NewKeyspace, SaveRequest};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 use tonic::metadata::MetadataValue;
@@ -210,7 +210,17 @@ impl SnapshotStream {
         }
         let revision = checker.revision()?;
         // Fetch the definition after the data, so that a keyspace that was closed before its last write is saved as closed.
-        put(checker.ending(&self.definition().await?), 0).await?;
+        let mut definition = NewKeyspace { name: self.name.clone(), ..self.definition().await? };
+        // A certificate of a deleted keyspace may be bound to this one's name. The file does not name the other tenants.
+        let mut revoked = definition::orphaned_revocations(&self.store).await?;
+        revoked.retain(|it| !it.is_ca && it.ends_ms > crate::now_ms() && self.name != AUDIT_NAME);
+        revoked.sort_by_key(|it| (it.common_name != self.name, std::cmp::Reverse(it.ends_ms)));
+        // Leave the keyspace room for new certificates.
+        revoked.truncate((KEYSPACE_CERTIFICATES_MAX / 2).saturating_sub(definition.certificates.len()));
+        definition
+            .certificates
+            .extend(revoked.into_iter().map(|it| KeyspaceCertificate { common_name: String::new(), ..it }));
+        put(checker.ending(&definition), 0).await?;
         Ok(revision)
     }
 
@@ -391,12 +401,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_carries_its_definition_unless_that_is_the_default() {
+    fn a_file_carries_its_definition() {
         let mut body = vec![0; 1024];
         body[..4].copy_from_slice(&MAGIC);
         let default = NewKeyspace { name: "a".into(), replicas: 3, ..NewKeyspace::default() };
         let closed = NewKeyspace { replicas: 5, closed: true, ..NewKeyspace::default() };
-        for (saved, expected) in [(default, None), (closed.clone(), Some(closed))] {
+        for (saved, expected) in [
+            (NewKeyspace::default(), None),
+            (default.clone(), Some(NewKeyspace { replicas: 0, ..default })),
+            (closed.clone(), Some(closed)),
+        ] {
             let mut checker = StreamChecker::default();
             let file = file(&[checker.feed(&sealed(&body)), checker.ending(&saved)].concat());
             let length = check(file.path()).expect("intact");

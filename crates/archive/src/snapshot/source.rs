@@ -54,15 +54,18 @@ impl Source {
     /// Like [`Self::open`], but takes only the keys that start with `prefix`. With a non-empty prefix, `path`
     /// must be an etcd snapshot or data directory.
     pub fn open_prefix(path: &Path, users: bool, prefix: Bytes) -> anyhow::Result<Self> {
-        let is_saved = || {
-            let mut magic = [0; MAGIC.len()];
-            Ok::<_, std::io::Error>(read_up_to(&mut File::open(path)?, &mut magic)? > 0 && magic == MAGIC)
-        };
-        let shown = Scratch::shown(path);
-        if prefix.is_empty()
-            && !path.is_dir()
-            && is_saved().with_context(|| format!("cannot read {shown}"))?
-        {
+        let (shown, mut head) = (Scratch::shown(path), [0; 262]);
+        if !path.is_dir() {
+            let read = File::open(path).and_then(|mut file| read_up_to(&mut file, &mut head));
+            read.with_context(|| format!("cannot read {shown}"))?;
+        }
+        let is_saved = head.starts_with(&MAGIC);
+        if let Some((format, command)) = packaging(&head).filter(|_| !is_saved) {
+            bail!(
+                "{shown} is a {format} file; unpack it first with `{command}`, and name the snapshot in it"
+            );
+        }
+        if prefix.is_empty() && is_saved {
             let (definition, length) = definition::read(path, check(path)?)?;
             return Ok(Self::Saved { path: path.to_owned(), length, revision: revision(path)?, definition });
         }
@@ -145,6 +148,23 @@ impl Source {
             }
         }
     }
+}
+
+/// Recognises a compressed file or an archive by its first bytes. Returns its format, and the command that unpacks it.
+fn packaging(head: &[u8]) -> Option<(&'static str, &'static str)> {
+    let formats: [(usize, &[u8], _, _); 7] = [
+        (0, b"\x1f\x8b", "gzip", "gunzip"),
+        (0, b"PK\x03\x04", "zip", "unzip"),
+        (0, b"\x28\xb5\x2f\xfd", "zstd", "unzstd"),
+        (0, b"\xfd7zXZ\0", "xz", "unxz"),
+        (0, b"BZh", "bzip2", "bunzip2"),
+        (0, b"\x04\x22\x4d\x18", "lz4", "lz4 -d"),
+        (257, b"ustar", "tar", "tar -xf"),
+    ];
+    let found = formats
+        .into_iter()
+        .find(|(at, magic, ..)| head.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
+    found.map(|(_, _, format, command)| (format, command))
 }
 
 fn read_saved(path: &Path, length: u64, give: &mut dyn FnMut(Bytes) -> bool) -> std::io::Result<()> {

@@ -1,8 +1,8 @@
-//! `pontoon backup list` and `backup verify`. Neither needs a cluster.
+//! `pontoon backup list`, `backup verify` and `backup rekey`. None needs a cluster.
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use pontoon_archive::{BackupListing, ListedGroup, ListedRange, list_backup, verify_backup};
+use pontoon_archive::{BackupListing, ListedGroup, ListedRange, list_backup, rekey_backup, verify_backup};
 
 use super::place::{Access, Target};
 use crate::Global;
@@ -15,6 +15,14 @@ pub(crate) enum InspectCommand {
     List(InspectArgs),
     /// Read every object of a backup and check it; exits with 1 if one is damaged or missing
     Verify(InspectArgs),
+    /// Encrypt every object with the first key of --encryption-key, so that the file's other keys can be destroyed
+    Rekey {
+        #[command(flatten)]
+        args: InspectArgs,
+        /// Count the objects that have another key, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
 }
 
 /// Arguments of `backup list` and `backup verify`.
@@ -24,7 +32,7 @@ pub(crate) struct InspectArgs {
     #[arg(value_name = "DIR|URL")]
     from: Target,
 
-    /// Only this history [default: all]
+    /// Only this history [default: all; for rekey, the only one]
     #[arg(long, value_name = "NAME")]
     history: Option<String>,
 
@@ -36,6 +44,19 @@ pub(super) async fn run(command: InspectCommand, access: Access, global: &Global
     let (args, verifies) = match command {
         InspectCommand::List(args) => (args, false),
         InspectCommand::Verify(args) => (args, true),
+        InspectCommand::Rekey { args, dry_run } => {
+            let from = args.access.or(access).open(args.from)?;
+            return global.output.print(
+                &rekey_backup(&from, args.history.as_deref(), dry_run).await?,
+                |it| {
+                    let verb = if dry_run { "would be" } else { "are" };
+                    format!(
+                        "{} objects of history {} {verb} encrypted again, with the key {}",
+                        it.objects, it.history, it.key
+                    )
+                },
+            );
+        }
     };
     let (from, history) = (args.access.or(access).open(args.from)?, args.history.as_deref());
     let listing =

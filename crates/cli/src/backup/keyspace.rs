@@ -5,11 +5,12 @@ use std::path::Path;
 use clap::Args;
 use pontoon_archive::snapshot::Source;
 use pontoon_archive::{
-    BackupLocation, KeyspaceRestoreOptions, RestoredKeyspace, RevisionBump, Until, restore_keyspace,
-    restore_keyspace_from_backup,
+    BackupLocation, KeyspaceRestoreOptions, RestoredKeyspace, Until, restore_keyspace_from_backup_with,
+    restore_keyspace_from_file,
 };
 use pontoon_cluster::{UsageError, keyspace_name};
 
+use super::mode::ModeArgs;
 use super::place::{Access, Target, restore_point};
 use super::session::session;
 use crate::Global;
@@ -36,14 +37,8 @@ pub(crate) struct KeyspaceRestoreArgs {
     #[arg(long)]
     skip_hash_check: bool,
 
-    /// Add N to the snapshot's revision; choose N larger than the number of revisions written since the snapshot
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    bump_revision: u64,
-
-    /// With --bump-revision, mark all earlier revisions as compacted, so that watchers that resume from one of them list the
-    /// keys again
-    #[arg(long)]
-    mark_compacted: bool,
+    #[command(flatten)]
+    mode: ModeArgs,
 
     #[command(flatten)]
     definition: DefinitionArgs,
@@ -53,7 +48,7 @@ pub(crate) struct KeyspaceRestoreArgs {
     saved_name: Option<String>,
 
     /// Take the backup's state at this revision or time: `2026-12-21 14:03:00` (UTC) or `10m ago` [default: the latest]
-    #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
+    #[arg(long, alias = "to", value_name = "TIME|REVISION", value_parser = restore_point)]
     at: Option<Until>,
 
     /// The history to use, if the backup has several; `backup list` shows them
@@ -83,7 +78,12 @@ pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) 
         args.from = backup;
         args.saved_name.get_or_insert(name);
     }
-    let bump = RevisionBump { bump_revision: args.bump_revision, mark_compacted: args.mark_compacted };
+    let mode = args.mode.mode(false);
+    if mode.bump.is_some_and(|bump| bump.bump_revision > 0 && !bump.mark_compacted) {
+        note(
+            "warning: without --mark-compacted, a watcher that has seen lost writes resumes without an error",
+        );
+    }
     let (name, overrides) = (&args.name, args.definition.overrides());
     let warn_about_users = || {
         if args.without_users {
@@ -112,15 +112,20 @@ pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) 
             if matches!(source, Source::Saved { .. }) {
                 warn_about_users();
             }
-            let wanted = overrides.apply(name, source.definition());
-            restore_keyspace(&session(global)?, &wanted, source, bump, None).await?
+            restore_keyspace_from_file(&session(global)?, source, name, &overrides, mode).await?
         }
         backup => {
             warn_about_users();
             let (saved_name, at, history) = (args.saved_name, args.at.unwrap_or_default(), args.history);
-            let options = KeyspaceRestoreOptions { saved_name, at, history, overrides, bump };
-            restore_keyspace_from_backup(&session(global)?, &args.access.open(backup)?, name, &options)
-                .await?
+            let options = KeyspaceRestoreOptions { saved_name, at, history, overrides, ..Default::default() };
+            restore_keyspace_from_backup_with(
+                &session(global)?,
+                &args.access.open(backup)?,
+                name,
+                &options,
+                mode,
+            )
+            .await?
         }
     };
     print_restored(&restored, global)
@@ -130,10 +135,9 @@ pub(crate) async fn restore_one(mut args: KeyspaceRestoreArgs, global: &Global) 
 pub(crate) fn print_restored(restored: &RestoredKeyspace, global: &Global) -> anyhow::Result<()> {
     global.output.print(restored, |r| {
         let access = if r.closed { "closed" } else { "open" };
-        let what = format!(
-            "keyspace {} with id {} is restored, at revision {}, and {access}",
-            r.keyspace, r.id, r.revision
-        );
+        let state = if r.dry_run { "would be".to_owned() } else { format!("with id {} is", r.id) };
+        let what =
+            format!("keyspace {} {state} restored, at revision {}, and {access}", r.keyspace, r.revision);
         match r.etcd_hash {
             Some(hash) => format!("{what}; etcd's hash of it is {hash}"),
             None => what,

@@ -4,6 +4,7 @@ use clap::Args;
 use pontoon_archive::{Reached, RestoreOptions, RestoreReport, Until};
 use pontoon_cluster::keyspace_name;
 
+use super::mode::ModeArgs;
 use super::place::{Access, Target, restore_point};
 use super::session::session;
 use crate::Global;
@@ -21,7 +22,7 @@ pub(crate) struct RestoreArgs {
     keyspace: Option<String>,
 
     /// The restored keyspace's name [default: the one it had]
-    #[arg(long, value_name = "NAME", value_parser = keyspace_name, requires = "keyspace")]
+    #[arg(long = "as", alias = "rename", value_name = "NAME", value_parser = keyspace_name, requires = "keyspace")]
     rename: Option<String>,
 
     /// Do not restore the operators
@@ -40,21 +41,35 @@ pub(crate) struct RestoreArgs {
     access: Access,
 
     /// Restore to this time, `2026-12-21 14:03:00` (UTC) or `10m ago`, or with --keyspace to a revision [default: the latest]
-    #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
+    #[arg(long, alias = "to", value_name = "TIME|REVISION", value_parser = restore_point)]
     at: Option<Until>,
 
     /// The history to use, if the backup has several; `backup list` shows them
     #[arg(long, value_name = "NAME")]
     history: Option<String>,
+
+    #[command(flatten)]
+    mode: ModeArgs,
 }
 
 /// Restores a backup into the cluster, and prints the result.
 pub(crate) async fn restore(args: RestoreArgs, global: &Global) -> anyhow::Result<()> {
-    let RestoreArgs { from, keyspace, rename, without_operators, open, user, access, at, history } = args;
+    let RestoreArgs { from, keyspace, rename, without_operators, open, user, access, at, history, mode } =
+        args;
     let (from, at) = (access.open(from)?, at.unwrap_or_default());
     let options =
         RestoreOptions { keyspace, rename, at, history, without_operators, open, close: false, user };
-    report(&pontoon_archive::restore(&session(global)?, &from, &options).await?, global)
+    let done = pontoon_archive::restore_with(&session(global)?, &from, &options, mode.mode(true)).await?;
+    report(&done, global)?;
+    for group in &done.failed {
+        note(&format!("{} {} is not restored: {}", group.kind.noun(), group.name, group.error));
+    }
+    let failed = done.failed.len();
+    anyhow::ensure!(
+        failed == 0,
+        "not everything is restored: see the {failed} exceptions above; run it again to retry them"
+    );
+    Ok(())
 }
 
 fn report(done: &RestoreReport, global: &Global) -> anyhow::Result<()> {
@@ -75,11 +90,24 @@ fn report(done: &RestoreReport, global: &Global) -> anyhow::Result<()> {
     }
     global.output.print(done, |d| {
         let line = |g: &Reached| {
-            format!("{} {} is at revision {}, as of {}\n", g.kind.noun(), g.name, g.revision, g.time)
+            let verb = if d.dry_run && !g.kept { "would be" } else { "is" };
+            let bumped = g
+                .bumped_revision
+                .map(|revision| format!(", and continues at {revision}"))
+                .unwrap_or_default();
+            format!(
+                "{} {} {verb} at revision {}, as of {}{bumped}\n",
+                g.kind.noun(),
+                g.name,
+                g.revision,
+                g.time
+            )
         };
         let lines: String = d.groups.iter().map(line).collect();
+        let verb = if d.dry_run { "would be" } else { "is" };
+        let partly = if d.failed.is_empty() { "" } else { " partly" };
         format!(
-            "{lines}the backup of cluster {} is restored: {} keyspaces, {} logs",
+            "{lines}the backup of cluster {} {verb}{partly} restored: {} keyspaces, {} logs",
             d.cluster_saved, d.keyspaces, d.logs
         )
     })

@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use clap::Args;
-use pontoon_archive::{RewindOptions, RewindReport, Until};
+use pontoon_archive::{RewindOptions, RewindReport, RewindScope, Until};
 use pontoon_cluster::{UsageError, keyspace_name};
 
 use super::place::{Access, Target, restore_point};
@@ -17,12 +17,16 @@ pub(crate) struct RewindArgs {
     name: String,
 
     /// A revision, or a time: `2026-12-21 14:03:00` (UTC) or `10m ago`; a time needs --backup, or a keyspace that records authors
-    #[arg(long, value_name = "TIME|REVISION", value_parser = restore_point)]
+    #[arg(long = "at", alias = "to", value_name = "TIME|REVISION", value_parser = restore_point)]
     to: Until,
 
-    /// Rewind only the keys with this prefix
+    /// Rewind only the keys with this prefix; can be given several times
     #[arg(long, value_name = "PREFIX")]
-    prefix: Option<String>,
+    prefix: Vec<String>,
+
+    /// Rewind only this Kubernetes namespace and all objects in it
+    #[arg(long, value_name = "NAME")]
+    kubernetes_namespace: Option<String>,
 
     /// List the changes and write nothing
     #[arg(long)]
@@ -46,13 +50,15 @@ pub(crate) struct RewindArgs {
 
 /// Rewinds a keyspace, and prints the result.
 pub(crate) async fn rewind(args: RewindArgs, global: &Global) -> anyhow::Result<()> {
-    let RewindArgs { name, to, prefix, dry_run, backup, history, user, access } = args;
+    let RewindArgs { name, to, prefix, kubernetes_namespace, dry_run, backup, history, user, access } = args;
     if backup.is_none() && !access.is_unset() {
         return Err(UsageError::new("--endpoint-url, --region and --encryption-key need --backup").into());
     }
     let backup = backup.map(|backup| access.open(backup)).transpose()?;
-    let options = RewindOptions { to, prefix, dry_run, backup, history, user, ..RewindOptions::default() };
-    let rewound = pontoon_archive::rewind(&session(global)?, &name, &options).await?;
+    let options = RewindOptions { to, dry_run, backup, history, user, ..RewindOptions::default() };
+    let mut scope = RewindScope::default();
+    (scope.prefixes, scope.kubernetes_namespace) = (prefix, kubernetes_namespace);
+    let rewound = pontoon_archive::rewind_scope(&session(global)?, &name, &options, &scope).await?;
     global.output.print(&rewound, text)?;
     if let [first, rest @ ..] = &rewound.conflicts[..] {
         bail!(

@@ -1,4 +1,4 @@
-//! The latest time to which the continuous backup can restore the whole cluster.
+//! The latest time to which the continuous backup can restore the whole cluster, and the lag of a standby.
 
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -43,6 +43,33 @@ impl fmt::Display for BackupStatus {
                 write!(f, "backup: incomplete, no --backup-to on {}", self.stores_without_backup.join(", "))
             }
         }
+    }
+}
+
+/// The state of a standby cluster.
+#[derive(Debug, Serialize)]
+pub(super) struct StandbyStatus {
+    /// The location of the backup that the cluster follows.
+    source: String,
+    /// The age of the primary's oldest write that the standby may lack.
+    behind_ms: u64,
+    /// The error that delays the standby; `None` if there is none.
+    error: Option<String>,
+}
+
+impl StandbyStatus {
+    /// Returns `None` if the cluster follows no backup.
+    pub(super) fn new(health: &HealthResponse) -> Option<Self> {
+        let standby = health.reports.iter().find_map(|report| report.standby.clone())?;
+        let error = Some(standby.trouble).filter(|trouble| !trouble.is_empty());
+        Some(Self { source: standby.place, behind_ms: standby.behind_ms, error })
+    }
+}
+
+impl fmt::Display for StandbyStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "standby of {}: {:.1} s behind", self.source, self.behind_ms as f64 / 1000.0)?;
+        self.error.iter().try_for_each(|error| write!(f, "; {error}"))
     }
 }
 

@@ -6,10 +6,10 @@ use std::io::{self, Write};
 
 use bytes::BytesMut;
 
-use super::keyspace::TAG_REMOVED;
 use crate::mvcc::control::{Control, is_restored};
 use crate::mvcc::frames::{
-    Frame, Header, Parser, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad, check_version, put_end, put_frame,
+    Frame, Header, Parser, TAG_CONTROL, TAG_LEASE, TAG_REMOVED, TAG_VERSION, bad, check_version, put_end,
+    put_frame,
 };
 use crate::mvcc::keys;
 use crate::mvcc::records::Revision;

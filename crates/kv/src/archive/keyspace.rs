@@ -15,17 +15,13 @@ use crate::error::StoreError;
 use crate::mvcc::compaction;
 use crate::mvcc::control::{Control, auth_records};
 use crate::mvcc::frames::{
-    Header, Parser, Put, SnapshotEncoder, Source, TAG_CONTROL, TAG_LEASE, TAG_VERSION, bad,
+    Header, Parser, Put, SnapshotEncoder, Source, TAG_CONTROL, TAG_LEASE, TAG_REMOVED, TAG_VERSION, bad,
 };
 use crate::mvcc::keys;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
-
-/// The tag of a removal record, which an incremental backup has for each lease, user or role that was deleted.
-/// The removal record holds the deleted record's key as its key, and the deleted record's tag as its value.
-pub(super) const TAG_REMOVED: u8 = 0x80;
 
 /// The position up to which a keyspace has been backed up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +142,7 @@ pub struct Cut {
     header: Header,
     mark: KeyspaceMark,
     side: SideRecords,
+    fence: Option<u64>,
 }
 
 impl std::fmt::Debug for Cut {
@@ -165,6 +162,12 @@ impl Cut {
     #[must_use]
     pub fn side_records(&self) -> SideRecords {
         self.side.clone()
+    }
+
+    /// The id of the fence that stops the keyspace as of the snapshot. No write follows while that fence stands.
+    #[must_use]
+    pub fn fence(&self) -> Option<u64> {
+        self.fence
     }
 
     /// Returns a full backup of the snapshot.
@@ -306,7 +309,15 @@ impl Keyspace {
             others: Some(hash(&others)),
         };
         let side = SideRecords(others.into());
-        let cut = Cut { tables: Arc::clone(tables), snapshot, slot, header, mark, side };
+        let cut = Cut {
+            tables: Arc::clone(tables),
+            snapshot,
+            slot,
+            header,
+            mark,
+            side,
+            fence: control.fences().next_back(),
+        };
         Ok((cut, control.restore().is_some()))
     }
 }

@@ -2,11 +2,13 @@
 //! merges and compares them.
 
 mod contents;
+mod fence;
 mod full_copy;
 mod joined;
 mod keyspace;
 mod live_keys;
 mod log;
+mod replay;
 mod revision_at;
 mod saved;
 #[cfg(test)]
@@ -18,6 +20,7 @@ pub use joined::Joined;
 pub use keyspace::{Cut, KeyspaceMark, Shipment, SideRecords};
 pub use live_keys::LiveKeys;
 pub use log::{LOG_MAGIC, LogShipment, OwnedLogShipment};
+pub use replay::Replayer;
 pub use revision_at::RevisionAt;
 pub use saved::SavedState;
 

@@ -34,6 +34,9 @@ const KIND_RESTORED_AUTHORS: u8 = b'o';
 /// cluster. All replicas must use the same value.
 const ALARMS_MAX: usize = 64;
 
+/// The alarm type under which fences are stored (`archive/fence.rs`).
+pub(crate) const FENCE_ALARM: i32 = 1000;
+
 /// An unfinished restore. The keyspace serves no client until it has finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Restore {
@@ -198,6 +201,11 @@ impl Control {
         self.alarms.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
     }
 
+    /// The ids of the fences that stop the keyspace, oldest first.
+    pub(crate) fn fences(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.alarms.range((FENCE_ALARM, 0)..=(FENCE_ALARM, u64::MAX)).map(|((_, id), _)| *id)
+    }
+
     /// Whether the keyspace has a NOSPACE alarm that its quota raised. Such an alarm clears automatically.
     pub(crate) fn is_over_quota(&self) -> bool {
         let nospace = i32::from(AlarmType::Nospace);
@@ -245,7 +253,7 @@ impl Control {
                 if self.alarms.contains_key(&key) {
                     return Ok((Some(member), Vec::new()));
                 }
-                if self.alarms.len() >= ALARMS_MAX {
+                if self.alarms.len() >= ALARMS_MAX && r.alarm != FENCE_ALARM {
                     return Err(EtcdError::TooManyAlarms);
                 }
                 self.alarms.insert(key, AlarmOrigin::ByClient);

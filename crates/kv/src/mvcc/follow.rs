@@ -26,6 +26,9 @@ fn revision(place: Option<Place>) -> Revision {
 /// restore.
 pub(super) fn execute(w: &mut Writer, changes: &Bytes, mut now: Restore) -> Result<Restore, Fault> {
     let request = FollowRequest::decode(changes.clone()).map_err(|_| EtcdError::RestorePiece)?;
+    if let Some(replay) = &request.replay {
+        return super::replay::execute(w, replay, now);
+    }
     // Validate all changes of the request before writing any of them.
     let is_whole = |change: &Change| match change.deleted {
         true => {

@@ -45,6 +45,9 @@ pub(crate) const TAG_CONTROL: u8 = 4;
 /// The tag of an entry of a plain replicated log. A log's snapshot has only these records; a keyspace's has
 /// those with the tags above.
 pub(crate) const TAG_LOG_ENTRY: u8 = 5;
+/// The tag of a removal record, which an incremental backup has for each lease, user or role that was deleted.
+/// The removal record holds the deleted record's key as its key, and the deleted record's tag as its value.
+pub(crate) const TAG_REMOVED: u8 = 0x80;
 
 /// No valid frame is larger, so a greater length means corruption.
 const FRAME_BYTES_MAX: u64 = 64 << 20;

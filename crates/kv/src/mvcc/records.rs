@@ -18,7 +18,7 @@ use crate::error::StoreError;
 use crate::varint::{put_varint, take_varint};
 
 /// The position of one change: the keyspace's revision, and the index within its transaction.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Revision {
     pub(crate) main: i64,
     pub(crate) sub: u32,

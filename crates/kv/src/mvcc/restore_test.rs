@@ -365,7 +365,7 @@ fn an_import_applies_each_live_change_of_its_source_once() {
         let leases = [(8, 600, 100), (9, 60, 0)]
             .map(|(id, ttl_seconds, left_seconds)| FollowedLease { id, ttl_seconds, left_seconds })
             .to_vec();
-        let request = FollowRequest { after, changes: changes.to_vec(), leases, all_leases };
+        let request = FollowRequest { after, changes: changes.to_vec(), leases, all_leases, replay: None };
         Command::Restore(RestoreStep::Follow(request.encode_to_vec().into()))
     };
     apply(&mut copy, &follow(before.last, &changes[..3], false)).unwrap();

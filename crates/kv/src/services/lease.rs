@@ -142,6 +142,7 @@ impl<C: Consensus> EtcdServices<C> {
         id: i64,
         elsewhere: &mut Option<Renewals>,
     ) -> Result<LeaseKeepAliveResponse, Status> {
+        super::session::check_serves(&keyspace.control())?;
         if keyspace.control().auth.is_enabled() {
             let caller = self.caller(keyspace, shown).map_err(EtcdError::status)?;
             let session = Session { keyspace: Arc::clone(keyspace), caller, origin: None };

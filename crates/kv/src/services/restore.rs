@@ -4,18 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use pontoon_proto::etcdserverpb::AuthDisableResponse;
+use pontoon_proto::etcdserverpb::{AuthDisableResponse, RangeRequest, TxnRequest};
 use pontoon_proto::v1::restore_server::Restore;
 use pontoon_proto::v1::{
     FillRequest, FillResponse, FollowRequest, FollowResponse, GiveUpRequest, GiveUpResponse, LookRequest,
-    LookResponse, OpenRequest, OpenResponse, Place, UnfinishedRestore,
+    LookResponse, OpenRequest, OpenResponse, Place, RewriteRequest, RewriteResponse, ScanRequest,
+    ScanResponse, UnfinishedRestore,
 };
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::EtcdServices;
 use super::auth::random;
 use super::snapshot::BLOCK_BYTES;
+use super::{EtcdServices, blocking};
+use crate::auth::Access;
+use crate::check;
 use crate::command::{Command, RestoreStep};
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
@@ -23,6 +26,8 @@ use crate::mvcc::control::is_restored;
 use crate::mvcc::frames::{Parser, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
 use crate::mvcc::records::Version;
 use crate::mvcc::state::Keyspace;
+use crate::mvcc::txn;
+use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
 
 /// Records are batched into log entries of up to this size.
 const CHUNK_BYTES: usize = 512 * 1024;
@@ -34,11 +39,31 @@ const RECORD_BYTES_MAX: usize = 64 << 20;
 const ATTEMPTS: usize = 5;
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// The largest transaction of a rewind.
+const REWRITE_BYTES_MAX: usize = 33 << 20;
+/// The most keys in the response to a scan.
+const SCAN_KEYS_MAX: i64 = 256;
+/// The number of attempts to get a rewind past a quota alarm, which the keyspace's writers raise again at once.
+const QUOTA_ATTEMPTS: usize = 50;
+
+fn undecodable<E>(_: E) -> Status {
+    Status::invalid_argument("pontoon: the enclosed request cannot be decoded")
+}
+
 fn damaged(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("pontoon: {error}; nothing can be restored from it, use another copy"))
 }
 
 impl Keyspace {
+    /// Whether this replica has applied no write, lease, user, compaction or finished restore.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        self.revision() == 1
+            && self.lease_count() == 0
+            && self.control().auth.revision() == 1
+            && !self.compact_revision().is_ok_and(|revision| revision >= 0)
+    }
+
     /// The unfinished restore into this keyspace, by the locally applied state.
     #[must_use]
     pub fn unfinished_restore(&self) -> Option<UnfinishedRestore> {
@@ -114,9 +139,17 @@ impl<C: Consensus> FillCall<'_, C> {
             let revision = bumped
                 .ok_or_else(|| Status::invalid_argument("the revision would overflow; bump it by less"))?;
             let compact_revision = if self.mark_compacted { revision } else { header.compact_revision };
+            // A compaction to 0 removes nothing, and shows that a keyspace which stays blank no longer awaits its restore.
+            let is_announced = self.services.consensus().restore_source(self.keyspace.group()).is_some();
+            let compact_revision =
+                if revision == 1 && is_announced { compact_revision.max(0) } else { compact_revision };
             let attempt = self.attempt;
-            self.step(RestoreStep::Begin { revision, compact_revision, attempt }).await?;
-            self.revision = Some(revision);
+            // The same attempt sends the same chunks, so it can be resumed: those that are applied have no effect.
+            let begun = self.keyspace.unfinished_restore().filter(|begun| begun.attempt == attempt);
+            if begun.is_none() {
+                self.step(RestoreStep::Begin { revision, compact_revision, attempt }).await?;
+            }
+            self.revision = Some(begun.map_or(revision, |begun| begun.revision));
         }
         while let Some(frame) = self.parser.next().map_err(damaged)? {
             let wanted = match frame.tag {
@@ -178,6 +211,8 @@ impl<C: Consensus> FillCall<'_, C> {
             revision: self.revision.unwrap_or_default(),
             bytes: self.bytes,
             pieces: self.pieces,
+            size_bytes: self.keyspace.size_bytes(),
+            quota_bytes: self.keyspace.quota_bytes(self.services.limits()),
         })
     }
 }
@@ -238,6 +273,9 @@ impl<C: Consensus> Restore for EtcdServices<C> {
             restore,
             last_change_hash,
             empty: keyspace.revision() == 1,
+            source: self.consensus().restore_source(keyspace.group()).unwrap_or(0),
+            revision: keyspace.revision(),
+            awaits_restore: restore.is_none() && self.awaits_restore(&keyspace),
         }))
     }
 
@@ -253,6 +291,11 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<FollowResponse>, Status> {
         let keyspace = self.keyspace(&request)?;
         self.permit_following()?;
+        if request.get_ref().replay.is_some() {
+            self.consensus()
+                .all_replay()
+                .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))?;
+        }
         let changes = request.into_inner().encode_to_vec();
         self.restore_step(&keyspace, RestoreStep::Follow(changes.into())).await?;
         Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore() }))
@@ -266,5 +309,64 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         }
         self.restore_step(&keyspace, RestoreStep::End { pieces }).await?;
         Ok(Response::new(OpenResponse { revision: keyspace.revision() }))
+    }
+
+    async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
+        let session = self.session(request.metadata(), request.extensions()).await?;
+        let range = RangeRequest::decode(request.into_inner().range).map_err(undecodable)?;
+        let range = RangeRequest { limit: range.limit.clamp(1, SCAN_KEYS_MAX), ..range };
+        check::check_range(&range).map_err(EtcdError::status)?;
+        self.read_barrier(&session).await?;
+        session.permit(Access::Read, &range.key, &range.range_end)?;
+        let read =
+            move |keyspace: &Arc<Keyspace>| keyspace.read_range(&range, &mut keyspace.answers().meter());
+        let mut response = blocking(&session.keyspace, read).await?;
+        session.check_unchanged()?;
+        self.complete(&session, &mut response.header);
+        Ok(Response::new(ScanResponse { range: response.encode_to_vec().into() }))
+    }
+
+    async fn rewrite(&self, request: Request<RewriteRequest>) -> Result<Response<RewriteResponse>, Status> {
+        let session = self.session(request.metadata(), request.extensions()).await?;
+        let encoded = request.into_inner().txn;
+        if encoded.len() > REWRITE_BYTES_MAX {
+            return Err(EtcdError::RequestTooLarge.status());
+        }
+        let txn = TxnRequest::decode(encoded).map_err(undecodable)?;
+        if nesting::depth(&txn) > PROST_DEPTH_MAX {
+            return Err(EtcdError::TooManyOps.status());
+        }
+        check::check_txn(&txn, usize::MAX).map_err(EtcdError::status)?;
+        let (quota_bytes, size_bytes) = (session.quota_bytes(self.limits()), session.size_bytes());
+        if quota_bytes > 0
+            && txn::puts(&txn)
+            && size_bytes + txn.encoded_len() as u64 > quota_bytes.saturating_mul(2)
+        {
+            return Err(Status::resource_exhausted(
+                "pontoon: the rewind would take the keyspace to more than twice its quota; raise that with `pontoon keyspace \
+                 limit NAME --storage SIZE`",
+            ));
+        }
+        let command = session.wrap(Command::Txn(txn).encode());
+        let clear = Command::Quota { over: false, member: self.consensus().store_id().0 }.encode();
+        for _ in 0..QUOTA_ATTEMPTS {
+            // Propose both commands at once, so that they are very likely adjacent in the log.
+            let cleared = async {
+                match session.is_over_quota() {
+                    true => self.execute::<AuthDisableResponse>(&session, clear.clone()).await.map(drop),
+                    false => Ok(()),
+                }
+            };
+            let (_, written) =
+                futures_util::future::join(cleared, self.execute(&session, command.clone())).await;
+            match written? {
+                Ok(TxnReply(response)) => {
+                    return Ok(Response::new(RewriteResponse { txn: response.encode_to_vec().into() }));
+                }
+                Err(EtcdError::NoSpace) if session.is_over_quota() => {}
+                Err(error) => return Err(error.status()),
+            }
+        }
+        Err(EtcdError::NoSpace.status())
     }
 }

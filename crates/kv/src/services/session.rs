@@ -13,9 +13,10 @@ use super::EtcdServices;
 use crate::auth::{Access, Caller};
 use crate::command::{of_caller, with_author};
 use crate::consensus::Consensus;
-use crate::error::EtcdError;
+use crate::error::{EtcdError, outcome};
 use crate::keyspace::{self, FoundKeyspace, HiddenKeyspace};
 use crate::mvcc::author::{self, ClientIdentity};
+use crate::mvcc::control::Control;
 use crate::mvcc::state::Keyspace;
 
 /// The metadata keys for a login token. HTTP gateways use the second.
@@ -139,6 +140,7 @@ impl Session {
     /// permission for the data that was read.
     pub(super) fn check_unchanged(&self) -> Result<(), Status> {
         let control = self.control();
+        check_serves(&control)?;
         match &self.caller {
             _ if !control.auth.is_enabled() => Ok(()),
             Caller::User { revision, .. } if *revision == control.auth.revision() => Ok(()),
@@ -146,6 +148,22 @@ impl Session {
             Caller::Anonymous => Err(EtcdError::UserEmpty.status()),
         }
     }
+}
+
+/// The error of a keyspace that a standby has taken over.
+pub(super) fn fenced() -> Status {
+    let status = Status::unavailable(
+        "pontoon: the keyspace is fenced, because its standby was promoted; connect to that cluster",
+    );
+    outcome::mark(status, outcome::NOT_EXECUTED)
+}
+
+/// Checks that the keyspace is neither being restored nor fenced.
+pub(super) fn check_serves(control: &Control) -> Result<(), Status> {
+    if control.restore().is_some() {
+        return Err(EtcdError::Restoring.status());
+    }
+    if control.fences().next().is_some() { Err(fenced()) } else { Ok(()) }
 }
 
 /// Unix time in seconds by the store's clock. Only the expiry of tokens depends on it.
@@ -228,10 +246,20 @@ impl<C: Consensus> EtcdServices<C> {
             }
             known => known,
         };
-        if keyspace.control().restore().is_some() {
+        // This check comes first: a restore that begins in between is then caught by the second one.
+        if self.awaits_restore(keyspace) {
             return Err(EtcdError::Restoring.status());
         }
+        check_serves(&keyspace.control())?;
         Ok(caller)
+    }
+
+    /// Whether a restore into the keyspace is announced, and this replica is still blank. The announcement stays in the registry
+    /// for ever, so that a replica which lags behind the restore never serves its blank state.
+    pub(super) fn awaits_restore(&self, keyspace: &Keyspace) -> bool {
+        keyspace.revision() == 1
+            && self.consensus().restore_source(keyspace.group()).is_some()
+            && keyspace.is_blank()
     }
 
     /// Resolves credentials to a caller, by the locally applied state.

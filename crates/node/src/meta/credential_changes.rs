@@ -76,12 +76,33 @@ impl Credentials {
             }
         }
         if has_revocations {
-            let mut kept = self.of_group(GONE);
-            kept.sort_by_key(|certificate| certificate.ends_ms);
-            for dropped in &kept[..kept.len().saturating_sub(GONE_MAX)] {
-                self.remove(GONE, &dropped.key_sha256);
+            self.limit_orphans();
+        }
+    }
+
+    fn limit_orphans(&mut self) {
+        let mut kept = self.of_group(GONE);
+        kept.sort_by_key(|certificate| certificate.ends_ms);
+        for dropped in &kept[..kept.len().saturating_sub(GONE_MAX)] {
+            self.remove(GONE, &dropped.key_sha256);
+        }
+    }
+
+    /// Revokes certificates in the keyspaces that list them, and keeps the revocations as those of a deleted keyspace.
+    pub(super) fn revoke_everywhere(&mut self, certificates: Vec<KeyspaceCertificate>) {
+        for certificate in certificates {
+            // Only the key and the expiry matter, and the other fields are not validated.
+            let KeyspaceCertificate { key_sha256, ends_ms, is_ca, .. } = certificate;
+            let record =
+                revocation(GONE, KeyspaceCertificate { key_sha256, ends_ms, is_ca, ..Default::default() });
+            let Some(key) = record.key() else { continue };
+            let same_key: Vec<_> = self.of_key(&key).into_iter().cloned().collect();
+            let ends_ms = same_key.iter().map(|other| other.certificate.ends_ms).fold(ends_ms, u64::max);
+            for one in [record].into_iter().chain(same_key) {
+                self.insert(revocation(one.group, KeyspaceCertificate { ends_ms, ..one.certificate }));
             }
         }
+        self.limit_orphans();
     }
 
     fn check_limits(&self, group: u64) -> Result<(), MetaReply> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::group_record::{GroupRecord, ReplicaState};
 use super::pages::Pages;
+use super::restores::Restores;
 
 /// The stores and states of a group's replicas, and its placement goals. The planner's steps for a group depend only on this and
 /// on the stores.
@@ -43,11 +44,13 @@ pub struct Groups {
     ends: Pages<(u64, u64), ()>,
     /// The group of each host name alias.
     aliases: Pages<String, u64>,
+    /// The records of restored keyspaces and of standby copies.
+    pub(super) restores: Restores,
 }
 
 impl PartialEq for Groups {
     fn eq(&self, other: &Self) -> bool {
-        self.records == other.records
+        self.records == other.records && self.restores == other.restores
     }
 }
 
@@ -184,6 +187,7 @@ impl Groups {
     pub(super) fn remove(&mut self, group: &u64) {
         if let Some(before) = self.records.remove(group) {
             self.forget(&before, None);
+            self.restores.removed(*group);
         }
     }
 

@@ -16,6 +16,8 @@ mod records;
 mod registry;
 mod replicas;
 mod replication;
+mod restore_changes;
+mod restores;
 mod retired;
 mod settings;
 mod site_changes;
@@ -40,6 +42,7 @@ pub use records::{
     VOUCH_SECRET_BYTES, VouchSecret,
 };
 pub use registry::{MAX_NAME_BYTES, check_group_name};
+pub use restores::{Promoted, Promotion, RestoreCommand, Standby};
 pub use settings::canonical_host;
 pub use sites::{Site, Sites, check_zone};
 

@@ -10,6 +10,7 @@ use prost::{DecodeError, Message as _};
 use super::credentials::{Credentials, StoredCredentials};
 use super::operators::Operators;
 use super::records::{GroupRecord, RecoveryRecord, Registry, RemovedStore, StoreRecord, VouchSecret};
+use super::restores::{Restores, StoredRestores};
 use super::sites::Sites;
 
 /// The protobuf form of the [`Registry`] without its two maps that have an entry for each group.
@@ -39,6 +40,8 @@ struct Rest {
     closed: Vec<u64>,
     #[prost(message, optional, tag = "40")]
     sites: Option<Sites>,
+    #[prost(message, optional, tag = "70")]
+    restores: Option<StoredRestores>,
 }
 
 /// The protobuf entries of the registry's two large maps: the groups by id, and the group ids by name.
@@ -115,6 +118,7 @@ impl Registry {
             credentials: credentials.to_stored(),
             closed: closed.clone(),
             sites: sites.in_use.then(|| sites.clone()),
+            restores: groups.restores.to_stored(),
         };
         out.reserve(rest.encoded_len() + GROUP_BYTES * groups.len());
         write(&rest, out);
@@ -148,6 +152,7 @@ impl Registry {
             credentials,
             closed,
             sites,
+            restores,
         } = Rest::decode(bytes)?;
         let mut registry = Self {
             stores,
@@ -164,6 +169,7 @@ impl Registry {
             sites: sites.unwrap_or_default(),
             ..Self::default()
         };
+        registry.groups.restores = Restores::from_stored(restores);
         let entries = Entries::decode(bytes)?;
         for GroupEntry { group, record } in entries.groups {
             registry.groups.insert(GroupRecord { group, ..record });

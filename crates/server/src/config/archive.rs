@@ -24,9 +24,22 @@ pub(crate) struct ArchiveArgs {
     #[arg(long, value_name = "D", default_value = "1s", value_parser = interval)]
     pub(crate) backup_interval: Duration,
 
-    /// Encrypt the backup with the key in this file: 32 bytes, as written by `openssl rand -hex 32`
-    #[arg(long, value_name = "FILE", requires = "backup_to")]
+    /// Encrypt the backup with the key in this file: 32 bytes, as written by `openssl rand -hex 32`; keys on further lines only
+    /// decrypt
+    #[arg(long, value_name = "FILE")]
+    pub(crate) encryption_key: Option<PathBuf>,
+
+    /// The former name of --encryption-key. It is a flag of its own, so that its variable and its setting keep working.
+    #[arg(long, value_name = "FILE", hide = true)]
     pub(crate) backup_key: Option<PathBuf>,
+
+    /// Run as a standby: follow the continuous backup that another cluster writes to this URL
+    #[arg(long, value_name = "URL")]
+    pub(crate) standby_of: Option<BucketUrl>,
+
+    /// The history of --standby-of to follow, if it has several; `backup list` shows them
+    #[arg(long, value_name = "NAME", requires = "standby_of")]
+    pub(crate) standby_history: Option<String>,
 }
 
 /// Parses `--backup-interval`. Its upper bound keeps the backup's lag below 30 s, at which `pontoon status`
@@ -45,15 +58,49 @@ pub(crate) struct Archive {
     pub(crate) interval: Duration,
 }
 
-/// Opens the bucket, if the flags name one.
+/// The backup that a standby follows.
+#[derive(Clone, Debug)]
+pub(crate) struct Standby {
+    pub(crate) bucket: Bucket,
+    pub(crate) history: Option<String>,
+}
+
+impl ArchiveArgs {
+    fn open(&self, flag: &str, place: &BucketUrl) -> Result<Bucket, UsageError> {
+        let (key_flag, path) = match &self.backup_key {
+            Some(path) => ("--backup-key", Some(path)),
+            None => ("--encryption-key", self.encryption_key.as_ref()),
+        };
+        let key = path.map(|path| Key::load(path)).transpose();
+        let key = key.map_err(|error| UsageError::new(format!("{key_flag}: {error}")))?;
+        Bucket::open(place, key, &|name| std::env::var(name).ok())
+            .map_err(|error| UsageError::new(format!("{flag}: {error}")))
+    }
+}
+
+/// Opens the bucket that the cluster follows, if the flags name one.
+///
+/// # Errors
+/// As for [`archive`].
+pub(crate) fn standby(args: &ArchiveArgs) -> Result<Option<Standby>, UsageError> {
+    let Some(place) = &args.standby_of else { return Ok(None) };
+    Ok(Some(Standby { bucket: args.open("--standby-of", place)?, history: args.standby_history.clone() }))
+}
+
+/// Opens the bucket of the backup, if the flags name one.
 ///
 /// # Errors
 /// There are no credentials, or the key cannot be used.
-pub(crate) fn archive(args: ArchiveArgs) -> Result<Option<Archive>, UsageError> {
-    let Some(place) = args.backup_to else { return Ok(None) };
-    let key = args.backup_key.as_deref().map(Key::load).transpose();
-    let key = key.map_err(|error| UsageError::new(format!("--backup-key: {error}")))?;
-    let bucket = Bucket::open(&place, key, &|name| std::env::var(name).ok());
-    let bucket = bucket.map_err(|error| UsageError::new(format!("--backup-to: {error}")))?;
-    Ok(Some(Archive { bucket, keep: args.backup_keep, interval: args.backup_interval }))
+pub(crate) fn archive(args: &ArchiveArgs) -> Result<Option<Archive>, UsageError> {
+    let Some(place) = &args.backup_to else {
+        return match (&args.backup_key, &args.standby_of) {
+            (Some(_), None) => Err(UsageError::new("--backup-key needs --backup-to")),
+            _ => Ok(None),
+        };
+    };
+    Ok(Some(Archive {
+        bucket: args.open("--backup-to", place)?,
+        keep: args.backup_keep,
+        interval: args.backup_interval,
+    }))
 }

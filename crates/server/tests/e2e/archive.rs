@@ -153,7 +153,8 @@ async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
     assert!(code == Some(2) && error.contains("there is no backup"), "{error}");
     let (code, _, error) = stage.run(&other, &["restore", &url, "--encryption-key", key, "--at", "5m ago"]);
     assert!(code == Some(2) && error.contains("does not reach back"), "{error}");
-    let restored = stage.done(&other, &["restore", &url, "--encryption-key", key]);
+    let restore = ["restore", &url, "--encryption-key", key, "--bump-revision=0"];
+    let restored = stage.done(&other, &restore);
     assert_eq!((&restored["keyspaces"], &restored["logs"]), (&2.into(), &1.into()), "{restored}");
     for keyspace in ["default", "tenant"] {
         assert_eq!(hash(&other, keyspace, 0).await, hash(&cluster, keyspace, 0).await, "{keyspace}");
@@ -162,7 +163,7 @@ async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
         stage.done(cluster, &["log", "read", "orders"])["entries"].as_array().map(Vec::len)
     };
     assert_eq!(entries(&other), Some(5));
-    assert_eq!(stage.done(&other, &["restore", &url, "--encryption-key", key])["kept"], 3);
+    assert_eq!(stage.done(&other, &restore)["kept"], 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,9 +231,9 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
     };
     let first = histories.split("there are: ").nth(1).and_then(|list| list.split(' ').next());
     let first = first.expect("a name").to_owned();
-    let (code, _, refused) = stage.run(&new, &["restore", &url]);
-    assert!(code == Some(2) && refused.contains("choose one by --history"), "{refused}");
-    let restored = stage.done(&new, &["restore", &url, "--history", &first]);
+    // The new cluster's own history is empty, so a restore takes the other one.
+    let restored = stage.done(&new, &["restore", &url, "--bump-revision=0"]);
+    assert_eq!(restored["history"], first);
     assert_eq!((&restored["keyspaces"], &restored["logs"]), (&2.into(), &1.into()), "{restored}");
     assert_eq!(hash(&new, "tenant", revision).await, expected);
     let limits = stage.done(&new, &["keyspace", "describe", "tenant"]);

@@ -123,7 +123,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
         cluster.kill(i);
     }
 
-    // A restore detects a corrupt backup before it creates any keyspace or log.
+    // A restore detects a corrupt copy before it creates that keyspace.
     let other = Cluster::start_open(Open::OwnBackup, 1, &[]);
     other.leader(&[0]).await;
     let tenant =
@@ -135,16 +135,16 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     let mut damaged = whole.clone();
     damaged[whole.len() / 2] ^= 1;
     std::fs::write(&file, damaged).expect("writes");
-    let (code, _, error) = run(&other, &["restore", shown]);
-    assert!(code == Some(2) && error.contains("tenant: ") && error.contains("is damaged"), "{error}");
+    let (code, _, error) = run(&other, &["restore", shown, "--keyspace=tenant"]);
+    assert!(code == Some(2) && error.contains("is damaged"), "{error}");
     assert_eq!(done(&other, &["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
     std::fs::write(&file, whole).expect("writes");
 
     for point in points(Play::Backup).into_iter().filter(|p| p.step == DriverStep::RestoreGroup) {
-        let (code, _, error) = run(&other, &["restore", shown, "--failure-test", &point.to_string()]);
+        let (code, _, error) = run(&other, &["restore", shown, "--bump-revision=0", "--failure-test", &point.to_string()]);
         assert!(code.is_none() && error.contains("dies here"), "{point}: {code:?} {error}");
     }
-    let restored = done(&other, &["restore", shown]);
+    let restored = done(&other, &["restore", shown, "--bump-revision=0"]);
     assert_eq!((&restored["keyspaces"], &restored["logs"]), (&4.into(), &1.into()), "{restored}");
     assert_eq!((entries(&other, "orders"), revision(&other, "tenant")), expected);
     assert_eq!(entries(&other, "orders").len(), 30);

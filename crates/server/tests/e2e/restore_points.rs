@@ -12,12 +12,15 @@ use crate::cluster::Cluster;
 mod continuous;
 mod cost;
 mod definitions;
+mod disaster;
 mod formats;
 mod migration;
 mod model;
 mod one_off;
 mod real_etcd;
 mod rewind;
+mod runbook;
+mod standby;
 mod tenant;
 
 /// Runs commands against one store, with a token if there is one.

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use super::{Archivist, RETRY_DELAY, SAMPLE_INTERVAL, SharedError};
 use crate::continuous::cleaning;
-use crate::format::catalogue::{Catalogue, GoneGroup};
+use crate::format::catalogue::{Catalogue, Extras, GoneGroup};
 use crate::now_ms;
 
 /// The most registry versions that can wait to be uploaded as catalogues (backup manifests). Changes made
@@ -48,7 +48,7 @@ impl Archivist {
     }
 
     async fn observe_registry(&self, changes: mpsc::Sender<Change>) {
-        let mut last: Option<(Arc<Registry>, Catalogue)> = None;
+        let mut last: Option<(Arc<Registry>, (Catalogue, Extras))> = None;
         while let Ok(slot) = changes.reserve().await {
             // A new leader may not have applied the latest registry entries yet, so it first waits for a read
             // barrier.
@@ -61,7 +61,7 @@ impl Archivist {
             }
             let registry = Arc::clone(&self.registry.borrow());
             if last.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, &registry)) {
-                let catalogue = Catalogue::new(&registry);
+                let catalogue = (Catalogue::new(&registry), Extras::new(&registry));
                 if last.as_ref().is_none_or(|(_, known)| *known != catalogue) {
                     slot.send(Change {
                         at_ms: now_ms(),
@@ -130,7 +130,7 @@ impl Archivist {
 
 impl Uploaded {
     fn encode(&self, registry: &Registry) -> Vec<u8> {
-        Catalogue { gone: self.gone.clone(), ..Catalogue::new(registry) }.to_bytes()
+        Catalogue::encode_registry(registry, self.gone.clone())
     }
 
     async fn add(&mut self, bucket: &Bucket, change: &Change) -> Result<(), BucketError> {

@@ -222,7 +222,11 @@ impl<'a> Uploader<'a> {
             if self.groups.get(&id).is_none_or(|group| group.term != term) {
                 self.begin_leadership(id, term, None);
             }
-            let Some(group) = self.groups.get_mut(&id).filter(|_| source.is_readable()) else { continue };
+            // A keyspace that awaits its restore must not be backed up as an empty one.
+            let awaits_restore =
+                source.is_blank() && archivist.registry.borrow().restore_source(id.0).is_some();
+            let is_readable = source.is_readable() && !awaits_restore;
+            let Some(group) = self.groups.get_mut(&id).filter(|_| is_readable) else { continue };
             // Read the applied index before the revision. If a write lands in between, the index is stale, so
             // the group merely counts as changed again in the next iteration.
             let (index, revision) = (source.moment(term).index, source.revision());

@@ -226,6 +226,52 @@ async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_refuses_a_time_after_the_last_upload() {
+    let Some(scene) = Scene::new(&[]).await else { return };
+    scene.proxy.set(Fault::Refused);
+    scene.write("tenant", "good").await;
+    scene.next_tick().await;
+    let then = now();
+    scene.next_tick().await;
+    let revision = scene.write("tenant", "bad").await;
+    let rewind = ["keyspace", "rewind", "tenant", "--backup", &scene.url, "--to", &then];
+    scene.cli.refused(&rewind, "may lack writes");
+    assert_eq!(scene.cli.done(&["keyspace", "describe", "tenant"])["revision"], revision);
+    scene.proxy.set(Fault::None);
+    scene.until_uploaded("tenant", revision).await;
+    assert_eq!(scene.cli.done(&rewind)["to_revision"], revision - 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
+    let Some(scene) = Scene::new(&[]).await else { return };
+    scene.proxy.set(Fault::Refused);
+    let mut revision = 0;
+    for n in 2..8 {
+        revision = put(&scene.cluster, "tenant", n, 0).await;
+    }
+    let compact = of("tenant", CompactionRequest { revision, physical: true });
+    scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
+    scene.proxy.set(Fault::None);
+    scene.until_uploaded("tenant", revision).await;
+    let listed = scene.cli.done(&["backup", "list", &scene.url]);
+    let ranges = &listed["groups"][1]["ranges"];
+    assert!(ranges[0]["last_revision"] == 3 && ranges[1]["first_revision"] == revision, "{listed}");
+    scene.cli.refused(&["backup", "verify", &scene.url], "compacted before their upload");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_outlives_its_identity_object() {
+    let Some(mut scene) = Scene::new(&[]).await else { return };
+    let expected = hash(&scene.cluster, "tenant", 0).await;
+    scene.cluster.kill(0);
+    std::fs::remove_file(&files(&scene.stage.server.objects(), "/IDENTITY")[0]).expect("removed");
+    let other = scene.stage.cluster(1, &[]).started();
+    Cli::at(&other, 0).done(&["restore", &scene.url, "--keyspace=tenant", "--as=copy"]);
+    assert_eq!(hash(&other, "copy", 0).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_lease_does_not_upload_the_others_again() {
     const LEASES: i64 = 1000;
     let Some(scene) = Scene::new(&[]).await else { return };

@@ -17,7 +17,7 @@ async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_
     cluster.environment.extend(environment);
     let cli = Cli::at(&cluster, 0);
     cli.done(&["backup", "verify", from]);
-    cli.done(&["restore", from]);
+    cli.done(&["restore", from, "--bump-revision=0"]);
     for (revision, value) in [(2, "v1"), (3, "v2"), (0, "v3")] {
         let range =
             cli.request("tenant", RangeRequest { key: "k".into(), revision, ..RangeRequest::default() });

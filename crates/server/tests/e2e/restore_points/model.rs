@@ -281,7 +281,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     let mut other = stage.cluster(1, &[]);
     other.restart_all();
     let cli = Cli::at(&other, 0).with_token(&cli.token);
-    cli.done(&["restore", &url]);
+    cli.done(&["restore", &url, "--bump-revision=0"]);
     for ((name, model), definition) in NAMES.iter().zip(&models).zip(definitions) {
         assert_eq!(read(&other, &cli, name).await, (model.revision(), model.keys.clone()), "{name}");
         assert_eq!(leases(&other, &cli, name).await, model.leases, "{name}");

@@ -59,11 +59,11 @@ async fn every_command_reads_a_one_off_backup() {
     let rewind = ["keyspace", "rewind", "default", "--backup", from, key, "--to"];
     cli.refused(&[&rewind[..], &["5"]].concat(), "up to revision 4");
     cli.refused(&[&rewind[..], &["1h ago"]].concat(), "does not reach back");
-    let (code, _, warning) = cli.run(&[&rewind[..], &[&now()]].concat());
-    assert!(code == Some(0) && warning.contains("single restore point"), "{warning}");
+    cli.refused(&[&rewind[..], &[&now()]].concat(), "may lack writes");
+    cli.done(&[&rewind[..], &["4"]].concat());
     assert_eq!(value(&cluster, &cli, "default").await, "v2");
 
-    // If one keyspace's backup file is missing, the restore fails instead of restoring only the others.
+    // If one keyspace's backup file is missing, the restore reports that and fails.
     std::fs::remove_file(&files(&dir, "/copies/")[0]).expect("removed");
     cli.refused(&["backup", "verify", from, key], "not intact");
     cli.refused(&["restore", from, key], "copy of default is missing");

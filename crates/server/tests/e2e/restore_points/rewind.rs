@@ -95,3 +95,24 @@ async fn a_compacted_state_comes_from_the_backup() {
         (expected, &b"later"[..])
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
+    let cli = Cli::at(&cluster, 0);
+    let mut keys: Vec<_> = (0..200).map(|n| format!("/registry/configmaps/shop/{n:03}")).collect();
+    keys.extend(["/registry/namespaces/shop", "/registry/pods/shop/a", "/registry/pods/shop2/a"].map(str::to_owned));
+    for key in &keys {
+        cluster.put(0, key, &"v".repeat(1000)).await;
+    }
+    let then = revision(&cluster).await;
+    let all = DeleteRangeRequest { key: "/".into(), range_end: "0".into(), ..DeleteRangeRequest::default() };
+    cluster.kv(0).await.delete_range(all).await.expect("deletes");
+    cli.done(&["keyspace", "limit", "default", "--requests=1/s", "--traffic=16KiB/s", "--list=16KiB"]);
+
+    let rewind = ["keyspace", "rewind", "default", "--kubernetes-namespace=shop", "--at"];
+    cli.refused(&[&rewind[..], &["2999-01-01T00:00:00+02:00"]].concat(), "is in the future");
+    let rewound = cli.done(&[&rewind[..], &[&then.to_string()]].concat());
+    assert_eq!(rewound["put"].as_array().map(Vec::len), Some(keys.len() - 1));
+    assert_eq!(cli.done(&["keyspace", "describe", "default"])["revision"], then + 2);
+}

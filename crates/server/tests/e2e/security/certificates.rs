@@ -217,7 +217,7 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     let (other, file) = (Scene::start(1, &[]), backup.join("keyspace-tenant"));
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant"]);
     other.admin.run(&["keyspace", "create", "prepared"]);
-    other.admin.run(&["keyspace", "restore", "prepared", "--from", text(&file)]);
+    other.admin.run(&["keyspace", "restore", "prepared", "--from", text(&file), "--with-credentials"]);
     for name in ["tenant", "prepared"] {
         assert_eq!(other.listed(name), listed, "{name}");
         other.accepted(0, &user, name).await;
@@ -225,13 +225,43 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
         other.assert_refused(&leaked, name).await;
     }
     other.admin.run(&["keyspace", "clone", "tenant", "staging"]);
-    assert_eq!(other.listed("staging"), ["client leaked revoked"]);
+    other.admin.run(&["keyspace", "restore", "from-file", "--from", text(&file)]);
+    other.admin.run(&["restore", text(&backup), "--keyspace=tenant", "--as=renamed"]);
+    for copy in ["staging", "from-file", "renamed"] {
+        assert_eq!(other.listed(copy), ["client leaked revoked"], "{copy}");
+        put(&other.channel(0, &files(&kept)), copy).await.expect_err("the original's certificate opens no copy");
+    }
 
     // Restoring a backup from before a certificate's revocation does not undo the revocation.
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &late_id]);
     scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&file)]);
     assert!(scene.listed("earlier").contains(&"client late revoked".to_owned()));
     scene.assert_refused(&files(&late), "earlier").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_the_revocations_of_a_deleted_keyspace() {
+    let scene = Scene::start(1, &[]);
+    let issue = |name| scene.clients.issue(name, &["pontoon://keyspace/tenant"]);
+    let (former, current) = (issue("former"), issue("current"));
+    scene.admin.run(&["keyspace", "create", "tenant", "--closed"]);
+    scene.accepted(0, &former, "").await;
+    scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", "--pem", text(&former.chain)]);
+    scene.admin.run(&["keyspace", "delete", "tenant", "--yes"]);
+    scene.admin.run(&["keyspace", "create", "tenant", "--closed"]);
+    scene.accepted(0, &current, "").await;
+    let backup = scene.cluster.beside("backup");
+    scene.admin.run(&["backup", text(&backup)]);
+
+    // The new cluster trusts the same CA.
+    let Scene { mut cluster, clients, peers, .. } = scene;
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.data_dir(0)).expect("removed");
+    cluster.restart_all();
+    let scene = Scene { admin: clients.cli(&cluster.endpoint(0)).add_admin(), cluster, clients, peers };
+    scene.admin.run(&["restore", text(&backup), "--keyspace=tenant"]);
+    scene.accepted(0, &current, "").await;
+    put(&scene.channel(0, &former), "").await.expect_err("the certificate stays revoked");
 }
 
 #[tokio::test(flavor = "multi_thread")]

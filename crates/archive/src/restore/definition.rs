@@ -1,0 +1,143 @@
+//! Gives an existing keyspace a saved definition.
+
+use anyhow::Context as _;
+use pontoon_proto::v1::credentials_client::CredentialsClient;
+use pontoon_proto::v1::limits_client::LimitsClient;
+use pontoon_proto::v1::operators_client::OperatorsClient;
+use pontoon_proto::v1::placement_client::PlacementClient;
+use pontoon_proto::v1::{
+    AddCertificatesRequest, CloseKeyspaceRequest, KeyspaceLimits, KeyspaceSettings, NewKeyspace,
+    SetKeyspaceRequest, SetLimitsRequest,
+};
+
+use crate::session::Store;
+use crate::snapshot::definition::describe;
+
+/// A connection through which definitions are changed.
+pub(crate) struct Definer<'a>(pub(crate) &'a Store);
+
+impl Definer<'_> {
+    /// Adds to the definition `existing` what `definition` has, including its limits and whether it is closed (private).
+    pub(crate) async fn extend(
+        &self,
+        definition: &NewKeyspace,
+        existing: &NewKeyspace,
+    ) -> anyhow::Result<()> {
+        // Destructure without `..`, so that a new field of the definition fails to compile until it is
+        // applied too. The replica count is fixed at creation.
+        let NewKeyspace { name, replicas: _, limits, closed, settings, certificates } = definition.clone();
+        let store = self.0;
+        if certificates.iter().any(|certificate| !existing.certificates.contains(certificate)) {
+            let request = AddCertificatesRequest { name: name.clone(), certificates, from_backup: true };
+            let added =
+                store.in_time(CredentialsClient::new(store.channel.clone()).add_certificates(request)).await;
+            added.map_err(|status| store.refusal(&status))?;
+        }
+        if closed && !existing.closed {
+            self.close(&name).await.context("the keyspace must be closed, or restored with --open")?;
+        }
+        if let Some(settings) = settings {
+            self.add_settings(&name, settings, &existing.settings.clone().unwrap_or_default()).await?;
+        }
+        if limits != existing.limits {
+            let request = SetLimitsRequest { name, change: limits };
+            let limited = store.in_time(LimitsClient::new(store.channel.clone()).set_limits(request)).await;
+            limited.map_err(|status| store.refusal(&status))?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::extend`], and also removes the limits and settings that `definition` lacks. A keyspace is never opened,
+    /// because this cluster may have closed it by its own policy.
+    pub(crate) async fn replace(&self, definition: &NewKeyspace) -> anyhow::Result<()> {
+        let described =
+            describe(self.0, &[&definition.name]).await.map_err(|status| self.0.refusal(&status))?;
+        let (_, mut existing) = described.into_iter().next().context("the keyspace was deleted")?;
+        let (wanted, own) =
+            (definition.settings.clone().unwrap_or_default(), existing.settings.get_or_insert_default());
+        let unchanged = SetKeyspaceRequest { name: definition.name.clone(), ..SetKeyspaceRequest::default() };
+        let removal = SetKeyspaceRequest {
+            remove_aliases: own
+                .aliases
+                .iter()
+                .filter(|alias| !wanted.aliases.contains(alias))
+                .cloned()
+                .collect(),
+            default_auto_compaction: own
+                .auto_compaction
+                .take_if(|own| Some(*own) != wanted.auto_compaction)
+                .is_some(),
+            ..unchanged.clone()
+        };
+        if removal != unchanged {
+            self.set(removal).await?;
+        }
+        if ![0, existing.replicas].contains(&definition.replicas) {
+            self.set(SetKeyspaceRequest { replicas: Some(definition.replicas), ..unchanged }).await?;
+        }
+        let has_other_limits = definition.limits != existing.limits;
+        let limits = if has_other_limits {
+            Some(replacing(definition.limits.unwrap_or_default()))
+        } else {
+            definition.limits
+        };
+        self.extend(&NewKeyspace { limits, settings: Some(wanted), ..definition.clone() }, &existing).await
+    }
+
+    async fn close(&self, name: &str) -> anyhow::Result<()> {
+        let request = CloseKeyspaceRequest { name: name.to_owned(), open: false };
+        let closed =
+            self.0.in_time(OperatorsClient::new(self.0.channel.clone()).close_keyspace(request)).await;
+        closed.map(drop).map_err(|status| self.0.refusal(&status))
+    }
+
+    /// Adds the settings that a keyspace lacks.
+    async fn add_settings(
+        &self,
+        name: &str,
+        saved: KeyspaceSettings,
+        existing: &KeyspaceSettings,
+    ) -> anyhow::Result<()> {
+        let KeyspaceSettings { leader_zone, aliases, auto_compaction } = saved;
+        let empty = SetKeyspaceRequest { name: name.to_owned(), ..SetKeyspaceRequest::default() };
+        if existing.auto_compaction.is_none() && auto_compaction.is_some() {
+            self.set(SetKeyspaceRequest { auto_compaction, ..empty.clone() }).await?;
+        }
+        if leader_zone != existing.leader_zone {
+            self.set(SetKeyspaceRequest { leader_zone: Some(leader_zone), ..empty.clone() }).await?;
+        }
+        for alias in aliases.into_iter().filter(|alias| !existing.aliases.contains(alias)) {
+            self.set(SetKeyspaceRequest { add_aliases: vec![alias], ..empty.clone() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes a setting. An unknown zone, or an alias that another keyspace has, only causes a warning.
+    async fn set(&self, request: SetKeyspaceRequest) -> anyhow::Result<()> {
+        let name = request.name.clone();
+        match self.0.in_time(PlacementClient::new(self.0.channel.clone()).set_keyspace(request)).await {
+            Err(status) if status.code() == tonic::Code::InvalidArgument => {
+                self.0.session().note(&format!("a setting of {name} is not restored: {}", status.message()));
+                Ok(())
+            }
+            set => set.map(drop).map_err(|status| self.0.refusal(&status)),
+        }
+    }
+}
+
+/// Returns the change that sets exactly these limits. In a change, an unset limit stays as it is, and 0 removes it.
+fn replacing(limits: KeyspaceLimits) -> KeyspaceLimits {
+    KeyspaceLimits {
+        storage_bytes: Some(limits.storage_bytes()),
+        requests_per_second: Some(limits.requests_per_second()),
+        requests_burst: Some(limits.requests_burst()),
+        bytes_per_second: Some(limits.bytes_per_second()),
+        bytes_burst: Some(limits.bytes_burst()),
+        list_bytes: Some(limits.list_bytes()),
+        watches: Some(limits.watches()),
+        leases: Some(limits.leases()),
+        connections: Some(limits.connections()),
+        class: Some(limits.class().into()),
+        record_authors: Some(limits.record_authors()),
+    }
+}

@@ -1,0 +1,124 @@
+//! The calls of a rewind. An operator's rewind uses the service `Restore`, to which the keyspace's limits do not apply. Any
+//! other caller uses the etcd API, and waits when it is rate limited.
+
+use std::time::{Duration, Instant};
+
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use pontoon_proto::metadata::RETRY_AFTER;
+use pontoon_proto::v1::restore_client::RestoreClient;
+use pontoon_proto::v1::{RewriteRequest, ScanRequest};
+use prost::Message;
+use tonic::{Code, Request, Status};
+
+use crate::error::Error;
+use crate::session::{Channel, Store, addressed, is_denied};
+
+/// The longest time for which one call waits for a rate limit.
+const THROTTLED_MAX: Duration = Duration::from_secs(300);
+/// The timeout of the transaction that writes an operator's rewind, which can have tens of megabytes.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A client of one keyspace.
+pub(super) struct Keyspace<'a> {
+    pub(super) store: Store,
+    pub(super) name: &'a str,
+    token: Option<String>,
+    /// The cluster id in the keyspace's response headers.
+    pub(super) cluster: u64,
+    /// Whether the caller may use the service `Restore`.
+    pub(super) is_operator: bool,
+}
+
+fn decode<M: Message + Default>(bytes: bytes::Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::internal(format!("the response cannot be decoded: {error}")))
+}
+
+/// Repeats a call for as long as the keyspace's rate limit rejects it.
+async fn throttled<T>(call: impl AsyncFn() -> Result<T, Status>) -> Result<T, Status> {
+    let begun = Instant::now();
+    loop {
+        let result = call().await;
+        let rejected = result.as_ref().err().filter(|status| status.code() == Code::ResourceExhausted);
+        let delay_ms =
+            rejected.and_then(|status| status.metadata().get(RETRY_AFTER)?.to_str().ok()?.parse().ok());
+        match delay_ms
+            .map(Duration::from_millis)
+            .filter(|delay| begun.elapsed().saturating_add(*delay) < THROTTLED_MAX)
+        {
+            Some(delay) => tokio::time::sleep(delay).await,
+            None => return result,
+        }
+    }
+}
+
+impl<'a> Keyspace<'a> {
+    /// Creates a client of the keyspace `name` at `store`, and logs in if `user` is set. Also returns the
+    /// keyspace's current revision.
+    pub(super) async fn log_in(
+        store: Store,
+        name: &'a str,
+        user: Option<&str>,
+    ) -> anyhow::Result<(Self, i64)> {
+        let token = match user {
+            Some(user) => store.log_in(name, user).await?,
+            None => None,
+        };
+        let mut keyspace = Self { store, name, token, cluster: 0, is_operator: true };
+        let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
+        let mut counted = keyspace.range(&count).await;
+        if counted.as_ref().is_err_and(is_denied) {
+            keyspace.is_operator = false;
+            counted = keyspace.range(&count).await;
+        }
+        let header = counted.map_err(|status| keyspace.refusal(&status))?.header.unwrap_or_default();
+        Ok((Self { cluster: header.cluster_id, ..keyspace }, header.revision))
+    }
+
+    fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.store.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    fn restore(&self) -> RestoreClient<Channel> {
+        RestoreClient::new(self.store.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    fn request<T>(&self, message: T) -> Result<Request<T>, Status> {
+        addressed(message, self.name, self.token.as_deref())
+            .map_err(|error| Status::invalid_argument(error.to_string()))
+    }
+
+    pub(super) async fn range(&self, range: &RangeRequest) -> Result<RangeResponse, Status> {
+        throttled(async || {
+            if !self.is_operator {
+                return self.store.in_time(self.kv().range(self.request(range.clone())?)).await;
+            }
+            let request = self.request(ScanRequest { range: range.encode_to_vec().into() })?;
+            decode(self.store.in_time(self.restore().scan(request)).await?.range)
+        })
+        .await
+    }
+
+    pub(super) async fn txn(&self, txn: &TxnRequest) -> Result<TxnResponse, Status> {
+        throttled(async || {
+            if !self.is_operator {
+                return self.store.in_time(self.kv().txn(self.request(txn.clone())?)).await;
+            }
+            let mut request = self.request(RewriteRequest { txn: txn.encode_to_vec().into() })?;
+            request.set_timeout(REWRITE_TIMEOUT);
+            let response = tokio::time::timeout(REWRITE_TIMEOUT, self.restore().rewrite(request)).await;
+            let response = response
+                .map_err(|_elapsed| Status::unavailable(format!("no answer within {REWRITE_TIMEOUT:?}")))?;
+            decode(response?.into_inner().txn)
+        })
+        .await
+    }
+
+    pub(super) fn refusal(&self, status: &Status) -> anyhow::Error {
+        if status.message().ends_with("etcdserver: permission denied") {
+            let message = format!("{}; log in as a user with the role root", self.store.refusal(status));
+            return Error::Rejected { code: status.code(), message }.into();
+        }
+        self.store.refusal(status)
+    }
+}

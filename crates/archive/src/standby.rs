@@ -1,0 +1,186 @@
+//! A standby cluster: it keeps a copy of every keyspace in another cluster's continuous backup, and promotes them on request.
+//!
+//! Each copy is an unfinished restore, so it rejects clients. The store that leads the registry does all the work, and a new
+//! leader continues from the copies' revisions. The registry records the requests for promotion and their progress.
+//!
+//! | file | job |
+//! |---|---|
+//! | `standby/tail.rs` | reads the objects that are new in the bucket |
+//! | `standby/follower.rs` | the loop, and the lag |
+//! | `standby/state.rs` | the follower's state, and the choice of the next pieces |
+//! | `standby/copy.rs` | creates, updates and opens the copy of one keyspace |
+//! | `standby/promotion.rs` | writes the fence, and decides when a keyspace is promoted |
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use pontoon_bucket::Bucket;
+use pontoon_cluster::{change_restores, one_line, random_id};
+use pontoon_kv::Engine;
+use pontoon_measure::works::Work;
+use pontoon_node::Node;
+use pontoon_node::meta::{META_GROUP, Registry, RestoreCommand, Standby};
+use serde::Serialize;
+use tokio::sync::watch;
+
+use crate::error::{Error, unusable};
+use crate::format::fence::Fence;
+use crate::histories;
+use crate::reader::location::BackupLocation;
+use crate::reader::selection::{Query, check_key, choose_history, pick_history};
+use crate::session::Session;
+use follower::POLL_INTERVAL;
+
+mod copy;
+mod follower;
+mod promotion;
+mod state;
+mod tail;
+
+/// The part of a store that follows another cluster's continuous backup.
+#[derive(Debug)]
+pub struct StandbyTask {
+    node: Node,
+    engine: Engine,
+    registry: watch::Receiver<Arc<Registry>>,
+    session: Session,
+    root: Bucket,
+    history: Option<String>,
+}
+
+impl StandbyTask {
+    /// Creates the task. `session` must reach the store's own cluster as an admin. `bucket` is the primary's `--backup-to`,
+    /// and `history` names the history in it, if there are several.
+    #[must_use]
+    pub fn new(
+        node: Node,
+        engine: Engine,
+        registry: watch::Receiver<Arc<Registry>>,
+        session: Session,
+        bucket: Bucket,
+        history: Option<String>,
+    ) -> Self {
+        Self { node, engine, registry, session, root: bucket, history }
+    }
+
+    /// Runs the task on a thread of its own until `stop` completes.
+    pub async fn run(self, stop: impl Future<Output = ()> + Send + 'static) {
+        let runtime = tokio::runtime::Handle::current();
+        let run = move || {
+            runtime.block_on(async {
+                tokio::select! { () = stop => {}, () = self.while_leading() => {} }
+            })
+        };
+        if let Err(error) = tokio::task::spawn_blocking(run).await
+            && error.is_panic()
+        {
+            std::panic::resume_unwind(error.into_panic());
+        }
+    }
+
+    async fn while_leading(&self) {
+        loop {
+            if self.node.leads(META_GROUP) && self.node.read_barrier(META_GROUP).await.is_ok() {
+                let deposed = async {
+                    while self.node.leads(META_GROUP) {
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                    }
+                };
+                tokio::select! { () = deposed => {}, () = self.follow() => {} }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn follow(&self) {
+        let work = self.engine.works().begin("standby", 0, &self.root.place().to_string());
+        let standby = self.attach(&work).await;
+        let bucket = self.root.below(&standby.history);
+        let cluster = state::Cluster {
+            node: &self.node,
+            registry: &self.registry,
+            session: &self.session,
+            bucket,
+            standby,
+        };
+        follower::run(&cluster, &work).await;
+        drop(work);
+        promotion::keep_fence(&cluster).await;
+    }
+
+    /// Waits until the registry records which history the cluster follows.
+    async fn attach(&self, work: &Work) -> Standby {
+        let begun = Instant::now();
+        loop {
+            let registry = Arc::clone(&self.registry.borrow());
+            if let Some(standby) = registry.standby() {
+                return standby.clone();
+            }
+            if let Err(error) = self.choose(&registry).await {
+                work.trouble(&one_line(&error));
+                work.behind(begun.elapsed());
+                tokio::time::sleep(2 * POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn choose(&self, registry: &Registry) -> anyhow::Result<()> {
+        self.node.all_know(registry, pontoon_transport::FEATURE_RECOVERY)?;
+        let own: Vec<_> = registry
+            .stores
+            .values()
+            .map(|store| store.lineage)
+            .chain([self.node.identity().lineage])
+            .collect();
+        let mut all = histories(&self.root).await?;
+        all.retain(|history| !history.is_one_off() && !history.is_written_by(&own));
+        if all.is_empty() {
+            return Err(unusable(self.root.place(), "there is no continuous backup of another cluster yet"));
+        }
+        let history =
+            pick_history(&self.root, all, Query { history: self.history.as_deref(), ..Query::default() })
+                .await;
+        let history = history
+            .map_err(|error| anyhow::anyhow!(one_line(&error).replace("--history", "--standby-history")))?;
+        check_key(&self.root, &history)?;
+        let reply = change_restores(&self.node, &RestoreCommand::follow(&history.name, random_id()?)).await?;
+        anyhow::ensure!(reply.is_done(), reply.error);
+        Ok(())
+    }
+}
+
+/// The result of [`lift_fence`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct LiftedFence {
+    /// The name of the primary's history.
+    pub history: String,
+    /// Whether all keyspaces were fenced.
+    pub all: bool,
+    /// The keyspaces that were fenced by name.
+    pub keyspaces: Vec<String>,
+}
+
+/// Lets a fenced primary serve its keyspaces again. It is meant for a standby that was lost: one that runs fences them again.
+///
+/// # Errors
+/// The location cannot be read or written, or `history` does not select one history.
+pub async fn lift_fence(
+    from: &BackupLocation,
+    history: Option<&str>,
+    dry_run: bool,
+) -> Result<LiftedFence, Error> {
+    let lifted = async {
+        let root = from.bucket();
+        let history = choose_history(&root, histories(&root).await?, history)?;
+        check_key(&root, &history)?;
+        let bucket = root.below(&history.name);
+        let fence = Fence::read(&bucket).await?.unwrap_or_default();
+        if !dry_run {
+            Fence::default().write(&bucket).await?;
+        }
+        let (all, keyspaces) = (fence.all.is_some(), fence.keyspaces.into_keys().collect());
+        anyhow::Ok(LiftedFence { history: history.name, all, keyspaces })
+    };
+    Ok(lifted.await?)
+}

@@ -1,0 +1,156 @@
+//! The state of a standby's follower, and the choice of the pieces that a keyspace gets next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use pontoon_bucket::Bucket;
+use pontoon_cluster::change_restores;
+use pontoon_node::Node;
+use pontoon_node::meta::{AUDIT_NAME, Registry, RestoreCommand, Standby};
+use tokio::sync::watch;
+
+use crate::format::catalogue::{Catalogue, Extras, SavedGroup};
+use crate::format::fence::Heartbeat;
+use crate::format::piece::{Kind, Piece};
+use crate::reader::stored::Locations;
+use crate::restore::keyspace::fingerprint;
+use crate::session::Session;
+
+/// The standby cluster, and the history that it follows.
+pub(super) struct Cluster<'a> {
+    pub(super) node: &'a Node,
+    pub(super) registry: &'a watch::Receiver<Arc<Registry>>,
+    pub(super) session: &'a Session,
+    pub(super) bucket: Bucket,
+    /// The registry's record when the follower began. Only its history and its id stay current.
+    pub(super) standby: Standby,
+}
+
+impl Cluster<'_> {
+    pub(super) fn registry(&self) -> Arc<Registry> {
+        Arc::clone(&self.registry.borrow())
+    }
+
+    /// The source that the registry records for the copy of the primary's group `id`.
+    pub(super) fn source(&self, id: u64) -> u64 {
+        fingerprint(&[self.standby.history.as_bytes(), &id.to_le_bytes()]) | RestoreCommand::STANDBY_SOURCE
+    }
+
+    pub(super) async fn change(&self, command: &RestoreCommand) -> anyhow::Result<()> {
+        let reply = change_restores(self.node, command).await?;
+        anyhow::ensure!(reply.is_done(), reply.error);
+        Ok(())
+    }
+}
+
+/// A piece that was found in the bucket, and is not applied yet.
+#[derive(Clone, Debug)]
+pub(super) struct Pending {
+    pub(super) piece: Piece,
+    pub(super) locations: Locations,
+    pub(super) found: Instant,
+}
+
+/// The follower's knowledge of one group of the primary.
+#[derive(Debug)]
+pub(super) struct Followed {
+    pub(super) known_since: Instant,
+    pub(super) pending: Vec<Pending>,
+    /// The last piece that was applied since the follower began, and the fence that it carried.
+    pub(super) applied: Option<(Piece, Option<u64>)>,
+    /// The definition that the copy was last given.
+    pub(super) defined: Option<SavedGroup>,
+    /// Whether the pieces from before the follower began were looked up.
+    pub(super) is_located: bool,
+    pub(super) is_busy: bool,
+    /// The last failure, and its time.
+    pub(super) trouble: Option<(String, Instant)>,
+}
+
+impl Default for Followed {
+    fn default() -> Self {
+        let (known_since, pending) = (Instant::now(), Vec::new());
+        Self {
+            known_since,
+            pending,
+            applied: None,
+            defined: None,
+            is_located: false,
+            is_busy: false,
+            trouble: None,
+        }
+    }
+}
+
+impl Followed {
+    /// Returns the pending pieces that can be applied, in order. A full copy is taken only if no incremental piece follows.
+    pub(super) fn next_pieces(&self) -> Vec<Pending> {
+        let mut sorted: Vec<_> = self.pending.iter().collect();
+        sorted.sort_unstable_by_key(|pending| pending.piece.order());
+        let (mut at, mut next) = (self.applied.map(|(piece, _)| piece.at), Vec::new());
+        loop {
+            for pending in sorted.iter().filter(|pending| pending.piece.kind != Kind::Whole) {
+                if at.is_some_and(|at| pending.piece.at > at && pending.piece.follows(at)) {
+                    at = Some(pending.piece.at);
+                    next.push((*pending).clone());
+                }
+            }
+            let full_copy = sorted.iter().rfind(|it| it.piece.kind == Kind::Whole && Some(it.piece.at) > at);
+            let Some(full_copy) = full_copy else { return next };
+            (at, next) = (Some(full_copy.piece.at), vec![(*full_copy).clone()]);
+        }
+    }
+
+    /// Whether the copy lacks a piece that can be applied, or the definition `group`.
+    pub(super) fn has_work(&self, group: &SavedGroup) -> bool {
+        (self.applied.is_some() && self.defined.as_ref() != Some(group)) || !self.next_pieces().is_empty()
+    }
+}
+
+/// Everything that the follower knows of the primary.
+#[derive(Debug, Default)]
+pub(super) struct Primary {
+    /// The newest catalogue, and its time.
+    pub(super) catalogue: Option<(u64, Catalogue, Extras)>,
+    /// A heartbeat that was read before `catalogue`.
+    pub(super) heartbeat: Option<Heartbeat>,
+    /// The groups, by their ids at the primary.
+    pub(super) groups: BTreeMap<u64, Followed>,
+}
+
+/// Whether a standby keeps a copy of a group. Logs and the audit log are restored at the promotion instead.
+pub(super) fn is_followed(group: &SavedGroup) -> bool {
+    !group.is_log && group.name != AUDIT_NAME
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Kind::{Changes, Complete, Whole};
+    use super::*;
+    use crate::format::piece::tests::piece;
+
+    fn next(applied: Option<u64>, pending: &[(Kind, u64, u64)]) -> Vec<(Kind, u64)> {
+        let found = |&(kind, after, at): &(Kind, u64, u64)| Pending {
+            piece: piece(kind, after, at),
+            locations: Locations::default(),
+            found: Instant::now(),
+        };
+        let applied = applied.map(|at| (piece(Whole, 0, at), None));
+        let followed =
+            Followed { applied, pending: pending.iter().map(found).collect(), ..Followed::default() };
+        followed.next_pieces().iter().map(|it| (it.piece.kind, it.piece.at.index)).collect()
+    }
+
+    #[test]
+    fn a_gap_is_never_skipped_and_only_a_gap_needs_a_full_copy() {
+        assert_eq!(next(None, &[(Changes, 10, 20)]), []);
+        assert_eq!(next(Some(10), &[(Complete, 20, 30)]), []);
+        assert_eq!(next(Some(10), &[(Whole, 0, 20), (Changes, 10, 20)]), [(Changes, 20)]);
+        assert_eq!(
+            next(Some(10), &[(Changes, 30, 40), (Whole, 0, 30), (Changes, 10, 20)]),
+            [(Whole, 30), (Changes, 40)]
+        );
+        assert_eq!(next(Some(20), &[(Changes, 27, 30), (Complete, 10, 27)]), [(Complete, 27), (Changes, 30)]);
+    }
+}

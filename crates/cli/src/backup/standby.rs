@@ -1,0 +1,219 @@
+//! `pontoon standby`: promotes a standby cluster, or takes a promotion back. The stores do the work.
+
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use clap::{Args, Subcommand};
+use pontoon_cluster::{UsageError, keyspace_name};
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
+use pontoon_proto::v1::{
+    CancelPromotionRequest, DescribeRecoveryRequest, DescribeRecoveryResponse, PromoteRequest,
+};
+use serde::Serialize;
+
+use super::place::{Access, Target};
+use crate::connect::{Retry, ask_any};
+use crate::health::health;
+use crate::output::note;
+use crate::{Global, consent, units};
+
+const POLL: Duration = Duration::from_millis(200);
+/// The most keyspaces that a message names.
+const NAMED_MAX: usize = 10;
+
+/// The subcommands of `standby`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum StandbyCommand {
+    /// Fence keyspaces at the primary, and serve them from this standby
+    Promote(PromoteArgs),
+    /// Withdraw the promotions that have not taken effect, so that the primary serves those keyspaces again
+    Cancel,
+    /// Let a fenced primary serve again after its standby was lost; needs only the bucket
+    Unfence(UnfenceArgs),
+}
+
+/// Arguments of `standby promote`.
+#[derive(Args, Debug)]
+pub(crate) struct PromoteArgs {
+    /// The keyspaces to promote [default: all, with the logs and operators]
+    #[arg(value_name = "KEYSPACE", value_parser = keyspace_name)]
+    names: Vec<String>,
+
+    /// Do not wait for the primary; the writes that it has not uploaded are lost, and clients list their keys again
+    #[arg(long)]
+    force: bool,
+
+    /// Show what would be promoted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Stop waiting after this time; the promotion continues
+    #[arg(long, value_name = "D", default_value = "1m", value_parser = units::positive_duration)]
+    wait: Duration,
+}
+
+/// Arguments of `standby unfence`.
+#[derive(Args, Debug)]
+pub(crate) struct UnfenceArgs {
+    /// The primary's backup: s3://BUCKET/PREFIX (also gs://, az://)
+    #[arg(value_name = "URL")]
+    from: Target,
+
+    /// The primary's history, if the backup has several
+    #[arg(long, value_name = "NAME")]
+    history: Option<String>,
+
+    /// Show what is fenced, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+
+    #[command(flatten)]
+    access: Access,
+}
+
+/// The state of a standby's keyspaces.
+#[derive(Serialize)]
+struct Document {
+    history: String,
+    /// The keyspaces that were promoted with every write of the primary.
+    promoted: Vec<String>,
+    /// The keyspaces that were promoted without the primary's confirmation.
+    forced: Vec<String>,
+    following: Vec<String>,
+    complete: bool,
+}
+
+fn print(state: DescribeRecoveryResponse, global: &Global) -> anyhow::Result<()> {
+    let DescribeRecoveryResponse { history, following, promoted, forced, complete, .. } = state;
+    global.output.print(&Document { history, promoted, forced, following, complete }, |it| {
+        format!(
+            "keyspaces promoted with all writes: {}; promoted by force, without the primary's last writes: {}; following: {}",
+            it.promoted.len(),
+            it.forced.len(),
+            it.following.len()
+        )
+    })
+}
+
+fn listed(names: &[String]) -> String {
+    let shown = names[..names.len().min(NAMED_MAX)].join(", ");
+    if names.len() > NAMED_MAX { format!("{shown} and {} more", names.len() - NAMED_MAX) } else { shown }
+}
+
+async fn describe(global: &Global) -> anyhow::Result<DescribeRecoveryResponse> {
+    let state = ask_any(global, Retry::Always, async |channel| {
+        let mut client = DisasterRecoveryClient::new(channel).max_decoding_message_size(usize::MAX);
+        client.describe_recovery(DescribeRecoveryRequest {}).await
+    });
+    let state = state.await?;
+    if state.history.is_empty() {
+        let why = "this cluster is not a standby, or has not found the primary's backup yet; see `pontoon status`, and name the \
+                   standby's stores with --endpoints";
+        return Err(UsageError::new(why).into());
+    }
+    Ok(state)
+}
+
+/// Runs a subcommand of `standby`.
+pub(crate) async fn standby(command: StandbyCommand, global: &Global) -> anyhow::Result<()> {
+    match command {
+        StandbyCommand::Promote(args) => promote(args, global).await,
+        StandbyCommand::Cancel => {
+            let cancel = async |channel| {
+                DisasterRecoveryClient::new(channel).cancel_promotion(CancelPromotionRequest {}).await
+            };
+            ask_any(global, Retry::Always, cancel).await?;
+            print(describe(global).await?, global)
+        }
+        StandbyCommand::Unfence(args) => unfence(args, global).await,
+    }
+}
+
+async fn promote(args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
+    let PromoteArgs { names, force, dry_run, wait } = args;
+    let waiting = |state: &DescribeRecoveryResponse| -> Vec<String> {
+        state.following.iter().filter(|name| names.is_empty() || names.contains(name)).cloned().collect()
+    };
+    let mut state = describe(global).await?;
+    let known = [&state.following, &state.promoted, &state.forced];
+    if let Some(name) = names.iter().find(|name| known.iter().all(|list| !list.contains(name))) {
+        return Err(UsageError::new(format!("this standby has no copy of a keyspace {name:?}")).into());
+    }
+    let (verb, pending) = (if dry_run { "would promote" } else { "promoting" }, waiting(&state));
+    let how = if force {
+        "the writes that the primary has not uploaded are lost"
+    } else {
+        "the primary stops serving them first"
+    };
+    note(&format!(
+        "{verb} {} keyspaces of history {} ({}); {how}",
+        pending.len(),
+        state.history,
+        listed(&pending)
+    ));
+    if dry_run {
+        return print(state, global);
+    }
+    let request = PromoteRequest { names: names.clone(), force };
+    ask_any(global, Retry::Always, async |channel| {
+        DisasterRecoveryClient::new(channel).promote(request.clone()).await
+    })
+    .await?;
+    let begun = Instant::now();
+    loop {
+        // The stores continue through an election or a restart, so one failed call does not end the wait.
+        state = describe(global).await.unwrap_or(state);
+        let pending = waiting(&state);
+        if pending.is_empty() && (state.complete || !names.is_empty()) {
+            return print(state, global);
+        }
+        if begun.elapsed() > wait {
+            print(state, global)?;
+            let reports = health(global, "").await.map(|health| health.reports).unwrap_or_default();
+            let trouble =
+                reports.into_iter().find_map(|report| report.standby).map(|standby| standby.trouble);
+            let why = trouble.filter(|trouble| !trouble.is_empty()).unwrap_or_else(|| match force {
+                true => "they are still being loaded".to_owned(),
+                false => "the primary has not confirmed its last writes".to_owned(),
+            });
+            let what = if pending.is_empty() {
+                "logs, operators or new keyspaces".to_owned()
+            } else {
+                listed(&pending)
+            };
+            let or_force = if force { "" } else { ", add --force if the primary is lost" };
+            bail!(
+                "not promoted yet: {what}: {why}; the promotion continues; run this again to wait for it{or_force}, or withdraw it \
+                 with `pontoon standby cancel`"
+            );
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn unfence(args: UnfenceArgs, global: &Global) -> anyhow::Result<()> {
+    let (from, history) = (args.access.open(args.from)?, args.history.as_deref());
+    let fence = pontoon_archive::lift_fence(&from, history, true).await?;
+    let what = match (fence.all, &fence.keyspaces[..]) {
+        (true, _) => "all keyspaces".to_owned(),
+        (false, []) => "no keyspace".to_owned(),
+        (false, names) => listed(names),
+    };
+    note(&format!("fenced in history {} of {from}: {what}", fence.history));
+    if !args.dry_run {
+        let risk = "the primary will serve them again, without the writes that the standby has taken";
+        if !args.yes && !consent::can_ask() {
+            return Err(UsageError::new(format!("{risk}; confirm with --yes")).into());
+        } else if !args.yes {
+            consent::have_agreed(&format!("{risk}; continue?"), "the fence stays")?;
+        }
+        pontoon_archive::lift_fence(&from, Some(&fence.history), false).await?;
+    }
+    global.output.print(&fence, |_| {
+        if args.dry_run { "the fence would be lifted" } else { "the fence is lifted" }.to_owned()
+    })
+}

@@ -1,0 +1,291 @@
+//! The registry's records of disaster recovery: the source of each restored keyspace, and the cluster's state as a standby.
+//!
+//! [`RestoreCommand`] changes them. It needs [`pontoon_transport::FEATURE_RECOVERY`] on every store. Earlier releases skip
+//! these records when they read a checkpoint.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pontoon_proto::v1::KeyspaceCertificate;
+use prost::Message as _;
+
+use super::pages::Pages;
+
+/// The key in [`Standby::requests`] that stands for all keyspaces.
+const ALL: &str = "";
+
+/// A request to promote keyspaces of a standby.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct Promotion {
+    /// The id of the fence that stops the primary. A later request has a greater one.
+    #[prost(uint64, tag = "1")]
+    pub fence: u64,
+    /// Whether the promotion proceeds without the primary's confirmation.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+
+/// A keyspace that no longer follows the primary.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct Promoted {
+    /// The id of the fence that stops the primary's keyspace.
+    #[prost(uint64, tag = "1")]
+    pub fence: u64,
+    /// Whether the primary has confirmed that the backup has its last write.
+    #[prost(bool, tag = "2")]
+    pub is_lossless: bool,
+    /// Whether the keyspace serves clients.
+    #[prost(bool, tag = "3")]
+    pub is_open: bool,
+}
+
+/// The state of a cluster that follows another cluster's continuous backup.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[non_exhaustive]
+pub struct Standby {
+    /// The name of the history that the cluster follows.
+    #[prost(string, tag = "1")]
+    pub history: String,
+    /// A random id that distinguishes this standby from others of the same primary.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    /// The requested promotions by keyspace name. The empty name stands for all keyspaces.
+    #[prost(btree_map = "string, message", tag = "3")]
+    pub requests: BTreeMap<String, Promotion>,
+    /// The promoted keyspaces, by name.
+    #[prost(btree_map = "string, message", tag = "4")]
+    pub promoted: BTreeMap<String, Promoted>,
+    /// Whether everything is promoted, so that the cluster follows nothing any more.
+    #[prost(bool, tag = "5")]
+    pub is_complete: bool,
+    /// The id of the latest fence.
+    #[prost(uint64, tag = "6")]
+    pub(super) last_fence: u64,
+}
+
+impl Standby {
+    /// The request to promote all keyspaces, if there is one.
+    #[must_use]
+    pub fn request_for_all(&self) -> Option<Promotion> {
+        self.requests.get(ALL).copied()
+    }
+
+    /// The request that applies to a keyspace. It is forced if the keyspace's own request or the one for all is.
+    #[must_use]
+    pub fn request(&self, name: &str) -> Option<Promotion> {
+        let all = self.request_for_all();
+        let own = self.requests.get(name).copied().or(all)?;
+        Some(Promotion { force: own.force || all.is_some_and(|all| all.force), ..own })
+    }
+
+    pub(super) fn apply(&mut self, step: Step) {
+        match step {
+            Step::Promote(Promote { mut names, force, at_ms }) => {
+                self.last_fence = at_ms.max(self.last_fence + 1);
+                if names.is_empty() {
+                    names.push(ALL.to_owned());
+                }
+                for name in names {
+                    // A repeated request keeps its fence, which the primary may have confirmed already.
+                    let fence = self.request(&name).map_or(self.last_fence, |known| known.fence);
+                    self.requests.entry(name).or_insert(Promotion { fence, force }).force |= force;
+                }
+            }
+            Step::Cancel(()) if !self.is_complete => self.requests.clear(),
+            Step::Detach(Detach { keyspaces }) => {
+                for (name, promoted) in keyspaces {
+                    // The request may have been cancelled, so that the primary serves the keyspace again.
+                    let stands =
+                        |it: Promotion| it.fence == promoted.fence && (it.force || promoted.is_lossless);
+                    if self.request(&name).is_some_and(stands) {
+                        self.promoted.entry(name).or_insert(promoted);
+                    }
+                }
+            }
+            Step::Opened(Promote { names, .. }) => {
+                for name in names {
+                    self.promoted.entry(name).and_modify(|promoted| promoted.is_open = true);
+                }
+            }
+            Step::Complete(()) => self.is_complete |= self.request_for_all().is_some(),
+            _ => {}
+        }
+    }
+}
+
+/// The in-memory records. Clones share their memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Restores {
+    /// The sources of announced restores, by the name of a keyspace that does not exist yet.
+    pub(super) expected: BTreeMap<String, u64>,
+    /// The sources of restored keyspaces, by group id.
+    pub(super) sources: Pages<u64, u64>,
+    pub(super) standby: Option<Arc<Standby>>,
+}
+
+/// The protobuf form of [`Restores`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct StoredRestores {
+    #[prost(btree_map = "string, fixed64", tag = "1")]
+    expected: BTreeMap<String, u64>,
+    #[prost(btree_map = "uint64, fixed64", tag = "2")]
+    sources: BTreeMap<u64, u64>,
+    #[prost(message, optional, tag = "3")]
+    standby: Option<Standby>,
+}
+
+impl Restores {
+    /// Passes an announced restore on to the group that was just created under its name.
+    pub(super) fn created(&mut self, name: &str, group: u64) {
+        if let Some(source) = self.expected.remove(name) {
+            self.sources.insert(group, source);
+        }
+    }
+
+    pub(super) fn removed(&mut self, group: u64) {
+        self.sources.remove(&group);
+    }
+
+    pub(super) fn to_stored(&self) -> Option<StoredRestores> {
+        (*self != Self::default()).then(|| StoredRestores {
+            expected: self.expected.clone(),
+            sources: self.sources.iter().map(|(group, source)| (*group, *source)).collect(),
+            standby: self.standby.as_deref().cloned(),
+        })
+    }
+
+    pub(super) fn from_stored(stored: Option<StoredRestores>) -> Self {
+        let StoredRestores { expected, sources, standby } = stored.unwrap_or_default();
+        let mut restores = Self { expected, standby: standby.map(Arc::new), ..Self::default() };
+        for (group, source) in sources {
+            restores.sources.insert(group, source);
+        }
+        restores
+    }
+}
+
+/// A command that changes the records of disaster recovery. Each is safe to retry.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RestoreCommand {
+    /// The tags continue those of [`MetaCommand`](super::MetaCommand), which shares the log.
+    #[prost(oneof = "Step", tags = "70, 71, 72, 73, 74, 75, 76, 77")]
+    pub(super) step: Option<Step>,
+}
+
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(super) enum Step {
+    #[prost(message, tag = "70")]
+    Expect(NamedId),
+    #[prost(message, tag = "71")]
+    Revoke(Revoke),
+    #[prost(message, tag = "72")]
+    Follow(NamedId),
+    #[prost(message, tag = "73")]
+    Promote(Promote),
+    #[prost(message, tag = "74")]
+    Cancel(()),
+    #[prost(message, tag = "75")]
+    Detach(Detach),
+    #[prost(message, tag = "76")]
+    Opened(Promote),
+    #[prost(message, tag = "77")]
+    Complete(()),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct NamedId {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(fixed64, tag = "2")]
+    pub(super) id: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Revoke {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) certificates: Vec<KeyspaceCertificate>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Promote {
+    #[prost(string, repeated, tag = "1")]
+    names: Vec<String>,
+    #[prost(bool, tag = "2")]
+    force: bool,
+    #[prost(uint64, tag = "3")]
+    at_ms: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Detach {
+    #[prost(btree_map = "string, message", tag = "1")]
+    keyspaces: BTreeMap<String, Promoted>,
+}
+
+impl RestoreCommand {
+    /// The bit that is set in the source of a keyspace that a standby loads, and clear in that of a restore.
+    pub const STANDBY_SOURCE: u64 = 1 << 63;
+
+    fn new(step: Step) -> Self {
+        Self { step: Some(step) }
+    }
+
+    /// Records the source of the keyspace `name`, or of the next one that is created under that name. 0 removes the record.
+    #[must_use]
+    pub fn expect(name: &str, source: u64) -> Self {
+        Self::new(Step::Expect(NamedId { name: name.to_owned(), id: source }))
+    }
+
+    /// Revokes certificates in all present and future keyspaces.
+    #[must_use]
+    pub fn revoke(certificates: Vec<KeyspaceCertificate>) -> Self {
+        Self::new(Step::Revoke(Revoke { certificates }))
+    }
+
+    /// Makes the cluster a standby with the random id `id`, unless it is one.
+    #[must_use]
+    pub fn follow(history: &str, id: u64) -> Self {
+        Self::new(Step::Follow(NamedId { name: history.to_owned(), id }))
+    }
+
+    /// Requests the promotion of these keyspaces, or of all if none is named.
+    #[must_use]
+    pub fn promote(names: Vec<String>, force: bool, at_ms: u64) -> Self {
+        Self::new(Step::Promote(Promote { names, force, at_ms }))
+    }
+
+    /// Withdraws all requests for promotion. Keyspaces that are promoted stay so.
+    #[must_use]
+    pub fn cancel() -> Self {
+        Self::new(Step::Cancel(()))
+    }
+
+    /// Promotes keyspaces whose request still stands. Each comes with the request's fence, and with whether the primary has
+    /// confirmed that fence.
+    #[must_use]
+    pub fn detach(keyspaces: impl IntoIterator<Item = (String, u64, bool)>) -> Self {
+        let record = |(name, fence, is_lossless)| (name, Promoted { fence, is_lossless, is_open: false });
+        Self::new(Step::Detach(Detach { keyspaces: keyspaces.into_iter().map(record).collect() }))
+    }
+
+    /// Records that these promoted keyspaces serve clients.
+    #[must_use]
+    pub fn opened(names: Vec<String>) -> Self {
+        Self::new(Step::Opened(Promote { names, ..Promote::default() }))
+    }
+
+    /// Ends the cluster's time as a standby.
+    #[must_use]
+    pub fn complete() -> Self {
+        Self::new(Step::Complete(()))
+    }
+
+    /// Encodes the command for the log.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+}

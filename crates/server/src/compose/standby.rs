@@ -1,0 +1,23 @@
+//! Connects a standby's follower to its own store.
+
+use pontoon_archive::{Event, Session};
+use pontoon_gateway::ClientServer;
+use pontoon_tls::ConnectionInfo;
+use tonic::body::Body;
+use tower::ServiceExt as _;
+
+/// The timeout of the follower's calls, some of which replicate megabytes.
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+
+/// Returns a session with the rights of the store's own user on its Unix socket. Its changes are audited.
+pub(super) fn session(server: &ClientServer) -> Session {
+    let as_own_user = |mut request: axum::http::Request<Body>| {
+        request.extensions_mut().insert(ConnectionInfo { is_own_user: true, ..ConnectionInfo::default() });
+        request
+    };
+    Session::new(server.in_process().map_request(as_own_user)).timeout(TIMEOUT).on_event(|event| {
+        if let Event::Note(text) = event {
+            tracing::warn!("standby: {text}");
+        }
+    })
+}
