@@ -141,7 +141,8 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     std::fs::write(&file, whole).expect("writes");
 
     for point in points(Play::Backup).into_iter().filter(|p| p.step == DriverStep::RestoreGroup) {
-        let (code, _, error) = run(&other, &["restore", shown, "--bump-revision=0", "--failure-test", &point.to_string()]);
+        let (code, _, error) =
+            run(&other, &["restore", shown, "--bump-revision=0", "--failure-test", &point.to_string()]);
         assert!(code.is_none() && error.contains("dies here"), "{point}: {code:?} {error}");
     }
     let restored = done(&other, &["restore", shown, "--bump-revision=0"]);

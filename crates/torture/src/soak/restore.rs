@@ -74,8 +74,9 @@ pub(super) async fn verify_continuous_backup(context: &Context) -> anyhow::Resul
     });
     copy_is_gone.await?;
     // The soak compacts during outages of the bucket, which leaves gaps in the restore points.
-    let is_expected =
-        |line: &str| line.contains("compacted before their upload") || line.contains("the backup is not intact");
+    let is_expected = |line: &str| {
+        line.contains("compacted before their upload") || line.contains("the backup is not intact")
+    };
     match context.cli.run(&format!("backup verify {url}")).await {
         Err(error) if !error.root_cause().to_string().lines().all(is_expected) => Err(error),
         _ => Ok(()),

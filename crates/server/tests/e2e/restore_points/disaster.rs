@@ -2,7 +2,9 @@
 
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
-use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use pontoon_proto::etcdserverpb::{
+    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
@@ -12,7 +14,8 @@ use crate::cluster::{Cluster, Open};
 
 /// Puts a key at store 0, without retries, and returns the revision.
 pub(super) async fn write(cluster: &Cluster, keyspace: &str, key: &str, value: &str) -> Result<i64, Status> {
-    let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
+    let put =
+        PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
     Ok(cluster.kv(0).await.put(of(keyspace, put)).await?.into_inner().header.expect("a header").revision)
 }
 
@@ -28,7 +31,8 @@ pub(super) async fn resume(cluster: &Cluster, keyspace: &str, revision: i64) -> 
     let create = WatchCreateRequest { key: "k".into(), start_revision: revision + 1, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = of(keyspace, tokio_stream::once(request).chain(tokio_stream::pending()));
-    let mut watch = WatchClient::new(cluster.channel(0).await).watch(requests).await.expect("watches").into_inner();
+    let mut watch =
+        WatchClient::new(cluster.channel(0).await).watch(requests).await.expect("watches").into_inner();
     loop {
         let response = watch.message().await.expect("open").expect("a response");
         if response.canceled || !response.events.is_empty() {
@@ -146,7 +150,7 @@ async fn a_restore_warns_about_a_quota_and_names_a_compressed_file() {
     }
     catalogued(&stage, "default").await;
     let (code, _, warning) =
-        cli.run(&["keyspace", "restore", "small", "--from", &url, "--saved-name=default", "--storage=1MiB"]);
+        cli.run(&["keyspace", "restore", "small", "--from", &url, "--saved-name=default", "--storage=2MiB"]);
     assert!(code == Some(0) && warning.contains("quota"), "{warning}");
     let file = cluster.beside("snapshot.gz");
     std::fs::write(&file, [&[0x1f, 0x8b, 8][..], &[0; 8192]].concat()).expect("written");

@@ -101,7 +101,9 @@ async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
     let cli = Cli::at(&cluster, 0);
     let mut keys: Vec<_> = (0..200).map(|n| format!("/registry/configmaps/shop/{n:03}")).collect();
-    keys.extend(["/registry/namespaces/shop", "/registry/pods/shop/a", "/registry/pods/shop2/a"].map(str::to_owned));
+    keys.extend(
+        ["/registry/namespaces/shop", "/registry/pods/shop/a", "/registry/pods/shop2/a"].map(str::to_owned),
+    );
     for key in &keys {
         cluster.put(0, key, &"v".repeat(1000)).await;
     }

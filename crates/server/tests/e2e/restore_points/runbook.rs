@@ -38,8 +38,10 @@ fn run(cli: &Cli, commands: &[Vec<String>]) {
     for command in commands {
         let args: Vec<_> = command.iter().map(String::as_str).collect();
         if matches!(args[0], "restore" | "standby") && !args.contains(&"--dry-run") {
-            let mut child = cli.command(&args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
-            let mut errors = BufReader::new(child.stderr.take().expect("piped")).lines().map_while(Result::ok);
+            let mut child =
+                cli.command(&args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
+            let mut errors =
+                BufReader::new(child.stderr.take().expect("piped")).lines().map_while(Result::ok);
             errors.find(|line| line.contains("promoting") || line.contains("keyspace tenant-b"));
             child.kill().expect("kills");
             child.wait().expect("ends");
@@ -66,7 +68,8 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
     }
     let owner = old.add_operator(&primary, "tess", &["--role=owner", "--owns=tenant-c"]);
     old.done(&["keyspace", "create", "zz-last"]);
-    let list: Vec<_> = ["backup", "list"].into_iter().chain(prepare[1][2..].iter().map(String::as_str)).collect();
+    let list: Vec<_> =
+        ["backup", "list"].into_iter().chain(prepare[1][2..].iter().map(String::as_str)).collect();
     retry("the uploads", || async {
         let (_, listed, error) = old.run(&list);
         let groups = listed["groups"].as_array().cloned().unwrap_or_default();
@@ -89,7 +92,8 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
     let cli = Cli::at(&new, 0);
     let recovery = tokio::task::spawn_blocking(move || run(&cli, &recover));
     let tenant = async |name: &'static str| {
-        let value = retry("a read", || async { read(&new, name, "k").await.map_err(|it| it.to_string()) }).await;
+        let value =
+            retry("a read", || async { read(&new, name, "k").await.map_err(|it| it.to_string()) }).await;
         assert_eq!(value, "saved", "{name} was served before its data was complete");
         write(&new, name, "k", "after").await.expect("writes");
     };

@@ -22,7 +22,8 @@ impl Pair {
     async fn start(standby_stores: usize) -> Option<Self> {
         let stage = Stage::new()?;
         let proxy = stage.server.proxy().await;
-        let primary = stage.cluster(1, &["--backup-to", &proxy.url("b"), "--backup-interval=200ms"]).started();
+        let primary =
+            stage.cluster(1, &["--backup-to", &proxy.url("b"), "--backup-interval=200ms"]).started();
         let standby = stage.cluster(standby_stores, &["--standby-of", &stage.server.url("b")]).started();
         let pair = Self { primary, standby, proxy, stage };
         for name in ["a", "b"] {
@@ -38,7 +39,8 @@ impl Pair {
 
 /// Waits until a standby's copy of a keyspace has reached `revision`.
 pub(super) fn until_followed(standby: &Cluster, name: &str, revision: i64) {
-    standby.run_until(0, &["keyspace", "describe", name], |it| it.is_some_and(|it| it["revision"] == revision));
+    standby
+        .run_until(0, &["keyspace", "describe", name], |it| it.is_some_and(|it| it["revision"] == revision));
 }
 
 async fn until_fenced(primary: &Cluster, name: &str) {
@@ -52,12 +54,17 @@ async fn until_fenced(primary: &Cluster, name: &str) {
 }
 
 async fn until_served(cluster: &Cluster, name: &str) -> i64 {
-    retry("a write", || async { write(cluster, name, "k", "served").await.map_err(|status| status.to_string()) }).await
+    retry("a write", || async {
+        write(cluster, name, "k", "served").await.map_err(|status| status.to_string())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_under_load_loses_no_write_and_no_event() {
-    let Some(Pair { primary, mut standby, proxy: _proxy, stage: _stage }) = Pair::start(3).await else { return };
+    let Some(Pair { primary, mut standby, proxy: _proxy, stage: _stage }) = Pair::start(3).await else {
+        return;
+    };
     let (old, new) = (Cli::at(&primary, 0), Cli::at(&standby, 0));
     write(&standby, "a", "k", "too early").await.expect_err("a standby takes no writes");
     assert!(new.run(&["status"]).1["standby"]["behind_ms"].is_u64());
@@ -146,7 +153,12 @@ async fn other_keyspaces_keep_following_after_a_partial_promotion() {
     new.done(&["standby", "cancel"]);
     until_served(primary, "b").await;
     let revision = until_served(primary, "b").await;
-    primary.kv(0).await.compact(of("b", CompactionRequest { revision, physical: true })).await.expect("compacts");
+    primary
+        .kv(0)
+        .await
+        .compact(of("b", CompactionRequest { revision, physical: true }))
+        .await
+        .expect("compacts");
     proxy.set(Fault::None);
     until_followed(standby, "b", revision);
     until_followed(standby, "b", until_served(primary, "b").await);

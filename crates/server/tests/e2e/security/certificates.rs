@@ -229,12 +229,14 @@ async fn a_restore_keeps_certificates_cas_and_revocations() {
     other.admin.run(&["restore", text(&backup), "--keyspace=tenant", "--as=renamed"]);
     for copy in ["staging", "from-file", "renamed"] {
         assert_eq!(other.listed(copy), ["client leaked revoked"], "{copy}");
-        put(&other.channel(0, &files(&kept)), copy).await.expect_err("the original's certificate opens no copy");
+        put(&other.channel(0, &files(&kept)), copy)
+            .await
+            .expect_err("the original's certificate opens no copy");
     }
 
     // Restoring a backup from before a certificate's revocation does not undo the revocation.
     scene.admin.run(&["keyspace", "certificates", "revoke", "tenant", &late_id]);
-    scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&file)]);
+    scene.admin.run(&["keyspace", "restore", "earlier", "--from", text(&file), "--with-credentials"]);
     assert!(scene.listed("earlier").contains(&"client late revoked".to_owned()));
     scene.assert_refused(&files(&late), "earlier").await;
 }
