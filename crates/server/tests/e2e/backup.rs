@@ -116,7 +116,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     assert!(code == Some(2) && error.contains("never replaces another"), "{error}");
 
     // Restoring into the source cluster changes nothing, because it already has all the data.
-    let kept = done(&cluster, &["restore", shown, "--user", USER]);
+    let kept = done(&cluster, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert_eq!(kept["kept"], 5, "{kept}");
     let expected = (entries(&cluster, "orders"), revision(&cluster, "tenant"));
     for i in 0..3 {
@@ -151,7 +151,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     assert_eq!(entries(&other, "orders").len(), 30);
     // Repeating the restore changes nothing, even after new writes, because it compares hashes at the saved revisions.
     put(&other, "tenant", 1).await;
-    let again = done(&other, &["restore", shown, "--user", USER]);
+    let again = done(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert_eq!(again["kept"], 5, "{again}");
     // Users were restored too, so a login is required.
     let mut kv = KvClient::new(other.channel(0).await);
@@ -161,13 +161,13 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     // If the target cluster's copy of a log or keyspace conflicts with the backup, the restore reports that and
     // leaves the copy unchanged.
     done(&other, &["log", "append", "orders", "one more"]);
-    let (code, _, error) = run(&other, &["restore", shown, "--user", USER]);
+    let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert!(code == Some(1) && error.contains("log orders") && error.contains("more entries"), "{error}");
     let tenant = done(&other, &["keyspace", "describe", "tenant"]);
     done(&other, &["keyspace", "delete", "tenant", "--id", tenant["id"].as_str().expect("an id")]);
     done(&other, &["keyspace", "create", "tenant"]);
     put(&other, "tenant", 1).await;
-    let (code, _, error) = run(&other, &["restore", shown, "--user", USER]);
+    let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert!(
         code == Some(1) && error.contains("keyspace tenant") && error.contains("exists already"),
         "{error}"

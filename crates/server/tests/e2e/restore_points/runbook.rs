@@ -1,5 +1,5 @@
 //! The drill: runs the commands of the runbook for a total loss as written, on secure clusters. Each recovery command is killed
-//! once and run again, while the tenants retry and create their key if it is missing.
+//! once and run again, while the tenants keep retrying.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -92,8 +92,14 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
     let cli = Cli::at(&new, 0);
     let recovery = tokio::task::spawn_blocking(move || run(&cli, &recover));
     let tenant = async |name: &'static str| {
-        let value =
-            retry("a read", || async { read(&new, name, "k").await.map_err(|it| it.to_string()) }).await;
+        let value = loop {
+            let was_recovered = recovery.is_finished();
+            match read(&new, name, "k").await {
+                Ok(value) => break value,
+                Err(status) => assert!(!was_recovered, "{name}: {status}"),
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        };
         assert_eq!(value, "saved", "{name} was served before its data was complete");
         write(&new, name, "k", "after").await.expect("writes");
     };
