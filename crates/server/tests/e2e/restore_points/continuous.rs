@@ -192,7 +192,7 @@ async fn stores_repair_missing_objects_and_an_emptied_bucket() {
     std::fs::rename(objects.join("b"), scene.cluster.beside("deleted")).expect("emptied");
     scene.until_verified().await;
     assert_eq!(scene.restore_as("again", &[]), Some(revision));
-    assert!(scene.cluster.log(0).contains("the backup was deleted from the bucket"));
+    assert!(scene.cluster.log(0).contains("were deleted from the bucket"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
