@@ -184,13 +184,17 @@ impl AdminService {
             unwell_total,
             replica,
             busiest: busiest.collect(),
-            backups: self.backups(),
+            backups: self.backups("archive"),
+            standby: self.backups("standby").pop(),
+            fenced_replicas: self.engine.keyspaces().into_iter().filter(|it| it.fence().is_some()).count()
+                as u64,
             exposed: self.exposure.warning().unwrap_or_default(),
         }
     }
 
-    fn backups(&self) -> Vec<api::FollowingBackup> {
-        let works = self.engine.works().list().into_iter().filter(|(work, _)| work.kind == "archive");
+    /// Returns the progress of the jobs of one kind that write or follow a continuous backup.
+    fn backups(&self, kind: &str) -> Vec<api::FollowingBackup> {
+        let works = self.engine.works().list().into_iter().filter(|(work, _)| work.kind == kind);
         let reported = works.map(|(work, _)| api::FollowingBackup {
             place: work.place,
             behind_ms: millis(work.behind),
@@ -244,7 +248,9 @@ impl AdminService {
         unwell.extend(self.node.lost_states());
         unwell.extend(self.node.diverged_groups().into_keys());
         for keyspace in self.engine.keyspaces() {
-            if !keyspace.alarms().is_empty() || keyspace.unfinished_restore().is_some() {
+            let is_restoring =
+                keyspace.unfinished_restore().is_some() && !registry.is_standby_copy(keyspace.group().0);
+            if !keyspace.alarms().is_empty() || is_restoring {
                 unwell.insert(keyspace.group());
             }
         }

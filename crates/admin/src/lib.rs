@@ -42,6 +42,7 @@ mod memory;
 mod operators;
 mod owners;
 mod placement;
+mod recovery;
 mod reflection;
 mod staleness;
 mod status;
@@ -295,6 +296,7 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(CredentialsServer::new(admin.clone()))
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(PlacementServer::new(admin.clone()))
+        .add_service(api::disaster_recovery_server::DisasterRecoveryServer::new(admin.clone()))
         .add_service(LimitsServer::new(admin));
     let routes = Routes::from(routes.into_axum_router().layer(axum::middleware::from_fn(staleness::mark)))
         .add_service(etcd.auth())

@@ -271,6 +271,9 @@ enum Tool {
     Backup(backup::BackupArgs),
     /// Restore a one-off or a continuous backup
     Restore(backup::RestoreArgs),
+    /// Promote a standby cluster, or take a promotion back
+    #[command(subcommand)]
+    Standby(backup::StandbyCommand),
     /// Create, list, configure, copy and delete keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::KeyspaceCommand),
@@ -530,6 +533,7 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::Kick(args) => online(store::removal::kick(args, global)),
         Tool::Moves(args) => online(store::removal::moves(args, global)),
         Tool::Backup(args) => online(backup::backup(args, global)),
+        Tool::Standby(command) => online(backup::standby(command, global)),
         Tool::Restore(args) => online(backup::restore(args, global)),
         Tool::Keyspace(command) => online(keyspace::run(command, global)),
         Tool::Log(command) => online(log::run(command, global)),

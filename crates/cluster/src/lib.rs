@@ -54,7 +54,7 @@ pub use net::hosts;
 pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;
 pub use random::{random_entry_id, random_id, random_u64};
-pub use registry::change_registry;
+pub use registry::{change_registry, change_restores};
 pub use replicas::compare::{Comparer, ReplicasService};
 pub use replicas::directory::KeyspaceDirectory;
 pub use replicas::dormant;

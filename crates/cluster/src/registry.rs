@@ -1,6 +1,6 @@
 //! Proposes registry changes to the meta group.
 
-use pontoon_node::meta::{META_GROUP, MetaCommand, MetaReply, meta_command};
+use pontoon_node::meta::{META_GROUP, MetaCommand, MetaReply, RestoreCommand, meta_command};
 use pontoon_node::{DriverStep, Node, ProposeError};
 use prost::Message as _;
 
@@ -13,14 +13,25 @@ pub async fn change_registry(node: &Node, change: meta_command::Change) -> Resul
     if let Some(step) = step {
         node.failures().reach(step.before());
     }
-    let reply = node.propose(META_GROUP, MetaCommand { change: Some(change) }.to_bytes()).await?;
-    // Decoding should not fail, because the reply comes from this process's own registry state machine.
-    let reply = MetaReply::decode(reply).unwrap_or_else(|error| MetaReply {
-        error: format!("the registry's reply cannot be decoded: {error}"),
-        ..MetaReply::default()
-    });
+    let reply = propose(node, MetaCommand { change: Some(change) }.to_bytes()).await?;
     if let Some(step) = step.filter(|_| reply.is_done()) {
         node.failures().reach(step.after());
     }
     Ok(reply)
+}
+
+/// Proposes a change to the registry's records of disaster recovery, and returns its reply.
+///
+/// # Errors
+/// As for [`change_registry`].
+pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<MetaReply, ProposeError> {
+    propose(node, command.to_bytes()).await
+}
+
+async fn propose(node: &Node, command: bytes::Bytes) -> Result<MetaReply, ProposeError> {
+    // Decoding should not fail, because the reply comes from this process's own registry state machine.
+    Ok(MetaReply::decode(node.propose(META_GROUP, command).await?).unwrap_or_else(|error| MetaReply {
+        error: format!("the registry's reply cannot be decoded: {error}"),
+        ..MetaReply::default()
+    }))
 }

@@ -304,7 +304,7 @@ impl EtcdError {
             Self::Restoring => {
                 "pontoon: the keyspace is being restored and is unavailable until that finishes; if the restore \
                  was interrupted, run `pontoon keyspace restore` again, or `pontoon keyspace import` if the \
-                 source is a running etcd"
+                 source is a running etcd; a standby serves it after `pontoon standby promote`"
             }
             Self::NotEmpty => {
                 "pontoon: only a new keyspace can be restored into, and this one has been written to; choose another name"

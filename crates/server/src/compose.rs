@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use axum::Router;
 use futures_util::future::BoxFuture;
 use pontoon_admin::{AdminService, HealthFacts};
-use pontoon_archive::Archivist;
+use pontoon_archive::{Archivist, StandbyTask};
 use pontoon_cli::{outlet, telemetry};
 use pontoon_cluster::data_dir::{mark_gone, wrong_state};
 use pontoon_cluster::dormant::{self, Positions};
@@ -53,6 +53,7 @@ mod exposure;
 mod open;
 mod peers;
 mod placement;
+mod standby;
 
 /// How long requests in flight may take to finish once the store stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -284,7 +285,8 @@ impl Store {
             config.election_timeout,
             Schemes { clients_encrypted: tls.clients.is_some(), peers_encrypted: tls.peers.is_some() },
         )
-        .with_client_tls(tls.clients.clone());
+        .with_client_tls(tls.clients.clone())
+        .with_standby(config.standby.is_some());
         self.background(pontoon_kv::expire_leases(engine.clone(), Arc::new(consensus.clone())));
         self.background(pontoon_kv::run_maintenance(
             engine.clone(),
@@ -339,6 +341,12 @@ impl Store {
         let server = server.with_keyspace_metrics(config.keyspace_metrics.then_some(config.limits));
         let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.audit_log));
         self.background(writer.run(server.inside(AUDIT_NAME)));
+        if let Some(of) = config.standby.clone() {
+            let (registry, session) = (self.registry.clone(), standby::session(&server));
+            let task =
+                StandbyTask::new(node.clone(), engine.clone(), registry, session, of.bucket, of.history);
+            self.spawn(task.run(self.stop.clone().cancelled_owned()));
+        }
         let page = self.console(&server, &tls);
         let serve = |listener, tls, pages| {
             let places = Arc::clone(&files.metrics);

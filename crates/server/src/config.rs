@@ -264,6 +264,8 @@ pub(crate) struct Config {
     pub(crate) otlp: Option<String>,
     /// The continuous backup's settings; `None` disables it.
     pub(crate) archive: Option<archive::Archive>,
+    /// The backup that the cluster follows as a standby.
+    pub(crate) standby: Option<archive::Standby>,
     /// Certificates of clients and peers.
     pub(crate) tls: TlsConfig,
 }
@@ -405,7 +407,8 @@ impl Config {
             lease_reads: args.lease_reads,
             otlp: args.otlp,
             retention: retention(args.auto_compaction_mode, args.auto_compaction_retention)?,
-            archive: archive::archive(args.archive)?,
+            archive: archive::archive(&args.archive)?,
+            standby: archive::standby(&args.archive)?,
             tls: tls::tls_config(args.tls)?,
         };
         if config.data_dir_is_new() {

@@ -135,11 +135,14 @@ pub const FEATURE_DEEP_TXNS: u64 = 1 << 20;
 /// Bit of [`Inbound::features`]: the store supports demoting voters of the registry (the Raft group that
 /// holds the cluster metadata) to learners.
 pub const FEATURE_DEMOTION: u64 = 1 << 21;
+/// Bit of [`Inbound::features`]: the store supports announced restores, standby copies and fenced keyspaces.
+pub const FEATURE_RECOVERY: u64 = 1 << 26;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_PLACEMENT
     | FEATURE_DEEP_TXNS
     | FEATURE_DEMOTION
+    | FEATURE_RECOVERY
     | FEATURE_AUTHORS
     | FEATURE_COALESCED_HEARTBEATS
     | FEATURE_CREDITS

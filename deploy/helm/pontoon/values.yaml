@@ -57,6 +57,8 @@ backup:
   # s3://BUCKET/PREFIX, gs://... or az://...; empty: no continuous backup.
   url: ""
   keep: 7d
+  # The backup.url of another cluster, which this one follows as a standby.
+  standbyOf: ""
   # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   credentialsSecret: ""
   # A Secret with the encryption key under `key`.

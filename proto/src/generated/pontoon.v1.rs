@@ -72,6 +72,15 @@ pub struct LookResponse {
     /// While the keyspace follows a source: a hash of the key and value of its last change, which identifies the source. 0 otherwise.
     #[prost(fixed64, tag = "4")]
     pub last_change_hash: u64,
+    /// The source that `DisasterRecovery.ExpectRestore` announced for the keyspace; 0 if there is none.
+    #[prost(fixed64, tag = "5")]
+    pub source: u64,
+    /// The keyspace's revision.
+    #[prost(int64, tag = "6")]
+    pub revision: i64,
+    /// The keyspace rejects clients, because an announced restore has not begun.
+    #[prost(bool, tag = "7")]
+    pub awaits_restore: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GiveUpRequest {
@@ -118,6 +127,12 @@ pub struct FillResponse {
     /// The number of Raft log entries that the restore took.
     #[prost(uint64, tag = "3")]
     pub pieces: u64,
+    /// The keyspace's size after the restore, in bytes.
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+    /// The keyspace's quota in bytes; 0 if it has none.
+    #[prost(uint64, tag = "5")]
+    pub quota_bytes: u64,
 }
 /// This message is also stored in the keyspace's Raft log.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -135,6 +150,33 @@ pub struct FollowRequest {
     /// `leases` is complete: all other leases are revoked after the changes are applied.
     #[prost(bool, tag = "4")]
     pub all_leases: bool,
+    /// Records of a backup, in place of the other fields. All stores of the cluster must support this.
+    #[prost(message, optional, tag = "5")]
+    pub replay: ::core::option::Option<Replay>,
+}
+/// A part of a full or incremental backup, for a standby's copy of a keyspace.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replay {
+    /// The count that `Restore.Follow` or `Restore.Look` last returned. The request is rejected if the
+    /// count has changed since.
+    #[prost(uint64, tag = "1")]
+    pub pieces: u64,
+    /// Versions, leases and users, in the snapshot format.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub records: ::prost::bytes::Bytes,
+    /// In the first part of a full backup: the positions of its versions that the keyspace may have, 12
+    /// bytes each. Keys with any other current version are deleted.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub retained: ::core::option::Option<::prost::bytes::Bytes>,
+    /// In the last part: the keyspace's revision after it. 0 in the other parts.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+    /// The revision to compact to, or -1.
+    #[prost(int64, tag = "5")]
+    pub compact_revision: i64,
+    /// `records` has all leases and users, and all others are removed.
+    #[prost(bool, tag = "6")]
+    pub all_leases_and_users: bool,
 }
 /// A change of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -193,6 +235,30 @@ pub struct OpenResponse {
     /// The keyspace's revision.
     #[prost(int64, tag = "1")]
     pub revision: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanRequest {
+    /// An encoded `etcdserverpb.RangeRequest`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub range: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanResponse {
+    /// An encoded `etcdserverpb.RangeResponse`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub range: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewriteRequest {
+    /// An encoded `etcdserverpb.TxnRequest`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub txn: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewriteResponse {
+    /// An encoded `etcdserverpb.TxnResponse`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub txn: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
 pub mod restore_client {
@@ -338,6 +404,24 @@ pub mod restore_client {
         ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status> {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/Open").await
         }
+        /// Reads keys for a rewind. The keyspace's rate limits and its limit on response size do not apply.
+        pub async fn scan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ScanRequest>,
+        ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status> {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/Scan").await
+        }
+        /// Writes the changes of a rewind as one revision. The keyspace's rate limits and the limits on
+        /// the size of a transaction do not apply, and it may fill twice the keyspace's quota.
+        pub async fn rewrite(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RewriteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RewriteResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/Rewrite").await
+        }
     }
 }
 /// Generated server implementations.
@@ -388,6 +472,17 @@ pub mod restore_server {
             let _ = request;
             Err(tonic::Status::unimplemented("not implemented"))
         }
+        /// Reads keys for a rewind. The keyspace's rate limits and its limit on response size do not apply.
+        async fn scan(
+            &self,
+            request: tonic::Request<super::ScanRequest>,
+        ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status>;
+        /// Writes the changes of a rewind as one revision. The keyspace's rate limits and the limits on
+        /// the size of a transaction do not apply, and it may fill twice the keyspace's quota.
+        async fn rewrite(
+            &self,
+            request: tonic::Request<super::RewriteRequest>,
+        ) -> std::result::Result<tonic::Response<super::RewriteResponse>, tonic::Status>;
     }
     /// Like etcd's services, it is addressed to a keyspace (by host, metadata `pontoon-keyspace`, or
     /// listener), and every store serves it.
@@ -558,6 +653,30 @@ pub mod restore_server {
                     let inner = self.inner.clone();
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as Restore>::open(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Restore/Scan" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Restore>::scan(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Restore/Rewrite" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Restore>::rewrite(&inner, request).await
                     })
                 }
                 _ => {
@@ -1682,6 +1801,12 @@ pub struct StoreHealth {
     /// The continuous backups of the groups that it leads.
     #[prost(message, repeated, tag = "26")]
     pub backups: ::prost::alloc::vec::Vec<FollowingBackup>,
+    /// The backup that the cluster follows as a standby. Only the store that leads the registry reports it.
+    #[prost(message, optional, tag = "40")]
+    pub standby: ::core::option::Option<FollowingBackup>,
+    /// The number of its replicas that reject clients, because a standby has taken their keyspace over.
+    #[prost(uint64, tag = "41")]
+    pub fenced_replicas: u64,
     /// Security warnings with their remedies, one per line: an open admin API or peer port, an expiring
     /// admin token.
     #[prost(string, tag = "27")]
@@ -6897,6 +7022,479 @@ pub mod placement_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "pontoon.v1.Placement";
     impl<T> tonic::server::NamedService for PlacementServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpectRestoreRequest {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// An id of the data to restore, which `Restore.Look` returns from then on. 0 withdraws the
+    /// announcement.
+    #[prost(fixed64, tag = "2")]
+    pub source: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpectRestoreResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeRecoveryRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeRecoveryResponse {
+    /// The ids of the data directories of the current and former stores.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub lineages: ::prost::alloc::vec::Vec<u64>,
+    /// The history that the cluster follows or followed as a standby; empty if it never was one.
+    #[prost(string, tag = "2")]
+    pub history: ::prost::alloc::string::String,
+    /// The keyspaces that follow the primary, or whose promotion has not finished.
+    #[prost(string, repeated, tag = "3")]
+    pub following: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keyspaces that were promoted with all writes of the primary.
+    #[prost(string, repeated, tag = "4")]
+    pub promoted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keyspaces that were promoted without the primary's confirmation, and may lack its last
+    /// writes.
+    #[prost(string, repeated, tag = "5")]
+    pub forced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// All keyspaces, logs and operators were promoted, and the cluster follows nothing any more.
+    #[prost(bool, tag = "6")]
+    pub complete: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRevocationsRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRevocationsResponse {
+    /// The revoked certificates.
+    #[prost(message, repeated, tag = "1")]
+    pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AddRevocationsRequest {
+    /// The certificates to revoke.
+    #[prost(message, repeated, tag = "1")]
+    pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddRevocationsResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteRequest {
+    /// The keyspaces' names; empty promotes all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Do not wait until the primary has stopped serving them and has uploaded its last writes.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelPromotionRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelPromotionResponse {}
+/// Generated client implementations.
+pub mod disaster_recovery_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The cluster-wide steps of disaster recovery. The service `Restore` has those of one keyspace.
+    #[derive(Debug, Clone)]
+    pub struct DisasterRecoveryClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DisasterRecoveryClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DisasterRecoveryClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DisasterRecoveryClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DisasterRecoveryClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Announces a restore into the keyspace of this name, which may not exist yet. The keyspace
+        /// rejects clients until the restore has finished, unless it has been written to already.
+        pub async fn expect_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExpectRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExpectRestoreResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/ExpectRestore").await
+        }
+        /// Returns the ids by which the cluster's backup is recognised, and its state as a standby.
+        pub async fn describe_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeRecoveryResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/DescribeRecovery").await
+        }
+        /// Lists the revoked certificates that no keyspace lists, because theirs was deleted.
+        pub async fn list_revocations(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRevocationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRevocationsResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/ListRevocations").await
+        }
+        /// Revokes certificates in all present and future keyspaces.
+        pub async fn add_revocations(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddRevocationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddRevocationsResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/AddRevocations").await
+        }
+        /// Asks a standby to promote keyspaces. `DescribeRecovery` shows the progress.
+        pub async fn promote(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PromoteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PromoteResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/Promote").await
+        }
+        /// Withdraws the promotions that have not taken effect. The primary serves those keyspaces again.
+        pub async fn cancel_promotion(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelPromotionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelPromotionResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.DisasterRecovery/CancelPromotion").await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod disaster_recovery_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DisasterRecoveryServer.
+    #[async_trait]
+    pub trait DisasterRecovery: std::marker::Send + std::marker::Sync + 'static {
+        /// Announces a restore into the keyspace of this name, which may not exist yet. The keyspace
+        /// rejects clients until the restore has finished, unless it has been written to already.
+        async fn expect_restore(
+            &self,
+            request: tonic::Request<super::ExpectRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExpectRestoreResponse>,
+            tonic::Status,
+        >;
+        /// Returns the ids by which the cluster's backup is recognised, and its state as a standby.
+        async fn describe_recovery(
+            &self,
+            request: tonic::Request<super::DescribeRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeRecoveryResponse>,
+            tonic::Status,
+        >;
+        /// Lists the revoked certificates that no keyspace lists, because theirs was deleted.
+        async fn list_revocations(
+            &self,
+            request: tonic::Request<super::ListRevocationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRevocationsResponse>,
+            tonic::Status,
+        >;
+        /// Revokes certificates in all present and future keyspaces.
+        async fn add_revocations(
+            &self,
+            request: tonic::Request<super::AddRevocationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AddRevocationsResponse>,
+            tonic::Status,
+        >;
+        /// Asks a standby to promote keyspaces. `DescribeRecovery` shows the progress.
+        async fn promote(
+            &self,
+            request: tonic::Request<super::PromoteRequest>,
+        ) -> std::result::Result<tonic::Response<super::PromoteResponse>, tonic::Status>;
+        /// Withdraws the promotions that have not taken effect. The primary serves those keyspaces again.
+        async fn cancel_promotion(
+            &self,
+            request: tonic::Request<super::CancelPromotionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelPromotionResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The cluster-wide steps of disaster recovery. The service `Restore` has those of one keyspace.
+    #[derive(Debug)]
+    pub struct DisasterRecoveryServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DisasterRecoveryServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DisasterRecoveryServer<T>
+    where
+        T: DisasterRecovery,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/pontoon.v1.DisasterRecovery/ExpectRestore" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::expect_restore(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.DisasterRecovery/DescribeRecovery" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::describe_recovery(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.DisasterRecovery/ListRevocations" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::list_revocations(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.DisasterRecovery/AddRevocations" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::add_revocations(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.DisasterRecovery/Promote" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::promote(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.DisasterRecovery/CancelPromotion" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as DisasterRecovery>::cancel_promotion(&inner, request).await
+                    })
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DisasterRecoveryServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "pontoon.v1.DisasterRecovery";
+    impl<T> tonic::server::NamedService for DisasterRecoveryServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

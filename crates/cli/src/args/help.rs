@@ -13,7 +13,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Keys", &["get", "put", "del", "watch", "history"]),
     ("Setup", &["init", "serve", "create-cluster", "join-cluster", "probe"]),
     ("Stores", &["store", "leave", "kick", "moves"]),
-    ("Backup and recovery", &["backup", "restore", "recover", "inspect", "check-cluster"]),
+    ("Backup and recovery", &["backup", "restore", "standby", "recover", "inspect", "check-cluster"]),
     ("Access control", &["operator", "audit"]),
     (
         "Tuning and debugging",

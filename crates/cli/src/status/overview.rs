@@ -224,6 +224,9 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
     if let Some(backup) = super::backup::BackupStatus::new(health) {
         let _ = write!(text, "\n{}", paint.wrapped("", &backup.to_string(), 2));
     }
+    if let Some(standby) = super::backup::StandbyStatus::new(health) {
+        let _ = write!(text, "\n{}", paint.wrapped("", &standby.to_string(), 2));
+    }
     text
 }
 

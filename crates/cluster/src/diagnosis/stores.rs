@@ -42,6 +42,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         problems.extend(report.certificates.iter().filter_map(|c| certificate(report, c)));
         problems.extend(report.usages.iter().filter_map(|usage| limit(report, usage)));
         problems.extend(report.backups.iter().filter_map(|backup| behind(report, backup)));
+        problems.extend(standby_behind(report));
         if report.restarts > 0 && report.up_ms < RESTART_REPORTED_MS && report.failure.is_empty() {
             let what =
                 format!("{} restarted itself after a fatal error {} ago", report.name, time(report.up_ms));
@@ -51,6 +52,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
             problems.push(problem.because([report.restart_reason.clone()]).at([&report.name]));
         }
     }
+    problems.extend(fenced(facts));
     lags(facts, problems);
     clocks(facts, problems);
     versions(facts, problems);
@@ -137,6 +139,27 @@ pub(super) fn pending(facts: &Facts<'_>, store: u64) -> Option<String> {
 /// Returns the store's latency statistics with this name.
 pub(super) fn latency<'a>(report: &'a StoreHealth, what: &str) -> Option<&'a Latency> {
     report.latencies.iter().find(|latency| latency.what == what)
+}
+
+/// Reports a standby that lags, so that a forced promotion would lose recent writes.
+fn standby_behind(report: &StoreHealth) -> Option<Problem> {
+    let standby =
+        report.standby.as_ref().filter(|it| it.behind_ms >= BACKUP_BEHIND_MS || !it.trouble.is_empty())?;
+    let what =
+        format!("this standby is {} behind its primary, in {}", time(standby.behind_ms), standby.place);
+    let next = "check the primary's backup and the bucket; if the primary is lost, run `pontoon standby promote --force`";
+    let evidence = Some(standby.trouble.clone()).filter(|trouble| !trouble.is_empty());
+    Some(Problem::new("standby-behind", Severity::Risk, what, next).because(evidence).at([&report.name]))
+}
+
+/// Reports keyspaces that reject their clients, because a standby has taken them over.
+fn fenced(facts: &Facts<'_>) -> Option<Problem> {
+    let stores: Vec<_> =
+        facts.health.reports.iter().filter(|it| it.fenced_replicas > 0).map(|it| &it.name).collect();
+    let what = "keyspaces are fenced, and reject their clients: a standby has taken them over".to_owned();
+    let next = "point their clients at the standby, and delete them here; `pontoon standby cancel` at the standby ends an \
+                unfinished promotion";
+    (!stores.is_empty()).then(|| Problem::new("keyspaces-fenced", Severity::Down, what, next).at(stores))
 }
 
 /// Reports a continuous backup that lags, so that a restore would miss recent writes of the groups that this store leads.

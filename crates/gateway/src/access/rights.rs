@@ -84,6 +84,12 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Credentials/AddCertificates", Admin, No),
     ("/pontoon.v1.Credentials/AddJoinToken", Admin, No),
     ("/pontoon.v1.Credentials/RevokeCertificate", OperatorWithQuorum, No),
+    ("/pontoon.v1.DisasterRecovery/AddRevocations", OperatorWithQuorum, No),
+    ("/pontoon.v1.DisasterRecovery/CancelPromotion", OperatorWithQuorum, No),
+    ("/pontoon.v1.DisasterRecovery/DescribeRecovery", Viewer, No),
+    ("/pontoon.v1.DisasterRecovery/ExpectRestore", OperatorWithQuorum, No),
+    ("/pontoon.v1.DisasterRecovery/ListRevocations", Viewer, No),
+    ("/pontoon.v1.DisasterRecovery/Promote", OperatorWithQuorum, No),
     ("/pontoon.v1.Keyspaces/CreateMany", OperatorWithQuorum, No),
     ("/pontoon.v1.Keyspaces/DescribeMany", Viewer, Own),
     ("/pontoon.v1.Keyspaces/ListRetired", Viewer, No),
@@ -110,6 +116,8 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Restore/GiveUp", Operator, Addressed),
     ("/pontoon.v1.Restore/Look", Operator, Addressed),
     ("/pontoon.v1.Restore/Open", Operator, Addressed),
+    ("/pontoon.v1.Restore/Rewrite", Operator, Addressed),
+    ("/pontoon.v1.Restore/Scan", Operator, Addressed),
     ("/pontoon.v1.Turns/GetWaits", Viewer, No),
 ];
 

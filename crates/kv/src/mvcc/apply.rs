@@ -318,7 +318,9 @@ impl KeyspaceMachine {
                     if complete {
                         self.restored = Some(entry.term);
                     }
-                    self.compacted |= complete;
+                    // A standby's copy follows the compactions of its source.
+                    let submitted = self.shared.physical.wanted.load(std::sync::atomic::Ordering::Relaxed);
+                    self.compacted |= complete || self.writer.meta.compact_revision > submitted;
                     self.reply_done(wants_reply)
                 }
                 Err(e) => self.reply(wants_reply, &Err::<PutResponse, _>(e)),
@@ -333,6 +335,11 @@ impl KeyspaceMachine {
         let control = Arc::clone(&self.writer.control);
         if control.restore().is_some() && !matches!(command, Command::Restore(_)) {
             return Err(EtcdError::Restoring.into());
+        }
+        // A write that was in flight when the keyspace was fenced. Its retry gets the reason.
+        if control.fences().next().is_some() && !matches!(command, Command::Alarm(_) | Command::Quota { .. })
+        {
+            return Err(EtcdError::NotLeader.into());
         }
         let writer = &mut self.writer;
         auth::authorize_command(&control.auth, caller, command, &mut |lease| writer.attached_now(lease))?;

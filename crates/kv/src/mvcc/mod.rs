@@ -6,7 +6,7 @@
 //! | applying commands | `apply`, `edit`, `txn`, `writer`, `overlay`, `once` (idempotent writes) |
 //! | reads | `state` (the handle, and per-keyspace limits), `read_snapshot`, `view`, `range`, `list`, `parts`, `counts` |
 //! | watches | `hub`, `interest`, `events`, `next_change` |
-//! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `follow` |
+//! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `follow`, `replay` |
 //! | compaction | `compaction` |
 //! | comparing replicas | `hash`, `compare`, `mark` |
 
@@ -34,6 +34,7 @@ pub(crate) mod parts;
 pub(crate) mod range;
 pub(crate) mod read_snapshot;
 pub(crate) mod records;
+mod replay;
 pub(crate) mod restore;
 pub(crate) mod slot;
 pub(crate) mod snapshot_records;

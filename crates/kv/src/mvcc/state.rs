@@ -70,6 +70,8 @@ pub struct Keyspace {
     /// The cached key counts of paginated lists.
     counts: LazyLock<Box<Counts>>,
     ended: Observable<bool>,
+    /// Whether a standby has taken the keyspace over.
+    pub(crate) fenced: Observable<bool>,
     /// The keyspace is soft-deleted: clients cannot reach it, and its state is frozen.
     is_frozen: AtomicBool,
     pub(crate) allowance: LimitState,
@@ -107,6 +109,7 @@ impl Keyspace {
             mark: Mark::default(),
             counts: LazyLock::new(Box::default),
             ended: Observable::new(false),
+            fenced: Observable::new(false),
             is_frozen: AtomicBool::new(false),
             allowance: LimitState::default(),
         }
@@ -115,6 +118,7 @@ impl Keyspace {
     /// Makes a new applied state visible to readers. Called by the apply worker after a commit.
     pub(crate) fn publish(&self, meta: &SlotMeta, floor: LogIndex, control: Option<Arc<Control>>) {
         if let Some(control) = control {
+            self.fenced.update(|_| control.fences().next().is_some());
             *self.control.write().unwrap_or_else(PoisonError::into_inner) = control;
         }
         self.written_bytes.store(meta.written_bytes, Ordering::Release);

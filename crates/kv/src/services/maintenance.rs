@@ -54,6 +54,9 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
             let header = self.header(&keyspace, keyspace.revision());
             return Ok(Response::new(AlarmResponse { header, alarms: keyspace.control().alarms(r.alarm) }));
         }
+        if r.alarm == crate::mvcc::control::FENCE_ALARM {
+            return Err(Status::invalid_argument("pontoon: this alarm type is reserved"));
+        }
         let mut response: AlarmResponse = self.propose(&keyspace, None, Command::Alarm(r).encode()).await?;
         self.complete(&keyspace, &mut response.header);
         Ok(Response::new(response))

@@ -122,7 +122,7 @@ impl<C: Consensus> Stream<C> {
         leader.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // A client may half-close the stream and keep receiving.
         let mut asks = true;
-        let mut ended = self.keyspace.ended();
+        let (mut ended, mut fenced) = (self.keyspace.ended(), self.keyspace.fenced.subscribe());
         loop {
             let behind = !self.lagging.is_empty();
             let (responses, mailbox) = (self.responses.clone(), Arc::clone(&self.mailbox));
@@ -143,6 +143,7 @@ impl<C: Consensus> Stream<C> {
                     self.end(Status::unavailable("pontoon: this store no longer serves the keyspace; watch at another store"))
                         .await
                 }
+                () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(super::session::fenced()).await,
                 _ = leader.tick(), if self.needs_leader => self.check_leader().await,
                 _ = progress.tick() => self.notify_progress().await,
                 () = mailbox.notify.notified() => self.distribute().await,

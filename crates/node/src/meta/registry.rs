@@ -53,6 +53,7 @@ impl Registry {
 
     fn insert(&mut self, group: GroupRecord) {
         self.names.insert(group.name.clone(), group.group);
+        self.groups.restores.created(&group.name, group.group);
         self.groups.insert(group);
     }
 
@@ -71,9 +72,9 @@ impl Registry {
         use meta_command::Change;
         match MetaCommand::decode(command) {
             Err(error) => MetaReply::refused(format!("not a registry command: {error}")),
-            Ok(MetaCommand { change: None }) => {
+            Ok(MetaCommand { change: None }) => self.apply_restore_command(command).unwrap_or_else(|| {
                 MetaReply::refused("a registry command of a newer version; upgrade this store")
-            }
+            }),
             Ok(MetaCommand { change: Some(change) }) => match change {
                 Change::AnnounceStore(store) => self.announce(store),
                 Change::CreateGroup(create) => self.create(&create),

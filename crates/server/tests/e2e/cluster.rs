@@ -238,7 +238,20 @@ impl Cluster {
                 ranges.flatten().any(|range| range["last_revision"].as_i64() >= Some(revision))
             });
         }
-        self.run_until(i, &["backup", "verify", &url], |it| it.is_some());
+        // The profile compacts so often that a fault can leave a gap in the restore points.
+        let is_gap =
+            |problem: &Value| problem.as_str().is_some_and(|it| it.contains("compacted before their upload"));
+        let start = Instant::now();
+        loop {
+            let output =
+                self.command().args(["backup", "verify", &url, "--output=json"]).output().expect("runs");
+            let listing: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            if listing["problems"].as_array().is_some_and(|problems| problems.iter().all(is_gap)) {
+                return;
+            }
+            assert!(start.elapsed() < PATIENCE, "{}", String::from_utf8_lossy(&output.stderr));
+            std::thread::sleep(Duration::from_millis(200));
+        }
     }
 
     /// Prepares an additional store that will join.

@@ -202,6 +202,6 @@ async fn the_largest_value_is_restored_from_a_continuous_backup_into_a_store_wit
     catalogued(&stage, "tenant").await;
     let mut restored = stage.cluster(1, &[]);
     restored.restart_all();
-    stage.done(&restored, &["restore", &url]);
+    stage.done(&restored, &["restore", &url, "--bump-revision=0"]);
     assert_eq!(hash(&restored, "tenant", 0).await, hash(&cluster, "tenant", 0).await);
 }

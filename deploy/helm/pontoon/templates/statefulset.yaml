@@ -79,9 +79,12 @@ spec:
             {{- if .Values.backup.url }}
             - {{ printf "--backup-to=%s" .Values.backup.url | quote }}
             - --backup-keep={{ .Values.backup.keep }}
-            {{- if .Values.backup.keySecret }}
-            - --backup-key=/backup/key
             {{- end }}
+            {{- with .Values.backup.standbyOf }}
+            - {{ printf "--standby-of=%s" . | quote }}
+            {{- end }}
+            {{- if and .Values.backup.keySecret (or .Values.backup.url .Values.backup.standbyOf) }}
+            - --backup-key=/backup/key
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
