@@ -1,3 +1,18 @@
 //! Proposes registry changes to the meta group.
 
+use pontoon_node::meta::{META_GROUP, MetaReply, RestoreCommand};
 pub use pontoon_node::mover::change_registry;
+use pontoon_node::{Node, ProposeError};
+use prost::Message as _;
+
+/// Proposes a change to the registry's records of disaster recovery, and returns its reply.
+///
+/// # Errors
+/// As for [`change_registry`].
+pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<MetaReply, ProposeError> {
+    // Decoding should not fail, because the reply comes from this process's own registry state machine.
+    Ok(MetaReply::decode(node.propose(META_GROUP, command.to_bytes()).await?).unwrap_or_else(|error| MetaReply {
+        error: format!("the registry's reply cannot be decoded: {error}"),
+        ..MetaReply::default()
+    }))
+}

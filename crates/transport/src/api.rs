@@ -163,12 +163,15 @@ pub const FEATURE_REPLICA_CHECKS: u64 = 1 << 22;
 /// Bit of [`Inbound::features`]: the store can complete or revert a move that has swapped two voters in one joint
 /// configuration.
 pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
+/// Bit of [`Inbound::features`]: the store supports announced restores, standby copies and fenced keyspaces.
+pub const FEATURE_RECOVERY: u64 = 1 << 26;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_VOTER_SWAPS
     | FEATURE_PLACEMENT
     | FEATURE_DEEP_TXNS
     | FEATURE_DEMOTION
+    | FEATURE_RECOVERY
     | FEATURE_AUTHORS
     | FEATURE_COALESCED_HEARTBEATS
     | FEATURE_CREDITS

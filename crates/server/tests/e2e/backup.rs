@@ -116,14 +116,14 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     assert!(code == Some(2) && error.contains("never replaces another"), "{error}");
 
     // Restoring into the source cluster changes nothing, because it already has all the data.
-    let kept = done(&cluster, &["restore", shown, "--user", USER]);
+    let kept = done(&cluster, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert_eq!(kept["kept"], 5, "{kept}");
     let expected = (entries(&cluster, "orders"), revision(&cluster, "tenant"));
     for i in 0..3 {
         cluster.kill(i);
     }
 
-    // A restore detects a corrupt backup before it creates any keyspace or log.
+    // A restore detects a corrupt copy before it creates that keyspace.
     let other = Cluster::start_open(Open::OwnBackup, 1, &[]);
     other.leader(&[0]).await;
     let tenant =
@@ -135,22 +135,23 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     let mut damaged = whole.clone();
     damaged[whole.len() / 2] ^= 1;
     std::fs::write(&file, damaged).expect("writes");
-    let (code, _, error) = run(&other, &["restore", shown]);
-    assert!(code == Some(2) && error.contains("tenant: ") && error.contains("is damaged"), "{error}");
+    let (code, _, error) = run(&other, &["restore", shown, "--keyspace=tenant"]);
+    assert!(code == Some(2) && error.contains("is damaged"), "{error}");
     assert_eq!(done(&other, &["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
     std::fs::write(&file, whole).expect("writes");
 
     for point in points(Play::Backup).into_iter().filter(|p| p.step == DriverStep::RestoreGroup) {
-        let (code, _, error) = run(&other, &["restore", shown, "--failure-test", &point.to_string()]);
+        let (code, _, error) =
+            run(&other, &["restore", shown, "--bump-revision=0", "--failure-test", &point.to_string()]);
         assert!(code.is_none() && error.contains("dies here"), "{point}: {code:?} {error}");
     }
-    let restored = done(&other, &["restore", shown]);
+    let restored = done(&other, &["restore", shown, "--bump-revision=0"]);
     assert_eq!((&restored["keyspaces"], &restored["logs"]), (&4.into(), &1.into()), "{restored}");
     assert_eq!((entries(&other, "orders"), revision(&other, "tenant")), expected);
     assert_eq!(entries(&other, "orders").len(), 30);
     // Repeating the restore changes nothing, even after new writes, because it compares hashes at the saved revisions.
     put(&other, "tenant", 1).await;
-    let again = done(&other, &["restore", shown, "--user", USER]);
+    let again = done(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert_eq!(again["kept"], 5, "{again}");
     // Users were restored too, so a login is required.
     let mut kv = KvClient::new(other.channel(0).await);
@@ -160,13 +161,13 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     // If the target cluster's copy of a log or keyspace conflicts with the backup, the restore reports that and
     // leaves the copy unchanged.
     done(&other, &["log", "append", "orders", "one more"]);
-    let (code, _, error) = run(&other, &["restore", shown, "--user", USER]);
+    let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert!(code == Some(1) && error.contains("log orders") && error.contains("more entries"), "{error}");
     let tenant = done(&other, &["keyspace", "describe", "tenant"]);
     done(&other, &["keyspace", "delete", "tenant", "--id", tenant["id"].as_str().expect("an id")]);
     done(&other, &["keyspace", "create", "tenant"]);
     put(&other, "tenant", 1).await;
-    let (code, _, error) = run(&other, &["restore", shown, "--user", USER]);
+    let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert!(
         code == Some(1) && error.contains("keyspace tenant") && error.contains("exists already"),
         "{error}"
