@@ -22,6 +22,7 @@ CMD ["serve"]
 # `deploy/local-image` provides its own context. This stage precedes the others, because some builders run all earlier stages.
 FROM base AS local
 COPY pontoon* /
+COPY ca-certificates.crt /etc/ssl/certs/
 COPY --chown=65532:65532 data /data
 VOLUME /data
 
@@ -42,6 +43,8 @@ RUN profile=dist; case "$(uname -m)" in \
 
 FROM base AS server
 COPY --from=build /out/pontoon /pontoon
+# The public CAs, for backups over HTTPS.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build --chown=65532:65532 /out/data /data
 VOLUME /data
 

@@ -8,6 +8,8 @@ spec:
   replicas: 3
   # Start all pods in parallel: no store becomes ready without a quorum, so an ordered start would deadlock.
   podManagementPolicy: Parallel
+  # With parallel pods, Kubernetes would replace one while another store is unready. Evict them in turn instead.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
   selector:
     matchLabels: { app.kubernetes.io/name: pontoon }
   template:
@@ -88,7 +90,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # Ready: the store has a quorum and its replicas have caught up.
+          # Ready: the store can serve, and its replicas have caught up or have been rebuilt.
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 5

@@ -204,7 +204,7 @@ class Rig:
             (directory / key).chmod(0o600)
         return data
 
-    def container(self, pod: str, spec: Object, container: Object, address: str = "") -> Callable[[], Process]:
+    def container(self, pod: str, spec: Object, container: Object, address: str = "", namespace: str = STORES) -> Callable[[], Process]:
         """Prepares a container, and returns the function that starts it."""
         root = self.directory / pod
         root.mkdir(exist_ok=True)
@@ -214,8 +214,8 @@ class Rig:
         for source in container.get("envFrom", []):
             env |= decode(self.api.call("GET", f"/api/v1/namespaces/{STORES}/secrets/{source['secretRef']['name']}"))
         paths = dict(self.programs)
-        secrets = {volume["name"]: volume["secret"]["secretName"] for volume in spec["volumes"] if "secret" in volume}
-        for mount in container["volumeMounts"]:
+        secrets = {volume["name"]: volume["secret"]["secretName"] for volume in spec.get("volumes", []) if "secret" in volume}
+        for mount in container.get("volumeMounts", []):
             paths[mount["mountPath"]] = str(root / mount["name"])
             (root / mount["name"]).mkdir(exist_ok=True)
             if mount["name"] in secrets:
@@ -227,11 +227,11 @@ class Rig:
             env |= {"PONTOON_DATA_DIR": paths["/data"], "PONTOON_METRICS_LISTEN": f"{address}:2381"}
             env |= {"PONTOON_LISTEN_CLIENT": f"{address}:2379", "PONTOON_LISTEN_PEER": f"{address}:2380"}
         else:
-            path = f"/api/v1/namespaces/{STORES}/serviceaccounts/{spec['serviceAccountName']}/token"
+            path = f"/api/v1/namespaces/{namespace}/serviceaccounts/{spec['serviceAccountName']}/token"
             token = self.api.call("POST", path, {"spec": {}})["status"]["token"]
             account = root / "run" / "secrets" / "kubernetes.io" / "serviceaccount"
             account.mkdir(parents=True, exist_ok=True)
-            for file, text in {"token": token, "namespace": STORES, "ca.crt": self.api.ca.read_text()}.items():
+            for file, text in {"token": token, "namespace": namespace, "ca.crt": self.api.ca.read_text()}.items():
                 (account / file).write_text(text)
             command = ["unshare", "--mount", "sh", "-c", 'mount -n --bind "$0" /var/run && exec "$@"', str(root / "run"), *command]
             env |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": "6443"}

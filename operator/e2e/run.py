@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Installs the chart into a real kube-apiserver, and tests and measures the controller.
 
-Needs kube-apiserver, kubectl, helm, etcd, etcdctl, openssl, ip, unshare and the Python package nanio. Everything runs in private
-network, mount and PID namespaces.
+Needs kube-apiserver, kube-controller-manager, kubectl, helm, etcd, etcdctl, openssl, ip, unshare and the Python package nanio.
+Everything runs in private network, mount and PID namespaces.
 """
 
 import argparse
@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import chart
 import scenarios
 from rig import STORES, ApiServer, Object, Process, Rig, run, until
 from tenant import API, Client, manifest
@@ -122,7 +123,7 @@ def timed(name: str, action: Callable[[], None]) -> None:
 
 
 def main() -> None:
-    everything = {scenario.__name__: scenario for scenario in scenarios.ALL + scenarios.EXCLUSIVE}
+    everything = {scenario.__name__: scenario for scenario in scenarios.ALL + scenarios.EXCLUSIVE + chart.ALL}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("pontoon", type=Path, help="the pontoon binary")
     parser.add_argument("operator", type=Path, help="the pontoon-operator binary")
@@ -142,7 +143,7 @@ def main() -> None:
             with ThreadPoolExecutor(len(scenarios.ALL)) as pool:
                 chosen = [scenario for scenario in scenarios.ALL if scenario.__name__ in args.only]
                 list(pool.map(lambda scenario: timed(scenario.__name__, partial(scenario, rig)), chosen))
-            for scenario in scenarios.EXCLUSIVE:
+            for scenario in scenarios.EXCLUSIVE + chart.ALL:
                 if scenario.__name__ in args.only:
                     timed(scenario.__name__, partial(scenario, rig))
             if "show" in args.only:

@@ -184,6 +184,58 @@ def layouts(rig: Rig) -> None:
     kamaji.wait_until_gone()
 
 
+def kamaji_namespace(rig: Rig) -> None:
+    namespace = "/api/v1/namespaces/leaving"
+    rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "leaving"}})
+    resource, secret = Keyspace(rig, "control", "leaving", credentials={"layout": "Kamaji"}), f"{namespace}/secrets/control-etcd-client"
+    first = resource.client(EtcdctlClient)
+    rig.api.call("DELETE", secret)
+    until("a new Secret", lambda: decode(rig.api.call("GET", secret)) != first.data)
+    client = resource.client(EtcdctlClient)
+
+    data_store = "/apis/kamaji.clastix.io/v1alpha1/datastores/leaving.control"
+    rig.api.call("PATCH", data_store, {"metadata": {"finalizers": ["kamaji.clastix.io/TenantControlPlane"]}})
+    rig.api.call("DELETE", namespace)
+    probe = {"metadata": {"name": "probe"}}
+    until("the admission", lambda: is_refused(lambda: rig.api.call("POST", f"{namespace}/secrets?dryRun=All", probe), "being terminated"))
+    # The namespace controller may delete the Secret first, and a whole pass may run before it deletes the resource.
+    rig.api.call("DELETE", secret)
+    resource.change(quota="1Gi")
+    resource.wait()
+    rig.api.call("DELETE", resource.path)
+    resource.wait("InUse")
+    assert decode(rig.api.call("GET", secret)) == client.data
+    client.put("k", "v")
+    rig.api.call("PATCH", data_store, {"metadata": {"finalizers": None}})
+    resource.wait_until_gone()
+    assert not rig.api.find(secret)
+
+
+def restored_cluster(rig: Rig) -> None:
+    """Recreates resources as Velero does: with new UIDs and no status, and with the objects that they owned."""
+    resources = [Keyspace(rig, name) for name in ["annotated", "bare"]]
+    names = [resource.wait()["keyspaceName"] for resource in resources]
+    clients = [resource.client() for resource in resources]
+    for client in clients:
+        client.put("k", "old")
+    rig.controller.kill()
+    for resource in resources:
+        saved = rig.api.call("PATCH", resource.path, {"metadata": {"finalizers": None}})
+        rig.api.call("DELETE", resource.path)
+        saved["metadata"] = {"name": resource.name, "annotations": saved["metadata"]["annotations"] if resource.name == "annotated" else {}}
+        rig.api.call("POST", resource.path.rpartition("/")[0], saved)
+    rig.restart_controller()
+
+    message = next(it["message"] for it in resources[1].wait("EarlierKeyspace")["conditions"] if it["type"] == "Ready")
+    run("kubectl", "annotate", "keyspace", "bare", "--namespace=team-a", message.split()[-1])
+    for resource, name, old_client in zip(resources, names, clients, strict=True):
+        assert resource.wait()["keyspaceName"] == name
+        assert resource.client().get("k") == old_client.get("k") == "old"
+        assert [it for it in keyspace_names(rig) if it.startswith(f"team-a-{resource.name}-")] == [name]
+        resource.delete()
+        assert name in keyspace_names(rig) and not rig.api.find(f"{SECRETS}/{resource.name}-etcd-client")
+
+
 def clone_and_backup(rig: Rig) -> None:
     original = Keyspace(rig, "original", deletionPolicy="Delete")
     client = original.client()
@@ -310,6 +362,6 @@ def scaling(rig: Rig) -> None:
     shrink("rollback")
 
 
-ALL = [settings, renewal, deletion, replaced_keyspace, tenancy, layouts, clone_and_backup, import_etcd]
+ALL = [settings, renewal, deletion, replaced_keyspace, tenancy, layouts, kamaji_namespace, clone_and_backup, import_etcd]
 # These affect every resource, so they run alone.
-EXCLUSIVE = [kills, scaling]
+EXCLUSIVE = [restored_cluster, kills, scaling]

@@ -153,6 +153,10 @@ impl Cluster {
         }))
     }
 
+    pub async fn keyspace_names(&self) -> Result<Vec<String>> {
+        Ok(self.admin.keyspaces().await?.into_iter().map(|keyspace| keyspace.name).collect())
+    }
+
     /// Creates a private keyspace.
     pub async fn create(&self, name: &str, replicas: Option<u32>) -> Result<()> {
         let (name, replicas) = (name.to_owned(), replicas.unwrap_or(0));

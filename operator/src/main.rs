@@ -1,4 +1,4 @@
-//! The Kubernetes controller of Pontoon's `Keyspace` resource, and the chart's scale-down hook.
+//! The Kubernetes controller of Pontoon's `Keyspace` resource, and the chart's scale-down hook and maintenance pod.
 //!
 //! | file | contents |
 //! |---|---|
@@ -11,6 +11,7 @@
 //! | `source.rs`, `jobs.rs` | clones, restores and imports, which run `pontoon` as a child process |
 //! | `cluster.rs`, `objects.rs` | calls to Pontoon; Kubernetes objects that a resource owns |
 //! | `scale_down.rs` | removes stores before their pods go |
+//! | `maintain.rs`, `rollout.rs`, `store_certificates.rs` | the maintenance pod: replaces outdated pods; issues the chart's certificates |
 
 mod certificates;
 mod cluster;
@@ -20,14 +21,17 @@ mod credentials;
 mod failure;
 mod jobs;
 mod layout;
+mod maintain;
 mod naming;
 mod objects;
 mod pass;
 mod reconcile;
 mod resource;
+mod rollout;
 mod scale_down;
 mod settings;
 mod source;
+mod store_certificates;
 mod units;
 
 use std::process::ExitCode;
@@ -42,6 +46,8 @@ enum Command {
     Run(Box<config::Config>),
     /// Remove surplus stores from the cluster one at a time, and delete their volume claims
     ScaleDown(scale_down::Args),
+    /// Replace outdated store pods one at a time, and keep the chart's certificates current, until SIGTERM
+    Maintain(maintain::Args),
 }
 
 async fn run(command: Command) -> anyhow::Result<()> {
@@ -49,6 +55,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Run(config) => controller::run(kube, *config).await,
         Command::ScaleDown(args) => scale_down::run(kube, args).await,
+        Command::Maintain(args) => maintain::run(kube, args).await,
     }
 }
 

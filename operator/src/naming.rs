@@ -31,6 +31,11 @@ pub fn belongs_to(keyspace: &str, namespace: &str) -> bool {
     keyspace.rsplit('-').nth(1) == Some(&tag(namespace))
 }
 
+/// Whether two keyspaces were created for resources of the same namespace and name, whatever their UIDs.
+pub fn differ_at_most_in_uid(one: &str, other: &str) -> bool {
+    one.rsplit_once('-').zip(other.rsplit_once('-')).is_some_and(|((one, _), (other, _))| one == other)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

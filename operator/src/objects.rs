@@ -1,15 +1,20 @@
-//! The Kubernetes objects that a resource owns. An object without the resource's UID in its owner label is never changed.
+//! The Kubernetes objects that a resource owns. An object is changed only if it was created for this resource, or for
+//! an earlier one of the same namespace and name.
 
-use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, Preconditions};
+use kube::api::{
+    ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PostParams, Preconditions,
+};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 
 use crate::failure::{Failure, Result};
-use crate::resource::Keyspace;
+use crate::resource::{FINALIZER, Keyspace, Layout};
 
 /// The label that holds the UID of the `Keyspace` resource that owns an object. Owner references are not
 /// enough, because they cannot cross namespaces.
 const OWNER_LABEL: &str = "pontoon.dev/owner-uid";
+/// The annotation that holds the owner's `NAMESPACE/NAME`.
+const OWNER_ANNOTATION: &str = "pontoon.dev/owner";
 
 /// A handle to one Kubernetes object that a resource owns. The object may not exist yet.
 pub struct Owned {
@@ -19,6 +24,8 @@ pub struct Owned {
     /// The Kubernetes metadata with which the object is created if it does not exist.
     metadata: Value,
     owner_uid: String,
+    /// Whether the object has a finalizer, which keeps it until its owner deletes it.
+    is_held: bool,
 }
 
 /// Whether `actual` has everything in `wanted`. The API server adds defaults, and other controllers add labels.
@@ -48,16 +55,19 @@ impl Owned {
         let mut metadata = json!({
             "name": name,
             "labels": { OWNER_LABEL: owner.uid(), "app.kubernetes.io/managed-by": "pontoon-operator" },
-            "annotations": { "pontoon.dev/owner": format!("{}/{}", owner.namespace(), owner.name()) },
+            "annotations": { OWNER_ANNOTATION: format!("{}/{}", owner.namespace(), owner.name()) },
         });
         if namespace == Some(owner.namespace()) {
             metadata["ownerReferences"] = json!([kube::Resource::controller_owner_ref(owner, &())]);
         }
-        Self { api, kind, name: name.to_owned(), metadata, owner_uid: owner.uid().to_owned() }
+        Self { api, kind, name: name.to_owned(), metadata, owner_uid: owner.uid().to_owned(), is_held: false }
     }
 
     pub fn secret(kube: &Client, owner: &Keyspace, name: &str) -> Self {
-        Self::new(kube, owner, GroupVersionKind::gvk("", "v1", "Secret"), Some(owner.namespace()), name)
+        let secret =
+            Self::new(kube, owner, GroupVersionKind::gvk("", "v1", "Secret"), Some(owner.namespace()), name);
+        // When the namespace is deleted, Kamaji still needs the Secret to remove its control planes' users and data.
+        Self { is_held: owner.spec.credentials.layout == Layout::Kamaji, ..secret }
     }
 
     pub fn service(kube: &Client, owner: &Keyspace, namespace: &str) -> Self {
@@ -81,12 +91,51 @@ impl Owned {
     }
 
     fn is_owned(&self, object: &DynamicObject) -> bool {
-        object.labels().get(OWNER_LABEL) == Some(&self.owner_uid)
+        let has_same_owner_name = object
+            .annotations()
+            .get(OWNER_ANNOTATION)
+            .is_some_and(|it| self.metadata["annotations"][OWNER_ANNOTATION] == *it);
+        object.labels().get(OWNER_LABEL).is_some_and(|uid| *uid == self.owner_uid || has_same_owner_name)
     }
 
-    /// Reads the object. Fails if it has another owner.
+    /// Removes the controller's finalizer from the object.
+    async fn release(&self, object: &DynamicObject) -> kube::Result<()> {
+        let others: Vec<_> = object.finalizers().iter().filter(|it| *it != FINALIZER).collect();
+        if others.len() < object.finalizers().len() {
+            let patch =
+                json!({ "metadata": { "resourceVersion": object.resource_version(), "finalizers": others } });
+            self.api.patch(&self.name, &Default::default(), &Patch::Merge(patch)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the object's namespace is being deleted. A dry run shows that without the right to read namespaces.
+    async fn is_namespace_terminating(&self) -> kube::Result<bool> {
+        let dry_run = PostParams { dry_run: true, ..Default::default() };
+        match self.api.create(&dry_run, &DynamicObject::new(&self.name, &self.kind)).await {
+            Err(kube::Error::Api(status)) if status.code < 500 && status.code != 429 => Ok(status
+                .details
+                .iter()
+                .flat_map(|it| &it.causes)
+                .any(|cause| cause.reason == "NamespaceTerminating")),
+            other => other.map(|_| false),
+        }
+    }
+
+    /// Reads the object. Fails if it has another owner. A held object that was deleted by itself, and not with its namespace,
+    /// is let go.
     pub async fn get(&self) -> Result<Option<Value>> {
-        match self.api.get_opt(&self.name).await? {
+        let mut found = self.api.get_opt(&self.name).await?;
+        if let Some(object) = &found
+            && self.is_held
+            && self.is_owned(object)
+            && object.metadata.deletion_timestamp.is_some()
+            && !self.is_namespace_terminating().await?
+        {
+            self.release(object).await?;
+            found = self.api.get_opt(&self.name).await?;
+        }
+        match found {
             Some(object) if self.is_owned(&object) => Ok(Some(serde_json::to_value(object)?)),
             Some(_) => Err(Failure::new(
                 "NameConflict",
@@ -102,6 +151,20 @@ impl Owned {
     /// Creates or updates the object. `existing` is the result of [`Self::get`], and the write fails if the
     /// object has changed since then.
     pub async fn write(&self, existing: Option<&Value>, mut wanted: Value) -> Result<()> {
+        let current = &existing.unwrap_or(&Value::Null)["metadata"];
+        // A new object, or one that is taken over from an earlier resource, gets all of the owner's metadata.
+        if current["labels"][OWNER_LABEL] != *self.owner_uid {
+            let mut metadata = self.metadata.clone();
+            for (key, value) in wanted["metadata"]["labels"].as_object().into_iter().flatten() {
+                metadata["labels"][key] = value.clone();
+            }
+            wanted["metadata"] = metadata;
+        }
+        let mut finalizers = current["finalizers"].as_array().cloned().unwrap_or_default();
+        if self.is_held && current["deletionTimestamp"].is_null() && !finalizers.contains(&json!(FINALIZER)) {
+            finalizers.push(json!(FINALIZER));
+            wanted["metadata"]["finalizers"] = finalizers.into();
+        }
         match existing {
             Some(existing) if contains(existing, &wanted) => {}
             Some(existing) => {
@@ -109,11 +172,6 @@ impl Owned {
                 self.api.patch(&self.name, &Default::default(), &Patch::Merge(wanted)).await?;
             }
             None => {
-                let mut metadata = self.metadata.clone();
-                for (key, value) in wanted["metadata"]["labels"].as_object().into_iter().flatten() {
-                    metadata["labels"][key] = value.clone();
-                }
-                wanted["metadata"] = metadata;
                 wanted["apiVersion"] = json!(self.kind.api_version);
                 wanted["kind"] = json!(self.kind.kind);
                 self.api.create(&Default::default(), &serde_json::from_value(wanted)?).await?;
@@ -136,9 +194,10 @@ impl Owned {
             }
             _ => return Ok(true),
         };
+        self.release(&object).await?;
         let only_this = Preconditions { uid: object.uid(), resource_version: None };
         self.api.delete_opt(&self.name, &DeleteParams::default().preconditions(only_this)).await?;
-        Ok(object.finalizers().is_empty())
+        Ok(object.finalizers().iter().all(|it| it == FINALIZER))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::failure::{Failure, Result};
 use crate::jobs::Jobs;
 use crate::naming;
-use crate::resource::{FINALIZER, Keyspace, Status};
+use crate::resource::{FINALIZER, KEYSPACE_NAME, Keyspace, Status};
 
 pub const CLIENT_PORT: u16 = 2379;
 
@@ -82,6 +82,19 @@ impl<'a> Pass<'a> {
                 .await?;
             self.resource.metadata.resource_version = written.metadata.resource_version;
             self.saved = self.resource.status.clone();
+        }
+        Ok(())
+    }
+
+    /// Records the keyspace's name in the resource's annotation.
+    pub async fn annotate(&mut self) -> Result<()> {
+        let metadata = &self.resource.metadata;
+        if metadata.annotations.as_ref().and_then(|all| all.get(KEYSPACE_NAME)) != Some(&self.keyspace) {
+            let annotations = json!({ KEYSPACE_NAME: self.keyspace });
+            let patch = json!({ "metadata": { "resourceVersion": metadata.resource_version, "annotations": annotations } });
+            let written =
+                self.api.patch(self.resource.name(), &Default::default(), &Patch::Merge(patch)).await?;
+            self.resource.metadata = written.metadata;
         }
         Ok(())
     }

@@ -61,6 +61,7 @@ async fn apply(pass: &mut Pass<'_>) -> Result<Duration> {
     status.endpoint = Some(format!("https://{address}"));
     status.provisioned_time.get_or_insert(units::time(units::now()));
 
+    pass.annotate().await?;
     let changed = configure(pass, &described).await?;
     let config = &pass.shared.config;
     let selector: Value = config.store_selector.iter().cloned().collect();

@@ -13,6 +13,9 @@ pub const FINALIZER: &str = "pontoon.dev/keyspace";
 /// The annotation that rebinds a resource after its keyspace was replaced by another of the same name. Its
 /// value is the new keyspace's id.
 pub const ACCEPT_ID: &str = "pontoon.dev/accept-keyspace-id";
+/// The annotation that names a resource's keyspace. Unlike the UID and the status, it survives a backup and restore of the
+/// resource.
+pub const KEYSPACE_NAME: &str = "pontoon.dev/keyspace-name";
 /// The longest message of a condition, in characters.
 const MESSAGE_CHARS_MAX: usize = 2000;
 
@@ -214,16 +217,32 @@ impl Keyspace {
         self.metadata.uid.as_deref().unwrap_or_default()
     }
 
+    /// Whether the keyspace existed before this resource did.
     pub fn adopts(&self) -> bool {
         matches!(self.spec.source, Some(Source::Existing(_)))
+            || self.keyspace_name() != self.new_keyspace_name()
     }
 
-    /// The keyspace's name in Pontoon. It is derived only from the resource's immutable fields, and never
-    /// from its status.
+    fn new_keyspace_name(&self) -> String {
+        naming::keyspace_name(self.namespace(), self.name(), self.uid())
+    }
+
+    /// The keyspace that the status or the annotation records. A tenant may be able to write both, so they count only if they
+    /// name a keyspace that was created for this namespace and name.
+    pub fn recorded_keyspace_name(&self) -> Option<&String> {
+        let bound = self.status.keyspace_name.as_ref().filter(|_| self.status.keyspace_id.is_some());
+        let annotated = self.metadata.annotations.as_ref().and_then(|all| all.get(KEYSPACE_NAME));
+        bound
+            .into_iter()
+            .chain(annotated)
+            .find(|name| naming::differ_at_most_in_uid(name, &self.new_keyspace_name()))
+    }
+
+    /// The keyspace's name in Pontoon.
     pub fn keyspace_name(&self) -> String {
         match &self.spec.source {
             Some(Source::Existing(existing)) => existing.keyspace_name.clone().unwrap_or_default(),
-            _ => naming::keyspace_name(self.namespace(), self.name(), self.uid()),
+            _ => self.recorded_keyspace_name().cloned().unwrap_or_else(|| self.new_keyspace_name()),
         }
     }
 
@@ -251,6 +270,17 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restored_resource_adopts_only_a_keyspace_of_its_namespace_and_name() {
+        let old = naming::keyspace_name("team", "a", "11111111");
+        let restored = |namespace: &str, name: &str| -> Keyspace {
+            let metadata = serde_json::json!({ "namespace": namespace, "name": name, "uid": "22222222", "annotations": { KEYSPACE_NAME: old } });
+            serde_json::from_value(serde_json::json!({ "metadata": metadata })).unwrap()
+        };
+        assert!(restored("team", "a").adopts() && restored("team", "a").keyspace_name() == old);
+        assert!(!restored("team", "b").adopts() && !restored("other", "a").adopts());
+    }
 
     #[test]
     fn a_condition_keeps_its_time_until_its_status_changes() {

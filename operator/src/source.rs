@@ -13,8 +13,8 @@ use crate::failure::{Failure, Result};
 use crate::jobs::{Invocation, State};
 use crate::objects::Owned;
 use crate::pass::Pass;
-use crate::resource::{Backup, Etcd, Keyspace, Reference, Source};
-use crate::units;
+use crate::resource::{Backup, Etcd, KEYSPACE_NAME, Keyspace, Reference, Source};
+use crate::{naming, units};
 
 pub enum Progress {
     Complete(Box<Described>),
@@ -30,11 +30,11 @@ fn not_found(message: String) -> Failure {
 
 /// Takes the next step towards a complete keyspace.
 pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
-    let source = match pass.resource.spec.source.clone() {
-        None => return complete(ensure_exists(pass).await?),
-        Some(Source::Existing(_)) => return complete(adopt(pass).await?),
-        Some(source) => source,
-    };
+    if pass.resource.adopts() {
+        return complete(adopt(pass).await?);
+    }
+    refuse_to_abandon(pass).await?;
+    let Some(source) = pass.resource.spec.source.clone() else { return complete(ensure_exists(pass).await?) };
     let (jobs, uid) = (&pass.shared.jobs, pass.resource.uid());
     match jobs.poll(uid).await {
         State::Running => return steer(pass, &source).await,
@@ -67,6 +67,42 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
     }
     tracing::info!(keyspace = pass.keyspace, "filling the keyspace from its source");
     Ok(COPYING)
+}
+
+/// Fails if an earlier resource of this name has vanished without its finalizer having run, as in a restore of the Kubernetes
+/// cluster that lacks the annotation. Its keyspace still has unrevoked certificates, and its clients must not get an empty one.
+async fn refuse_to_abandon(pass: &Pass<'_>) -> Result<()> {
+    if pass.resource.recorded_keyspace_name().is_some()
+        || pass.cluster.describe(&pass.keyspace).await?.is_some()
+    {
+        return Ok(());
+    }
+    let mut earlier = Vec::new();
+    for name in pass.cluster.keyspace_names().await? {
+        if naming::differ_at_most_in_uid(&name, &pass.keyspace)
+            && pass
+                .cluster
+                .describe(&name)
+                .await?
+                .is_some_and(|it| it.certificates.iter().any(|it| !it.revoked))
+        {
+            earlier.push(name);
+        }
+    }
+    if !earlier.is_empty() {
+        let others = pass.api.list(&Default::default()).await?;
+        earlier.retain(|name| {
+            others.iter().all(|other| other.status.keyspace_id.is_none() || other.keyspace_name() != *name)
+        });
+    }
+    let Some(first) = earlier.first() else { return Ok(()) };
+    let message = format!(
+        "an earlier resource of this name left the keyspace {} in use; for a new keyspace, add the annotation {KEYSPACE_NAME}={}; \
+         to adopt the old one, add {KEYSPACE_NAME}={first}",
+        earlier.join(" and "),
+        pass.keyspace
+    );
+    Err(Failure::new("EarlierKeyspace", message))
 }
 
 fn complete(described: Described) -> Result<Progress> {
@@ -127,7 +163,13 @@ async fn steer(pass: &Pass<'_>, source: &Source) -> Result<Progress> {
 async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
     pass.authorize(&pass.keyspace)?;
     let _exclusive = pass.shared.adoption.lock().await;
-    let described = existing(pass).await?;
+    let described = existing(pass).await.map_err(|mut failure| {
+        if failure.reason == "KeyspaceMissing" && pass.resource.recorded_keyspace_name().is_some() {
+            failure.message +=
+                &format!("; restore it, or remove the annotation {KEYSPACE_NAME} to get a new keyspace");
+        }
+        failure
+    })?;
     let holds = |other: &&Keyspace| {
         other.keyspace_name() == pass.keyspace && (!other.adopts() || other.status.keyspace_id.is_some())
     };
@@ -138,6 +180,7 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Described> {
     // The check above covers only resources in this namespace. If a resource in another namespace has claimed
     // the keyspace, that resource owns the keyspace's Service, and reading the Service fails here.
     Owned::service(&pass.shared.kube, &pass.resource, &pass.shared.config.store_namespace).get().await?;
+    pass.resource.status.keyspace_name = Some(pass.keyspace.clone());
     pass.resource.status.keyspace_id = Some(described.id());
     if let Err(failure) = pass.save_status().await {
         // Clear the unsaved keyspace id. Otherwise a later status update would save it, and so claim the

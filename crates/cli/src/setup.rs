@@ -2,6 +2,7 @@
 
 pub(crate) mod ca_rotation;
 pub(crate) mod data_dir;
+mod existing;
 pub(crate) mod init;
 pub(crate) mod key_files;
 pub(crate) mod probe;

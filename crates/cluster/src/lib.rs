@@ -62,7 +62,7 @@ pub use replicas::reconcile::{Followed, Reconciler};
 pub use replicas::reopen_backoff::ReopenBackoff;
 pub use startup::retry::{StartupRetry, is_transient_bind_error};
 pub use startup::{data_dir, identity, privacy, states};
-pub use supervision::{fatal_errors, restart, shutdown};
+pub use supervision::{fatal_errors, restart, shutdown, systemd};
 
 /// Former name of [`fatal_errors`].
 #[doc(hidden)]

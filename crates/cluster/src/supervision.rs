@@ -5,7 +5,9 @@
 //! | `supervision/fatal_errors.rs` | detects failures of the log, the engine, the registry and background tasks |
 //! | `supervision/restart.rs` | re-executes the process after a fatal error |
 //! | `supervision/shutdown.rs` | handles SIGTERM and SIGINT |
+//! | `supervision/systemd.rs` | reports readiness to systemd |
 
 pub mod fatal_errors;
 pub mod restart;
 pub mod shutdown;
+pub mod systemd;

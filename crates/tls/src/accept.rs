@@ -19,15 +19,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use crate::certificate::{PeerCertificate, validity};
+use crate::connect::HANDSHAKE_MAX;
 use crate::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::connection_state::ConnectionState;
 use crate::eviction::EvictionHandle;
 use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
 use crate::trust::{BoundCredential, Verifier};
+use crate::verify::describe;
 
-/// The timeout for a client's TLS handshake.
-pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// The most concurrent TLS handshakes of one listener. Further connections wait in the kernel's accept queue.
 const HANDSHAKES_MAX: usize = 1024;
 /// A TLS handshake counts against the concurrency limit [`HANDSHAKES_MAX`] for at most this long, so that
@@ -245,7 +245,10 @@ async fn accept_all(
                     // Passing the connection to the server fails only when the listener is being closed.
                     let _ = ready.send(Ok(stream)).await;
                 }
-                Ok(Err(error)) => refusals.log(Some(remote), &error.to_string()),
+                Ok(Err(error)) => {
+                    let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+                    refusals.log(Some(remote), &of_tls.map_or_else(|| error.to_string(), describe));
+                }
                 Err(_) => refusals.log(Some(remote), "the handshake took too long"),
             }
         });

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use http::Uri;
@@ -18,17 +19,22 @@ use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 use tower::Service;
 
-use crate::accept::HANDSHAKE_MAX;
-use crate::files::{Certificate, TlsError, authorities, provider};
-use crate::reload::Reloader;
+use crate::files::{Certificate, TlsError, authorities};
+use crate::reloader::Reloader;
+use crate::self_check::{SelfCheck, SharedCheck};
+use crate::verify::provider;
+
+/// The timeout for a client's TLS handshake.
+pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 /// A dialer's TLS configuration: its trusted CAs and its certificate. Cheap to clone; a reload updates all clones.
 #[derive(Clone, Debug)]
-pub struct ClientTls(Arc<Client>);
+pub struct ClientTls(pub(crate) Arc<Client>);
 
 #[derive(Debug)]
-struct Client {
-    authority: PathBuf,
+pub(crate) struct Client {
+    pub(crate) authority: PathBuf,
+    pub(crate) check: SharedCheck,
     certificate: Option<Certificate>,
     now: ArcSwap<ClientConfig>,
 }
@@ -41,7 +47,12 @@ impl ClientTls {
     /// A file is unreadable or invalid. The error names it.
     pub fn load(authority: PathBuf, certificate: Option<Certificate>) -> Result<Self, TlsError> {
         let now = client_config(&authority, certificate.as_ref())?;
-        Ok(Self(Arc::new(Client { authority, certificate, now: ArcSwap::from(now) })))
+        Ok(Self(Arc::new(Client {
+            authority,
+            check: SharedCheck::new(),
+            certificate,
+            now: ArcSwap::from(now),
+        })))
     }
 
     /// Returns a reloader that rereads this dialer's CA, certificate and key files when they change. Pass it
@@ -52,7 +63,8 @@ impl ClientTls {
         let certificate = client.certificate.iter().flat_map(|c| [&c.chain, &c.key]);
         let files = std::iter::once(&client.authority).chain(certificate).cloned().collect();
         Reloader::new(files, move || {
-            client.now.store(client_config(&client.authority, client.certificate.as_ref())?);
+            let load = || client_config(&client.authority, client.certificate.as_ref());
+            client.now.store(SelfCheck::guard(&client.check, load)?);
             Ok(())
         })
     }
@@ -122,7 +134,8 @@ fn client_config(authority: &Path, certificate: Option<&Certificate>) -> Result<
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the crypto provider supports the default TLS versions")
-        .with_root_certificates(authorities(authority)?);
+        .dangerous()
+        .with_custom_certificate_verifier(authorities(authority)?);
     let mut config = match certificate {
         None => builder.with_no_client_auth(),
         Some(certificate) => builder

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+
+use crate::verify::{Authorities, SUPPORTED, is_supported_key, parse, provider};
 
 /// The paths of a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,13 +41,24 @@ pub enum TlsError {
     },
 }
 
-fn file_error(path: &Path, what: impl Into<String>) -> TlsError {
+pub(crate) fn file_error(path: &Path, what: impl Into<String>) -> TlsError {
     TlsError::File { path: path.to_owned(), what: what.into() }
 }
 
+/// Reduces a PEM text to ASCII. That removes byte order marks, also between concatenated files, and decodes UTF-16.
+pub(crate) fn ascii(pem: &[u8]) -> Vec<u8> {
+    pem.iter().copied().filter(|byte| byte.is_ascii() && *byte != 0).collect()
+}
+
+fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(path)
+        .map(|pem| ascii(&pem))
+        .map_err(|error| file_error(path, format!("cannot be read: {error}")))
+}
+
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+    let found = CertificateDer::pem_slice_iter(&read_pem(path)?)
+        .collect::<Result<Vec<_>, _>>()
         .map_err(|error| file_error(path, format!("cannot be read as PEM certificates: {error}")))?;
     if found.is_empty() {
         return Err(file_error(
@@ -57,32 +69,46 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(found)
 }
 
-/// Reads the CAs in a file.
-pub(crate) fn authorities(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(path)? {
-        roots.add(certificate).map_err(|error| {
-            file_error(path, format!("holds a certificate that cannot be an authority: {error}"))
-        })?;
+/// Reads the CAs in a file. A bundle may include CAs with unsupported keys, but not only those.
+pub(crate) fn authorities(path: &Path) -> Result<Arc<Authorities>, TlsError> {
+    let found = certificates(path)?;
+    if found.iter().all(|ca| parse(ca).is_some_and(|ca| !is_supported_key(ca.public_key()))) {
+        return Err(file_error(path, format!("holds only CAs whose keys are not supported; {SUPPORTED}")));
     }
-    Ok(Arc::new(roots))
+    Authorities::new(found).map(Arc::new).map_err(|error| {
+        file_error(path, format!("holds a certificate that cannot be an authority: {error}"))
+    })
 }
 
 impl Certificate {
     /// Reads the certificate and its private key, and checks that they belong together.
     pub(crate) fn read(&self) -> Result<Arc<CertifiedKey>, TlsError> {
-        let chain = certificates(&self.chain)?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| {
-            file_error(&self.key, format!("cannot be read as a PEM private key: {error}"))
+        let (chain, pem) = (certificates(&self.chain)?, read_pem(&self.key)?);
+        let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|error| {
+            let is_encrypted = String::from_utf8_lossy(&pem).contains("ENCRYPTED");
+            let why = if is_encrypted {
+                "it is encrypted; decrypt it with `openssl pkey`".into()
+            } else {
+                error.to_string()
+            };
+            file_error(&self.key, format!("cannot be read as a PEM private key: {why}"))
         })?;
-        CertifiedKey::from_der(chain, key, &provider()).map(Arc::new).map_err(|error| TlsError::Pair {
-            chain: self.chain.clone(),
-            key: self.key.clone(),
-            what: format!("do not belong together: {error}"),
-        })
+        let key = provider().key_provider.load_private_key(key).map_err(|_| {
+            file_error(
+                &self.key,
+                format!("holds a private key that is damaged or not supported; {SUPPORTED}"),
+            )
+        })?;
+        // rustls has the same comparison, but cannot parse X.509 v1.
+        let leaf = chain.first().and_then(|leaf| parse(leaf));
+        let leaf = leaf.ok_or_else(|| file_error(&self.chain, "is not an X.509 certificate"))?;
+        if key.public_key().is_some_and(|public| public.as_ref() != leaf.public_key().raw) {
+            return Err(TlsError::Pair {
+                chain: self.chain.clone(),
+                key: self.key.clone(),
+                what: "do not belong together: the first certificate is for another key".to_owned(),
+            });
+        }
+        Ok(Arc::new(CertifiedKey::new(chain, key)))
     }
-}
-
-pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -10,7 +10,7 @@ use rcgen::{
 use crate::certificate::KEYSPACE_URI;
 
 /// A certificate is valid from this long before its creation, for machines whose clocks are behind.
-const BACKDATE: Duration = Duration::from_secs(3600);
+pub const BACKDATE: Duration = Duration::from_secs(3600);
 /// The lifetime of a CA's certificate, and the longest lifetime of any other.
 pub const LIFETIME_MAX: Duration = Duration::from_secs(3650 * 86_400);
 

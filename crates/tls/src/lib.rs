@@ -41,23 +41,25 @@ mod files;
 pub mod issue;
 mod preface;
 mod reload;
+mod reloader;
+mod self_check;
 mod summary;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod trust;
+mod verify;
 
-pub use accept::{
-    ClientStream, ConnectionInfo, HANDSHAKE_MAX, accept, accept_local, accept_until, accept_within,
-};
+pub use accept::{ClientStream, ConnectionInfo, accept, accept_local, accept_until, accept_within};
 pub use certificate::PeerCertificate;
 pub use channel::{channel, channel_over, lazy_channel, local_channel};
 pub use coalesce::{Coalesced, Flusher, coalesce_writes};
-pub use connect::{ClientTls, ConnectError, Stream, connector, dial, local_connector};
+pub use connect::{ClientTls, ConnectError, HANDSHAKE_MAX, Stream, connector, dial, local_connector};
 pub use connection_limit::ConnectionLimit;
 pub use connection_state::ConnectionState;
 pub use deprecated::*;
 pub use eviction::EvictionHandle;
 pub use files::{Certificate, TlsError};
-pub use reload::{Reloader, ServerTls, watch};
+pub use reload::ServerTls;
+pub use reloader::{Reloader, watch};
 pub use summary::{Sha256, Summary};
 pub use trust::{Accepted, BoundCredential, KeyspaceTrust};

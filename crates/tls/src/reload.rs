@@ -3,18 +3,21 @@
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::ParsedCertificate;
 use rustls::sign::SingleCertAndKey;
 use tokio_rustls::TlsAcceptor;
 
 use crate::certificate::validity;
-use crate::files::{Certificate, TlsError, authorities, certificates, provider};
+use crate::connect::ClientTls;
+use crate::files::{Certificate, TlsError, authorities, file_error};
+use crate::reloader::Reloader;
+use crate::self_check::{SelfCheck, SharedCheck};
 use crate::trust::{KeyspaceTrust, SharedTrust, Verifier, roots_of};
+use crate::verify::{NEEDS_V3, parse_v1, provider};
 
 /// A listener's TLS configuration: its certificate and, if clients must present one, their CAs. Cheap to clone; a reload
 /// updates all clones.
@@ -29,6 +32,7 @@ struct Server {
     certificate: Certificate,
     client_authority: Option<PathBuf>,
     trust: SharedTrust,
+    check: SharedCheck,
     now: ArcSwap<Loaded>,
 }
 
@@ -55,7 +59,13 @@ impl ServerTls {
     pub fn load(certificate: Certificate, client_authority: Option<PathBuf>) -> Result<Self, TlsError> {
         let trust = SharedTrust::default();
         let loaded = server_config(&certificate, client_authority.as_ref(), &trust)?;
-        let server = Server { certificate, client_authority, trust, now: ArcSwap::from_pointee(loaded) };
+        let server = Server {
+            certificate,
+            client_authority,
+            trust,
+            check: SharedCheck::new(),
+            now: ArcSwap::from_pointee(loaded),
+        };
         Ok(Self { server: Arc::new(server), is_for_peers: false })
     }
 
@@ -65,6 +75,31 @@ impl ServerTls {
     #[must_use]
     pub fn for_peers(self) -> Self {
         Self { is_for_peers: true, ..self }
+    }
+
+    /// Declares that other stores dial this listener as this store dials them, with `dialer`. The certificate is then verified as
+    /// they will verify it: its extended key usage, its validity and its chain to the dialer's CAs. Defects other than the usage
+    /// are logged. From now on, the listener and the dialer reload no files that add a defect. Call it before
+    /// [`Self::reloader`].
+    ///
+    /// # Errors
+    /// The certificate lacks `serverAuth`, or lacks `clientAuth` although this listener asks for client certificates.
+    pub fn check_with(&self, dialer: &ClientTls) -> Result<(), TlsError> {
+        let (server, authority) = (&self.server, dialer.0.authority.clone());
+        let new = || {
+            Arc::new(SelfCheck::new(server.certificate.clone(), authority, server.client_authority.is_some()))
+        };
+        let check = server.check.get_or_init(new);
+        let _ = dialer.0.check.set(Arc::clone(check));
+        check.at_start()
+    }
+
+    /// Extends the check of [`Self::check_with`] to the host by which other stores dial this listener.
+    pub fn check_host(&self, host: &str) {
+        let Some(check) = self.server.check.get() else { return };
+        let _ = check.host.set(host.trim_matches(['[', ']']).to_owned());
+        // If the files have become unusable since they were loaded, the next reload reports that.
+        let _ = check.at_start();
     }
 
     /// Makes this listener and its clones also accept client certificates that individual keyspaces trust, if
@@ -126,18 +161,18 @@ impl ServerTls {
     }
 
     /// Returns a reloader that rereads this listener's certificate, key and CA files when they change. Pass
-    /// it to [`watch`].
+    /// it to [`watch`](crate::watch).
     #[must_use]
     pub fn reloader(&self) -> Reloader {
         let server = Arc::clone(&self.server);
         let files = [&server.certificate.chain, &server.certificate.key]
             .into_iter()
-            .chain(&server.client_authority)
+            .chain(server.client_authority.as_ref().or_else(|| Some(&server.check.get()?.authority)))
             .cloned()
             .collect();
         Reloader::new(files, move || {
-            let loaded = server_config(&server.certificate, server.client_authority.as_ref(), &server.trust)?;
-            server.now.store(Arc::new(loaded));
+            let load = || server_config(&server.certificate, server.client_authority.as_ref(), &server.trust);
+            server.now.store(Arc::new(SelfCheck::guard(&server.check, load)?));
             Ok(())
         })
     }
@@ -153,6 +188,12 @@ fn server_config(
     // A certificate that cannot be parsed has no known expiry.
     let valid = validity(&own.cert).unwrap_or(i64::MIN..i64::MAX);
     let leaf = own.cert.first().cloned();
+    if leaf.as_ref().is_some_and(|leaf| parse_v1(leaf).is_some()) {
+        return Err(file_error(
+            &certificate.chain,
+            format!("is X.509 v1, which cannot name a host; {NEEDS_V3}"),
+        ));
+    }
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the crypto provider supports the default TLS versions");
@@ -160,14 +201,11 @@ fn server_config(
     let builder = match client_authority {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let roots = authorities(path)?;
-            authority_keys.extend(roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
-            let each = certificates(path)?.into_iter().filter_map(|ca| validity(&[ca]));
+            let listener = authorities(path)?;
+            authority_keys
+                .extend(listener.roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
+            let each = listener.certificates().chunks(1).filter_map(validity);
             authority_valid = each.max_by_key(|valid| valid.end);
-            let listener =
-                WebPkiClientVerifier::builder_with_provider(roots, provider()).build().map_err(|error| {
-                    TlsError::File { path: path.clone(), what: format!("cannot verify clients: {error}") }
-                })?;
             let made = Arc::new(Verifier { listener, trust: Arc::clone(trust) });
             verifier = Some(Arc::clone(&made));
             builder.with_client_cert_verifier(made)
@@ -177,68 +215,4 @@ fn server_config(
     // Offer HTTP/2 first in ALPN. HTTP/1.1 is for requests other than gRPC, on listeners that serve them.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Loaded { config: Arc::new(config), verifier, leaf, valid, authority_keys, authority_valid })
-}
-
-/// Reloads a TLS configuration when its certificate, key or CA files change.
-pub struct Reloader {
-    files: Vec<PathBuf>,
-    /// Each file's modification time and size at the last read.
-    seen: Vec<Option<(SystemTime, u64)>>,
-    reload: Box<dyn Fn() -> Result<(), TlsError> + Send>,
-}
-
-impl std::fmt::Debug for Reloader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reloader").field("files", &self.files).finish_non_exhaustive()
-    }
-}
-
-impl Reloader {
-    pub(crate) fn new(
-        files: Vec<PathBuf>,
-        reload: impl Fn() -> Result<(), TlsError> + Send + 'static,
-    ) -> Self {
-        let seen = stamps(&files);
-        Self { files, seen, reload: Box::new(reload) }
-    }
-
-    /// Reloads the files if one of them has changed. Returns whether they were reloaded.
-    ///
-    /// # Errors
-    /// The new files are unusable, and the previous configuration stays in use. They are not tried again until they change.
-    pub fn check(&mut self) -> Result<bool, TlsError> {
-        let now = stamps(&self.files);
-        if now == self.seen {
-            return Ok(false);
-        }
-        self.seen = now;
-        (self.reload)().map(|()| true)
-    }
-}
-
-/// Returns each file's modification time and size. Follows symbolic links, because a mounted Kubernetes
-/// secret is updated by switching a link.
-fn stamps(files: &[PathBuf]) -> Vec<Option<(SystemTime, u64)>> {
-    let stamp = |file: &PathBuf| {
-        let metadata = std::fs::metadata(file).ok()?;
-        Some((metadata.modified().ok()?, metadata.len()))
-    };
-    files.iter().map(stamp).collect()
-}
-
-/// Checks the files for changes every `interval`, until the future is dropped.
-pub async fn watch(mut reloaders: Vec<Reloader>, interval: Duration) {
-    loop {
-        tokio::time::sleep(interval).await;
-        for reloader in &mut reloaders {
-            match reloader.check() {
-                Ok(false) => {}
-                Ok(true) => tracing::info!(files = ?reloader.files, "reloaded the TLS certificates"),
-                Err(error) => tracing::error!(
-                    %error,
-                    "cannot reload the TLS certificates; the previous ones stay in use until the file is fixed"
-                ),
-            }
-        }
-    }
 }

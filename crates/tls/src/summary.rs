@@ -1,14 +1,16 @@
 //! The fields by which a keyspace identifies a client certificate or a CA.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::certificate::PeerCertificate;
+use crate::files::ascii;
 
 /// A SHA-256 digest.
 pub type Sha256 = [u8; 32];
@@ -33,6 +35,8 @@ pub struct Summary {
     pub is_root: bool,
     /// The keyspaces to which the certificate's alternative names restrict it.
     pub keyspaces: BTreeSet<String>,
+    /// The host names and IP addresses among the alternative names, in their order.
+    pub hosts: Vec<String>,
     /// Digests of the subject name, with and without its key identifier. They equal the `issuer_digests` of
     /// the certificates that this one has signed.
     pub subject_digests: Vec<Sha256>,
@@ -54,17 +58,31 @@ fn name_digests(name: &[u8], key_identifier: Option<&[u8]>) -> Vec<Sha256> {
     suffixes.map(|suffix| sha256(&[b"name", name, suffix].concat())).collect()
 }
 
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    }
+}
+
 impl Summary {
     /// Reads a certificate in DER; `None` if it is malformed.
     #[must_use]
     pub fn read(der: &[u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let (mut subject_key, mut issuer_key) = (None, None);
+        let (mut subject_key, mut issuer_key, mut hosts) = (None, None, Vec::new());
         for extension in certificate.extensions() {
             match extension.parsed_extension() {
                 ParsedExtension::SubjectKeyIdentifier(id) => subject_key = Some(id.0),
                 ParsedExtension::AuthorityKeyIdentifier(id) => {
                     issuer_key = id.key_identifier.as_ref().map(|id| id.0);
+                }
+                ParsedExtension::SubjectAlternativeName(names) => {
+                    hosts.extend(names.general_names.iter().filter_map(host))
                 }
                 _ => {}
             }
@@ -80,6 +98,7 @@ impl Summary {
             is_ca: certificate.is_ca(),
             is_root: subject == issuer,
             keyspaces,
+            hosts,
             subject_digests: name_digests(subject, subject_key),
             issuer_digests: name_digests(issuer, issuer_key),
         })
@@ -89,7 +108,8 @@ impl Summary {
     #[must_use]
     pub fn read_pem(pem: &[u8]) -> Option<Vec<(Self, Vec<u8>)>> {
         let read = |der: CertificateDer<'_>| Some((Self::read(&der)?, der.to_vec()));
-        let all: Option<Vec<_>> = CertificateDer::pem_slice_iter(pem).map(|der| read(der.ok()?)).collect();
+        let all: Option<Vec<_>> =
+            CertificateDer::pem_slice_iter(&ascii(pem)).map(|der| read(der.ok()?)).collect();
         all.filter(|all| !all.is_empty())
     }
 }

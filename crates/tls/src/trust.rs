@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
 use tokio::sync::{oneshot, watch};
 
-use crate::files::provider;
 use crate::summary::{Sha256, Summary};
+use crate::verify::Authorities;
 
 /// Limits on the work that an unauthenticated client can cause in one TLS handshake: the number of its
 /// intermediate certificates that are considered (`INTERMEDIATES_MAX`), and the number of CAs that are tried
@@ -171,7 +170,7 @@ pub(crate) fn roots_of(ca: &[u8]) -> Option<RootCertStore> {
 }
 
 fn verifier_of(ca: &[u8]) -> Option<Arc<dyn ClientCertVerifier>> {
-    WebPkiClientVerifier::builder_with_provider(Arc::new(roots_of(ca)?), provider()).build().ok()
+    Some(Arc::new(Authorities::new(vec![ca.to_vec().into()]).ok()?))
 }
 
 impl Accepted {

@@ -15,6 +15,7 @@
 //! | `busy` | a tenant that overloads the stores |
 //! | `operator`, `restore` | the operator's actions |
 //! | `faults` | fault injection, and the checks of `status` and of progress |
+//! | `procedures` | maintenance procedures, each with one store failure |
 //! | `history`, `audit`, `resources` | the checks of tenant data, of the audit log and of resource growth |
 //! | `recorder`, `report` | violations and the timeline; the HTML report |
 
@@ -26,6 +27,7 @@ mod credentials;
 mod faults;
 mod history;
 mod operator;
+mod procedures;
 mod recorder;
 mod report;
 mod resources;

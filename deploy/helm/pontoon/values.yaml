@@ -21,10 +21,21 @@ rebuildAfter: 5m
 # More flags of `pontoon serve`, such as --auto-compaction-retention=5m.
 extraArgs: []
 
+rollout:
+  # The maintenance pod replaces outdated store pods one at a time, while all stores are ready. It needs /pontoon-operator in the
+  # image. Without it, an upgrade takes effect as you evict the pods.
+  enabled: true
+
 tls:
-  # `generated`: Helm issues the certificates once and keeps them across upgrades; it cannot do so under `helm template` or Argo CD.
+  # `generated`: Helm issues the certificates and keeps them across upgrades. Under `helm template` or Argo CD, the maintenance pod
+  # issues and renews them instead.
   # `cert-manager`: cert-manager issues and renews them.
+  # `existing`: you create the Secrets NAME-client-tls, NAME-peer-tls, NAME-admin and, for the controller, NAME-operator.
   source: generated
+  # Existing Secrets with a CA's tls.crt and tls.key, to sign with. Empty: the chart creates that CA. The two must differ.
+  caSecrets: { client: "", peer: "" }
+  # Further CAs to trust, in PEM, for changing the CA with `source: generated`.
+  alsoTrusted: { client: "", peer: "" }
   # The lifetime of the stores' and the admin's certificates. The CAs last ten years.
   days: 365
   # More DNS names of the stores' client certificate: keyspace aliases, or `*.NAMESPACE.svc` of other namespaces.
@@ -39,6 +50,28 @@ resources:
   limits: { memory: 4Gi }
 nodeSelector: {}
 tolerations: []
+# Of the stores' pods.
+affinity: {}
+priorityClassName: ""
+
+# The stores' service account, for a cloud identity that may write the backup. `name` alone selects an existing one.
+serviceAccount:
+  create: false
+  name: ""
+  annotations: {}
+
+# Entries that replace the chart's own. Those meet the `restricted` Pod Security Standard, and set `fsGroup: 65532`.
+podSecurityContext: {}
+securityContext: {}
+# Leaves `fsGroup` to OpenShift. Helm detects OpenShift by itself if it knows the cluster's API versions.
+openShift: false
+
+# These apply to the stores and to the controller, which both access the backup.
+podLabels: {}
+podAnnotations: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 networkPolicy:
   enabled: true
@@ -73,6 +106,8 @@ operator:
   grants: {}
   # Namespaces that may import from an etcd without a client certificate. They can then copy any such etcd that the controller reaches.
   importWithoutCertificate: []
+  # Annotations of its service account, for a cloud identity that may read the backup.
+  serviceAccountAnnotations: {}
   # The interval at which an unchanged resource is checked and its status refreshed.
   resync: 60s
   resources:

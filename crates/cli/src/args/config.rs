@@ -167,6 +167,15 @@ fn config_file(sources: &Sources<'_>) -> Option<PathBuf> {
     sources.variable(&format!("{ENV_PREFIX}CONFIG")).map(PathBuf::from)
 }
 
+/// Returns whether the first line with content is a YAML document marker or a `key: value` pair, as in etcd's `--config-file`.
+fn is_yaml(text: &str) -> bool {
+    let is_key = |key: &str| key.chars().all(|c| c.is_ascii_alphanumeric() || "-_'\"".contains(c));
+    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    first.is_some_and(|line| {
+        line.starts_with("---") || line.split_once(':').is_some_and(|(key, _)| is_key(key))
+    })
+}
+
 fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Result<Layer, UsageError> {
     let file = path.display();
     let bytes = std::fs::read(path).map_err(|error| {
@@ -176,6 +185,12 @@ fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Resul
         UsageError::new(format!("the configuration file {file} cannot be decoded: {why}; save it as UTF-8"))
     })?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
+        if is_yaml(&text) {
+            return UsageError::new(format!(
+                "the configuration file {file} is YAML, but --config takes TOML; write each `name: value` as `name = \"value\"`; \
+                 etcd's flag names work as keys, and nested keys such as `cert-file` go to the top level (`peer-cert-file` for peers)"
+            ));
+        }
         let line = error.span().map_or(1, |span| text[..span.start].lines().count().max(1));
         let what = error.message().replace('\n', " ");
         UsageError::new(format!("the configuration file {file} is not TOML: line {line}: {what}; correct it"))
@@ -365,6 +380,8 @@ mod tests {
         assert!(error("data_dri = 'x'").contains("did you mean `data_dir`?"));
         assert!(error("config = 'x'").contains("unknown key `config`"));
         assert!(error("name = ").contains("line 1"));
+        assert!(error("# etcd\nname: 'n1'\ndata-dir: /d").contains("is YAML"));
+        assert!(error("dial = a:1").contains("not TOML"));
         assert!(error("\n\nname = {a = 1}").contains("is a table"));
         assert!(error("election_timeout = 5").contains("with a unit"));
         let missing = parse("--data-dir d --config /no/such/file", &[], None).expect_err("missing");

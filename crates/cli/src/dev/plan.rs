@@ -141,8 +141,14 @@ impl Plan {
         let store =
             |store: &StorePlan| init::Store { name: store.name.clone(), client: store.client.clone() };
         let stores: Vec<_> = self.stores.iter().map(store).collect();
-        let setup =
-            Setup { dir, stores: &stores, domain: None, more_hosts: &[], lifetime: CERTIFICATE_LIFETIME };
+        let setup = Setup {
+            dir,
+            stores: &stores,
+            domain: None,
+            more_hosts: &[],
+            dropped_hosts: &[],
+            lifetime: CERTIFICATE_LIFETIME,
+        };
         setup.write_certificates()?;
         setup.write_admin_config()
     }

@@ -5,6 +5,8 @@
 //! DIR/stores/NAME/   pontoon.toml ca.pem store.pem store.key peer-ca.pem peer.pem peer.key
 //! DIR/admin/         pontoon.toml ca.pem admin.pem admin.key
 //! ```
+//!
+//! Later runs take the stores, the host names and the lifetime from these files (`existing.rs`).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,6 +22,7 @@ use pontoon_tls::issue::{Ca, LIFETIME_MAX};
 use serde::Serialize;
 
 use crate::setup::ca_rotation::{self, Step, ca_name};
+use crate::setup::existing;
 use crate::setup::key_files::{read, write, write_pair};
 use crate::{Global, units};
 
@@ -31,12 +34,13 @@ pub(crate) const CONFIG: &str = "pontoon.toml";
 const INSTALL_DIR: &str = "/etc/pontoon";
 const DATA_DIR: &str = "/var/lib/pontoon";
 const CLIENT_PORT: u16 = 2379;
+const LIFETIME_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 
 /// Arguments of `init`.
 #[derive(Args, Debug)]
 pub(crate) struct InitArgs {
     /// The stores. PORT is the client port [default: 2379]; peers use the next one, and metrics the one after that
-    #[arg(value_name = "NAME=HOST[:PORT]", required = true, value_delimiter = ',', value_parser = store)]
+    #[arg(value_name = "NAME=HOST[:PORT]", required_unless_present_any = ["renew", "rotate_ca"], value_delimiter = ',', value_parser = store)]
     stores: Vec<Store>,
     /// Write the files to this new directory
     #[arg(long, value_name = "DIR", default_value = "pontoon-cluster")]
@@ -47,10 +51,16 @@ pub(crate) struct InitArgs {
     /// Further host names or IP addresses by which clients reach the stores, such as a load balancer's
     #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = host)]
     san: Vec<String>,
-    /// The lifetime of the stores' and the admin's certificates; the CAs last ten years
-    #[arg(long, value_name = "D", default_value = "365d", value_parser = lifetime)]
-    valid_for: Duration,
-    /// Replace the certificates in an existing --out-dir, and keep its CAs and configuration files
+    /// Remove these names from the stores' certificates
+    #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = host, requires = "renew")]
+    drop_san: Vec<String>,
+    /// The lifetime of the stores' and the admin's certificates [default: as before, or 365d]; the CAs last ten years
+    #[arg(long, value_name = "D", value_parser = lifetime)]
+    valid_for: Option<Duration>,
+    /// Add the stores to an existing --out-dir: they join the running cluster
+    #[arg(long, conflicts_with_all = ["renew", "rotate_ca"])]
+    add: bool,
+    /// Replace all certificates in an existing --out-dir, and keep their names, the CAs and the configuration files
     #[arg(long)]
     renew: bool,
     /// Replace the CAs of an existing --out-dir without downtime: run each step in turn, and copy the stores' files after each
@@ -69,7 +79,10 @@ fn host(text: &str) -> Result<String, String> {
     let text = text.trim().trim_matches(['[', ']']).to_ascii_lowercase();
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-    if text.parse::<IpAddr>().is_ok() || text.trim_start_matches("*.").split('.').all(is_label) {
+    if let Ok(ip) = text.parse::<IpAddr>() {
+        return Ok(ip.to_string());
+    }
+    if text.trim_start_matches("*.").split('.').all(is_label) {
         return Ok(text);
     }
     Err("a host is a name, `*.DOMAIN` or an IP address, without a scheme or a port".into())
@@ -134,6 +147,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) domain: Option<&'a str>,
     /// Additional subject alternative names for every store's client-facing certificate.
     pub(crate) more_hosts: &'a [String],
+    /// Subject alternative names that the certificates lose. They keep all others that they have.
+    pub(crate) dropped_hosts: &'a [String],
     pub(crate) lifetime: Duration,
 }
 
@@ -164,26 +179,71 @@ impl Setup<'_> {
         Ok((Ca::open(&common_name, &read(&file("key"))?)?, ca_rotation::bundle(&dir, name)?))
     }
 
-    /// Issues all certificates, with the directory's CAs if it has some.
-    pub(crate) fn write_certificates(&self) -> anyhow::Result<()> {
+    /// Returns the names of a store's peer certificate and of its client-facing certificate.
+    fn hosts(&self, store: &Store) -> anyhow::Result<[Vec<String>; 2]> {
+        let dir = Self::store_dir(self.dir, &store.name);
+        let own = store.client.host().to_owned();
+        let mut hosts = existing::hosts(&dir.join("store.pem"))?;
+        if hosts.is_empty() && self.dir.join("stores").exists() {
+            for other in existing::store_names(&self.dir.join("stores"))? {
+                hosts.extend(existing::shared_hosts(
+                    &Self::store_dir(self.dir, &other),
+                    &other,
+                    &store.name,
+                )?);
+            }
+        }
+        let wildcards = |domain| [format!("*.{}.{domain}", store.name), format!("*.{domain}")];
+        hosts.extend(self.domain.into_iter().flat_map(wildcards));
+        hosts.extend_from_slice(self.more_hosts);
+        hosts.extend(store.client.is_loopback().then(|| "localhost".to_owned()));
+        Ok([existing::hosts(&dir.join("peer.pem"))?, hosts].map(|mut hosts| {
+            hosts.retain(|host| !self.dropped_hosts.iter().any(|dropped| dropped.eq_ignore_ascii_case(host)));
+            hosts.insert(0, own.clone());
+            let mut seen = BTreeSet::new();
+            hosts.retain(|host| seen.insert(host.clone()));
+            hosts
+        }))
+    }
+
+    /// Issues the stores' certificates, with the directory's CAs if it has some.
+    fn write_store_certificates(&self) -> anyhow::Result<()> {
+        let hosts = self.stores.iter().map(|store| self.hosts(store)).collect::<Result<Vec<_>, _>>()?;
         let ((clients, client_pem), (peers, peer_pem)) = (self.ca("ca")?, self.ca("peer-ca")?);
-        for store in self.stores {
+        for (store, [peer_hosts, hosts]) in self.stores.iter().zip(hosts) {
             // The `store:` prefix ensures that a store's common name never equals an operator's, whatever the
             // store is called.
             let (dir, common_name) =
                 (Self::store_dir(self.dir, &store.name), format!("store:{}", store.name));
-            let mut hosts = vec![store.client.host().to_owned()];
-            write_pair(&dir, "peer", &peers.issue(&common_name, &hosts, self.lifetime)?)?;
-            hosts.extend(store.client.is_loopback().then(|| "localhost".to_owned()));
-            let wildcards = |domain| [format!("*.{}.{domain}", store.name), format!("*.{domain}")];
-            hosts.extend(self.domain.into_iter().flat_map(wildcards));
-            hosts.extend_from_slice(self.more_hosts);
+            write_pair(&dir, "peer", &peers.issue(&common_name, &peer_hosts, self.lifetime)?)?;
             write_pair(&dir, "store", &clients.issue(&common_name, &hosts, self.lifetime)?)?;
             write(&dir.join("ca.pem"), &client_pem)?;
             write(&dir.join("peer-ca.pem"), &peer_pem)?;
         }
+        Ok(())
+    }
+
+    /// Issues the stores' certificates and the admin's.
+    pub(crate) fn write_certificates(&self) -> anyhow::Result<()> {
+        self.write_store_certificates()?;
+        let (clients, client_pem) = self.ca("ca")?;
         write_pair(&Self::admin_dir(self.dir), ADMIN, &clients.issue(ADMIN, &[], self.lifetime)?)?;
         write(&Self::admin_dir(self.dir).join("ca.pem"), &client_pem)
+    }
+
+    /// Adds the stores to the `endpoints` line of the admin's configuration file, and leaves its other lines alone.
+    fn add_admin_endpoints(&self) -> anyhow::Result<()> {
+        let path = Self::admin_dir(self.dir).join(CONFIG);
+        let Some(toml::Value::Array(mut endpoints)) = existing::setting(&path, "endpoints") else {
+            return Ok(());
+        };
+        let (text, old) = (read(&path)?, format!("endpoints = {}", toml::Value::from(endpoints.clone())));
+        for endpoint in self.stores.iter().map(|store| quoted(&store.client)) {
+            if !endpoints.contains(&endpoint) {
+                endpoints.push(endpoint);
+            }
+        }
+        write(&path, &text.replacen(&old, &format!("endpoints = {}", toml::Value::from(endpoints)), 1))
     }
 
     /// The security settings of a store whose files are in `dir`, as flags of `serve` with their values.
@@ -227,11 +287,19 @@ impl Setup<'_> {
         if store.client.is_loopback() { Self::store_dir(self.dir, &store.name) } else { INSTALL_DIR.into() }
     }
 
-    fn write_store_configs(&self) -> anyhow::Result<()> {
+    /// Writes the stores' configuration files. The stores join through `running`, or found a cluster if that is empty.
+    fn write_store_configs(&self, running: &[Store]) -> anyhow::Result<()> {
+        let peer = |store: &Store| {
+            let config = Self::store_dir(self.dir, &store.name).join(CONFIG);
+            quoted(existing::address(&config, "advertise_peer").unwrap_or_else(|| store.port(1)))
+        };
         let members: Vec<_> =
             self.stores.iter().map(|s| quoted(format!("{}={}", s.name, s.port(1)))).collect();
         let token = format!("{:016x}", random_u64()?);
-        for store in self.stores {
+        // A repeated `--add` keeps the file, which may have been edited.
+        for store in
+            self.stores.iter().filter(|store| !Self::store_dir(self.dir, &store.name).join(CONFIG).exists())
+        {
             let (is_local, dir) = (store.client.is_loopback(), self.install_dir(store));
             let listen = |offset| match store.port(offset) {
                 address if is_local => address.to_string(),
@@ -247,9 +315,13 @@ impl Setup<'_> {
                 ("listen-peer", quoted(listen(1))),
                 ("advertise-peer", quoted(store.port(1))),
                 ("metrics-listen", quoted(HostPort::loopback(store.port(2).port()))),
-                ("initial-cluster", members.clone().into()),
-                ("cluster-token", quoted(&token)),
             ];
+            if running.is_empty() {
+                settings
+                    .extend([("initial-cluster", members.clone().into()), ("cluster-token", quoted(&token))]);
+            } else {
+                settings.push(("join", running.iter().map(peer).collect::<Vec<_>>().into()));
+            }
             settings.extend(
                 Self::settings(&dir)
                     .into_iter()
@@ -266,10 +338,10 @@ impl Setup<'_> {
     }
 }
 
-/// Checks the arguments of `init` against each other and against the output directory.
-fn check(args: &InitArgs, setup: &Setup<'_>) -> Result<(), UsageError> {
+/// Checks that no two stores share a name or a port.
+fn check_distinct<'a>(stores: impl Iterator<Item = &'a Store>) -> Result<(), UsageError> {
     let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
-    for store in &args.stores {
+    for store in stores {
         if !names.insert(&store.name) {
             return Err(UsageError::new(format!(
                 "the store {} is given twice; give each store its own name",
@@ -285,27 +357,55 @@ fn check(args: &InitArgs, setup: &Setup<'_>) -> Result<(), UsageError> {
             )));
         }
     }
-    let dir = setup.dir.display();
-    if !args.renews() {
-        return match fs::read_dir(setup.dir).is_ok_and(|mut entries| entries.next().is_some()) {
-            true => Err(UsageError::new(format!(
-                "--out-dir {dir} is not empty; give a new directory, or --renew to replace the certificates in it"
-            ))),
-            false => Ok(()),
-        };
+    Ok(())
+}
+
+/// Checks the arguments against the output directory. Returns the stores that it has and the arguments do not name.
+fn other_stores(args: &InitArgs, dir: &Path) -> anyhow::Result<Vec<Store>> {
+    let usage = |message: String| Err(UsageError::new(message).into());
+    if !args.renews() && !args.add {
+        if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+            return usage(format!(
+                "--out-dir {} is not empty; give a new directory, --renew to replace the certificates in it, or --add to add stores",
+                dir.display()
+            ));
+        }
+        return Ok(Vec::new());
     }
-    let cas = ["ca/ca.pem", "ca/peer-ca.pem"].map(|file| setup.dir.join(file));
-    match cas
-        .into_iter()
-        .chain(args.stores.iter().map(|store| Setup::store_dir(setup.dir, &store.name)))
-        .find(|path| !path.exists())
-    {
-        Some(missing) => Err(UsageError::new(format!(
-            "--renew and --rotate-ca need {}; give the --out-dir and the stores of the first `pontoon init`",
+    let needed = ["ca/ca.pem", "ca/peer-ca.pem", "stores"].map(|file| dir.join(file));
+    if let Some(missing) = needed.iter().find(|path| !path.exists()) {
+        return usage(format!(
+            "--add, --renew and --rotate-ca need {}; give the --out-dir of the first `pontoon init`",
             missing.display()
-        ))),
-        None => Ok(()),
+        ));
     }
+    let mut names = existing::store_names(&dir.join("stores"))?;
+    let config = |name: &str| Setup::store_dir(dir, name).join(CONFIG);
+    for Store { name, client } in &args.stores {
+        if !names.remove(name) && !args.add {
+            return usage(format!("{} has no store {name}; add it with --add", dir.display()));
+        }
+        let is_repeated = existing::setting(&config(name), "join").is_some()
+            && existing::address(&config(name), "advertise_client").as_ref() == Some(client);
+        if args.add && config(name).exists() && !is_repeated {
+            return usage(format!(
+                "the store {name} exists; choose another name, or to replace it, run `pontoon kick {name}` and move {} out of {}",
+                Setup::store_dir(dir, name).display(),
+                dir.display()
+            ));
+        }
+    }
+    if args.add && names.is_empty() {
+        return usage(format!("{} has no other store through which to join", dir.display()));
+    }
+    let store = |name: String| match existing::address(&config(&name), "advertise_client") {
+        Some(client) if client.port() <= u16::MAX - 2 => Ok(Store { name, client }),
+        _ => Err(UsageError::new(format!(
+            "{} has no `advertise_client`; give {name}=HOST as an argument, or remove the directory if it is not a store's",
+            config(&name).display()
+        ))),
+    };
+    Ok(names.into_iter().map(store).collect::<Result<_, _>>()?)
 }
 
 #[derive(Serialize)]
@@ -326,23 +426,37 @@ struct WrittenStore {
 /// Writes the files and prints the next steps.
 pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let dir = std::path::absolute(&args.out_dir).context("--out-dir")?;
+    let others = other_stores(args, &dir)?;
+    check_distinct(others.iter().chain(&args.stores))?;
+    // A renewal covers all stores: one that kept its files would not follow a rotation of the CAs.
+    let stores = if args.renews() { [&args.stores[..], &others].concat() } else { args.stores.clone() };
+    let earlier_lifetime = || {
+        let mut all = others.iter().chain(&args.stores);
+        all.find_map(|store| existing::lifetime(&Setup::store_dir(&dir, &store.name).join("store.pem")))
+    };
     let setup = Setup {
         dir: &dir,
-        stores: &args.stores,
+        stores: &stores,
         domain: args.domain.as_deref(),
         more_hosts: &args.san,
-        lifetime: args.valid_for,
+        dropped_hosts: &args.drop_san,
+        lifetime: args.valid_for.or_else(earlier_lifetime).unwrap_or(LIFETIME_DEFAULT),
     };
-    check(args, &setup)?;
     if let Some(step) = args.rotate_ca {
         step.apply(&dir.join("ca"))?;
     }
-    setup.write_certificates()?;
-    if !args.renews() {
-        setup.write_store_configs()?;
-        setup.write_admin_config()?;
+    if args.add {
+        setup.write_store_certificates()?;
+        setup.write_store_configs(&others)?;
+        setup.add_admin_endpoints()?;
+    } else {
+        setup.write_certificates()?;
+        if !args.renews() {
+            setup.write_store_configs(&[])?;
+            setup.write_admin_config()?;
+        }
     }
-    let stores = args.stores.iter().map(|store| WrittenStore {
+    let stores = stores.iter().map(|store| WrittenStore {
         name: store.name.clone(),
         client: store.client.clone(),
         dir: Setup::store_dir(setup.dir, &store.name),

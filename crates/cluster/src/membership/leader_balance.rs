@@ -9,6 +9,7 @@ use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
 
 use crate::net::liveness::{leads, reached};
+use crate::placement::leaders::slow_stores;
 
 /// The leader balancer always tolerates a difference of up to this many leaderships between two stores.
 const DIFFERENCE_MIN: usize = 8;
@@ -57,7 +58,9 @@ impl LeaderBalancer {
         }
         // Skip unresponsive stores: a transfer to one would block the group's commands for an election timeout.
         let links = node.transport().links();
-        let reached = reached(&links);
+        // Skip slow disks too, unless this store has one: their stores would hand the leaderships back.
+        let (mut reached, slow) = (reached(&links), slow_stores(node));
+        reached.retain(|store| !slow.contains(store) || slow.contains(&node.store().0));
         let takes = |s: &&StoreRecord| {
             s.stays()
                 && !s.learner

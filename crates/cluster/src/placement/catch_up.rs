@@ -8,10 +8,12 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, Registry};
 use pontoon_node::{Need, Node};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 
 use crate::membership::driver::observed;
+use crate::placement::readiness::{has_available_group, rebuilding};
 use crate::replicas::dormant::Positions;
 
 /// The most read barriers in flight while the readiness check waits for this store's replicas to catch up.
@@ -24,6 +26,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before the readiness check retries a failed read barrier.
 const RETRY: Duration = Duration::from_millis(100);
+/// For this long after its start, a store does not conclude from missing links that its peers are down.
+const CONNECT_GRACE: Duration = Duration::from_secs(5);
 
 /// Returns the group that health probes read on this store: the keyspace `default`, or the registry's group
 /// if this store has no replica of that keyspace.
@@ -46,13 +50,14 @@ pub struct CatchUp {
     positions: Option<Positions>,
     /// The number of local replicas that are not yet known to have caught up with their leaders.
     pending: OnceLock<watch::Receiver<usize>>,
+    started: Instant,
 }
 
 impl CatchUp {
     /// Creates the readiness check that waits for this store's replicas to catch up with their leaders.
     #[must_use]
     pub fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { node, registry, positions: None, pending: OnceLock::new() }
+        Self { node, registry, positions: None, pending: OnceLock::new(), started: Instant::now() }
     }
 
     /// Makes the readiness check also wait for the dormant (unopened) replicas that missed writes while this
@@ -60,6 +65,48 @@ impl CatchUp {
     #[must_use]
     pub fn with_dormant(self, positions: Positions) -> Self {
         Self { positions: Some(positions), ..self }
+    }
+
+    /// Checks that this store can serve requests: a quorum confirms a read of the probed group, or that group has lost its quorum
+    /// and others have not.
+    ///
+    /// # Errors
+    /// Returns why no read is confirmed.
+    pub async fn check_serving(&self) -> Result<(), String> {
+        if self.is_in_partial_outage() {
+            return Ok(());
+        }
+        self.node.read_barrier(probed_group(&self.node)).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Checks that this store can serve requests, and that a rolling update need not wait for it: its replicas have caught up,
+    /// and it does not stand for replicas that are being rebuilt.
+    ///
+    /// # Errors
+    /// Returns what the store is waiting for.
+    pub async fn check_ready(&self) -> Result<(), String> {
+        // The stores that are down hold a rolling update. The catch-up must not start now, because it would skip for good the
+        // groups that have no quorum.
+        if self.is_in_partial_outage() {
+            return Ok(());
+        }
+        self.check_serving().await?;
+        self.check().await?;
+        let registry = Arc::clone(&self.registry.borrow());
+        match rebuilding(&registry, &observed(&self.node).alive) {
+            Some((store, groups)) if store == self.node.store().0 => {
+                Err(format!("groups whose replicas are still being rebuilt: {groups}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether the probed group has no quorum on the reachable stores, but another group has.
+    fn is_in_partial_outage(&self) -> bool {
+        let (registry, alive) = (Arc::clone(&self.registry.borrow()), observed(&self.node).alive);
+        (self.pending.get().is_some() || self.started.elapsed() >= CONNECT_GRACE)
+            && registry.group(probed_group(&self.node)).is_some_and(|probed| !probed.has_quorum(&alive))
+            && has_available_group(&registry, &alive)
     }
 
     /// Waits briefly until all local replicas have caught up with their leaders. Call it only after the store

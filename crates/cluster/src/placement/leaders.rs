@@ -1,5 +1,5 @@
-//! Hands over the leaderships that this store should not hold: all of them while it is drained, and otherwise those of keyspaces that
-//! prefer another zone.
+//! Hands over the leaderships that this store should not hold: all of them while it is drained or its disk is slow, and
+//! otherwise those of keyspaces that prefer another zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,6 +25,21 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// duration.
 const PAUSE_FACTOR: u32 = 20;
 
+/// A peer that reports a disk wait of at least this long counts as slow. It is the log store's threshold for a slow sync.
+const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
+
+/// Returns whether this store's disk is persistently slow.
+pub(crate) fn has_slow_disk(node: &Node) -> bool {
+    node.log().slow_sync_micros() > 0
+}
+
+/// Returns the stores whose disks are slow, including this one.
+pub(crate) fn slow_stores(node: &Node) -> BTreeSet<u64> {
+    let links = node.transport().links();
+    let peers = links.iter().filter(|link| link.disk_waits >= SLOW_DISK_WAIT).map(|link| link.store.0);
+    peers.chain(has_slow_disk(node).then(|| node.store().0)).collect()
+}
+
 /// The state of the task that transfers away the leaderships that this store should not hold: its cool-down
 /// and each group's back-off.
 #[derive(Debug, Default)]
@@ -45,10 +60,10 @@ impl LeaderPlacement {
     }
 
     /// Starts up to [`ATTEMPTS_MAX`] transfers of leaderships that this store should not hold, because it is
-    /// being drained or the keyspace prefers another zone.
+    /// being drained, its disk is slow, or the keyspace prefers another zone.
     pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
         let now = Instant::now();
-        self.is_pending = !registry.sites.stores.is_empty();
+        self.is_pending = !registry.sites.stores.is_empty() || has_slow_disk(node);
         if !self.is_pending || self.paused_until.is_some_and(|until| now < until) {
             return;
         }
@@ -76,7 +91,13 @@ impl LeaderPlacement {
 }
 
 /// Returns the stores that should lead the group instead of `own`. The result is empty if `own` may stay the leader.
-fn successors(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTreeSet<u64>) -> Vec<u64> {
+fn successors(
+    registry: &Registry,
+    group: &GroupRecord,
+    own: u64,
+    reached: &BTreeSet<u64>,
+    slow: &BTreeSet<u64>,
+) -> Vec<u64> {
     let sites = &registry.sites;
     let is_preferred = |store: u64| group.leader_zone() == Some(sites.zone(store));
     // A store with a full disk would ignore a leadership transfer.
@@ -86,8 +107,11 @@ fn successors(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTre
             && registry.stores.get(store).is_some_and(|record| record.stays())
     };
     let mut successors: Vec<u64> = group.voters().map(|voter| voter.store).filter(is_fit).collect();
+    let has_fast = successors.iter().any(|store| !slow.contains(store));
+    // Only a drain moves a leadership to a slow disk, and only if there is no other.
+    successors.retain(|store| !slow.contains(store) || (sites.is_draining(own) && !has_fast));
     let has_preferred = successors.iter().any(|store| is_preferred(*store));
-    let must_go = sites.is_draining(own) || (has_preferred && !is_preferred(own));
+    let must_go = sites.is_draining(own) || slow.contains(&own) || (has_preferred && !is_preferred(own));
     successors.retain(|store| must_go && (!has_preferred || is_preferred(*store)));
     successors
 }
@@ -95,7 +119,8 @@ fn successors(registry: &Registry, group: &GroupRecord, own: u64, reached: &BTre
 /// Returns the groups that this store leads and should not, each with the stores that should lead it instead.
 fn misplaced(node: &Node, registry: &Registry) -> BTreeMap<GroupId, Vec<u64>> {
     let (own, reached) = (node.store().0, reached(&node.transport().links()));
-    let successors = |group: &GroupRecord| successors(registry, group, own, &reached);
+    let slow = slow_stores(node);
+    let successors = |group: &GroupRecord| successors(registry, group, own, &reached, &slow);
     let sorts =
         registry.groups.sorts().filter(|(first, _)| first.on(own).is_some() && !successors(first).is_empty());
     let groups = sorts.flat_map(|(_, alike)| alike.each()).chain(&registry.meta);
@@ -158,6 +183,27 @@ mod tests {
             Registry::bootstrap((1..=4).map(|store| StoreRecord { store, ..StoreRecord::default() }));
         registry.sites.stores.insert(1, Site { draining: true, ..Site::default() });
         registry.sites.stores.insert(2, Site { low_space: true, ..Site::default() });
-        assert_eq!(successors(&registry, &registry.groups[&DEFAULT_GROUP.0], 1, &[2, 3].into()), [3]);
+        assert_eq!(
+            successors(&registry, &registry.groups[&DEFAULT_GROUP.0], 1, &[2, 3].into(), &[].into()),
+            [3]
+        );
+    }
+
+    #[test]
+    fn a_leader_with_a_slow_disk_yields_only_to_a_fast_one() {
+        let registry =
+            Registry::bootstrap((1..=3).map(|store| StoreRecord { store, ..StoreRecord::default() }));
+        let with_slow = |slow: &[u64]| {
+            successors(
+                &registry,
+                &registry.groups[&DEFAULT_GROUP.0],
+                1,
+                &[2, 3].into(),
+                &slow.iter().copied().collect(),
+            )
+        };
+        assert_eq!(with_slow(&[1]), [2, 3]);
+        assert_eq!(with_slow(&[1, 2]), [3]);
+        assert!(with_slow(&[1, 2, 3]).is_empty() && with_slow(&[2]).is_empty());
     }
 }

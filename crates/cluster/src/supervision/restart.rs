@@ -43,6 +43,18 @@ impl fmt::Display for FatalError {
 
 impl std::error::Error for FatalError {}
 
+/// A step of normal operation that needs a new process, with its reason. It does not count as a restart after a fatal error.
+#[derive(Debug)]
+pub struct PlannedRestart(pub String);
+
+impl fmt::Display for PlannedRestart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "this store has to restart: {}", self.0)
+    }
+}
+
+impl std::error::Error for PlannedRestart {}
+
 /// The history of a store's self-restarts after fatal errors, which each process inherits from its
 /// predecessor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,6 +89,9 @@ impl RestartHistory {
     /// Returns the restart history to pass to the next process and the delay before it starts, or `None` if a
     /// restart would not help.
     fn next(&self, error: &anyhow::Error, ran: Duration, announced: bool) -> Option<(Self, Duration)> {
+        if error.is::<PlannedRestart>() {
+            return Some((Self { announced, ..self.clone() }, BACKOFF_MIN));
+        }
         // Restart after a fatal error, and after a retryable start-up error (exit code 1) of a process that
         // is itself a restart. A start-up error of the first process is left to the operator or supervisor
         // that started it.
@@ -121,7 +136,11 @@ pub fn is_first_announcement() -> bool {
 pub async fn after(error: anyhow::Error, began: Instant, flush: impl FnOnce()) -> anyhow::Result<()> {
     let announced = ANNOUNCED.load(Ordering::Relaxed) || history().announced;
     let Some((next, backoff)) = history().next(&error, began.elapsed(), announced) else { return Err(error) };
-    tracing::error!(reason = next.reason, seconds = backoff.as_secs(), "restarting after a back-off");
+    if error.is::<PlannedRestart>() {
+        tracing::info!("{error}");
+    } else {
+        tracing::error!(reason = next.reason, seconds = backoff.as_secs(), "restarting after a back-off");
+    }
     let stop = CancellationToken::new();
     shutdown::watch_signals(stop.clone())?;
     tokio::select! {

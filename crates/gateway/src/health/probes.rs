@@ -8,7 +8,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use pontoon_cluster::fatal_errors;
-use pontoon_cluster::placement::{CatchUp, probed_group};
+use pontoon_cluster::placement::CatchUp;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::{DEFAULT_GROUP, Registry};
@@ -23,9 +23,10 @@ enum Check {
     /// No essential component has failed. A store that is starting or waiting for a quorum is alive.
     Alive,
     SerializableRead,
-    /// A linearizable read succeeds. After the store starts, this check also waits until the replicas of all
-    /// keyspaces have caught up.
+    /// The store can serve, and a rolling update need not wait for its replicas to catch up or to be rebuilt.
     LinearizableRead,
+    /// The store can serve, whatever the state of its own replicas. It is served only at its own path.
+    Serving,
     NonLearner,
     DataCorruption,
 }
@@ -43,6 +44,7 @@ impl Check {
         match self {
             Self::Alive | Self::SerializableRead => "serializable_read",
             Self::LinearizableRead => "linearizable_read",
+            Self::Serving => "serving",
             Self::NonLearner => "non_learner",
             Self::DataCorruption => "data_corruption",
         }
@@ -73,6 +75,7 @@ impl Probes {
             }
         }
         add(format!("/readyz/{}", Check::DataCorruption.name()), &[Check::DataCorruption], false);
+        add(format!("/readyz/{}", Check::Serving.name()), &[Check::Serving], false);
         router.with_state(Arc::new(self))
     }
 
@@ -104,16 +107,14 @@ impl Probes {
     async fn check(&self, check: Check) -> Result<(), String> {
         let failure = match check {
             Check::Alive => fatal_errors::failure(&self.node, &self.engine).map(|reason| reason.to_string()),
-            Check::SerializableRead | Check::LinearizableRead if !self.stages.serves() => {
+            Check::SerializableRead | Check::LinearizableRead | Check::Serving if !self.stages.serves() => {
                 Some("the store is starting: it contacts the other stores and opens its replicas".to_owned())
             }
             Check::SerializableRead => {
                 self.engine.keyspace(DEFAULT_GROUP).and_then(|keyspace| read_here(&keyspace).err())
             }
-            Check::LinearizableRead => match self.node.read_barrier(probed_group(&self.node)).await {
-                Ok(_) => self.catch_up.check().await.err(),
-                Err(error) => Some(error.to_string()),
-            },
+            Check::LinearizableRead => self.catch_up.check_ready().await.err(),
+            Check::Serving => self.catch_up.check_serving().await.err(),
             Check::NonLearner => {
                 let is_learner =
                     self.registry.borrow().stores.get(&self.node.store().0).is_some_and(|own| own.learner);

@@ -16,6 +16,7 @@
 //! write fails, which is fatal.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_raft_core::Group;
@@ -40,6 +41,15 @@ const ADMITTED_BYTES_MAX: u32 = 1 << 20;
 
 /// The approximate bytes that a command takes in the Raft log in addition to its data.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
+
+/// A slow disk is reported with at most this latency. Peers take a second or more for a hang, and count the store as down.
+const SLOW_REPORT_MICROS_MAX: u64 = 900_000;
+
+/// Returns the disk wait that this store reports to its peers: that of the sync in flight, or the sync latency of a persistently
+/// slow disk. Peers offer no leadership to a store with a long wait.
+pub(crate) fn reported_disk_wait(log: &LogStore) -> Duration {
+    Duration::from_micros(log.sync_pending_micros().max(log.slow_sync_micros().min(SLOW_REPORT_MICROS_MAX)))
+}
 
 /// Decides which commands a leader still accepts when its disk is nearly full, such as those that free space.
 #[derive(Debug, Default)]

@@ -284,7 +284,7 @@ impl EntrySource for LogEntries {
     }
 
     fn disk_waits(&self) -> Duration {
-        Duration::from_micros(self.log.sync_pending_micros())
+        crate::elections::leader_transfer::reported_disk_wait(&self.log)
     }
 
     fn is_disk_full(&self) -> bool {

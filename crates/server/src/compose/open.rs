@@ -115,6 +115,13 @@ impl Prepared {
         // Retry loading the TLS files: during a renewal, the certificate and the key briefly do not match.
         let tls = retry.wait(async || Tls::load(&config.tls), |_| true).await;
         let tls = tls.map_err(|error| anyhow::Error::msg(error.to_string()))?;
+        for (listener, address) in
+            [(&tls.clients, &config.advertise_client), (&tls.peers, &config.advertise_peer)]
+        {
+            if let Some(listener) = listener.as_ref().filter(|_| !address.is_unspecified()) {
+                listener.check_host(address.host());
+            }
+        }
         let open = async || {
             let dir = config.data_dir.clone();
             let opened = tokio::task::spawn_blocking(move || open_parts(&dir)).await;

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use pontoon_cluster::UsageError;
 use pontoon_cluster::placement::rejoin;
-use pontoon_cluster::restart::FatalError;
+use pontoon_cluster::restart::PlannedRestart;
 use pontoon_node::meta::Site;
 use pontoon_storage::LogStore;
 
@@ -35,8 +35,9 @@ pub(super) fn begin_rejoin(config: &Config, log: &LogStore) -> Option<anyhow::Er
         return None;
     }
     match rejoin::begin(&config.data_dir, log) {
-        Ok(begun) => begun
-            .then(|| FatalError("its data directory is empty, so it joins as a new store".to_owned()).into()),
+        Ok(begun) => begun.then(|| {
+            PlannedRestart("its data directory is empty, so it joins as a new store".to_owned()).into()
+        }),
         Err(error) => Some(anyhow::Error::new(error).context("cannot prepare the data directory to join")),
     }
 }

@@ -135,7 +135,17 @@ pub(crate) fn translate(
     let meaning_of = |name: &str| {
         meaning(name).filter(|meaning| !native.contains(&name) || meaning.converts_value_of(name))
     };
-    let mut given = args.split_off(start).into_iter().peekable();
+    // Go's flag package accepts one dash as well as two.
+    let with_two_dashes = |arg: OsString| {
+        let name = arg.to_str().and_then(|arg| arg.strip_prefix('-')?.split('=').next());
+        if !name.is_some_and(|name| native.contains(&name) || meaning(name).is_some()) {
+            return arg;
+        }
+        let mut long = OsString::from("-");
+        long.push(arg);
+        long
+    };
+    let mut given = args.split_off(start).into_iter().map(with_two_dashes).peekable();
     let mut translated = Translated::default();
     while let Some(arg) = given.next() {
         let (name, inline) = split_flag(&arg).unwrap_or_default();
@@ -289,6 +299,13 @@ impl Translated {
             // Accept an unsupported flag that only turns its feature off, as generated command lines often
             // do.
             Meaning::Refused(_) if matches!(text, Some("" | "false" | "off")) => {}
+            Meaning::Fixed { value, .. }
+                if text.is_some_and(|text| text.is_empty() || text.eq_ignore_ascii_case(value)) => {}
+            Meaning::Fixed { value, hint } => {
+                return Err(UsageError::new(format!(
+                    "etcd's --{name} is not supported with a value other than {value}; {hint}"
+                )));
+            }
             Meaning::Refused(hint) => {
                 return Err(UsageError::new(format!("etcd's --{name} is not supported; {hint}")));
             }

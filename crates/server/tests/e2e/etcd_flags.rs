@@ -35,7 +35,8 @@ async fn a_store_starts_with_the_command_line_of_etcd() {
          --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer} --initial-cluster a=http://{peer} \
          --initial-cluster-token t --initial-cluster-state new --listen-metrics-urls http://{metrics} --election-timeout 1000 \
          --heartbeat-interval 100 --auth-token-ttl 300 --client-cert-auth=false --enable-v2=false --pre-vote --log-level warn \
-         --experimental-watch-progress-notify-interval=5s --log-format console"
+         --experimental-watch-progress-notify-interval=5s --log-format console -snapshot-count 10000 -max-txn-ops=256 \
+         --tls-min-version=TLS1.2 -tls-max-version TLS1.3"
     );
     let log = directory.path().join("log");
     let mut command = serve(&directory, &flags);

@@ -17,6 +17,8 @@ pub(crate) mod init;
 mod inspect;
 mod joins;
 mod kamaji;
+mod openssl;
+mod renewal;
 mod revocation;
 mod rotation;
 mod settings;

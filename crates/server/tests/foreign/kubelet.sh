@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Installs the Helm chart in a real single-node Kubernetes cluster, then restarts, scales and wipes its pods.
-#     kubelet.sh PONTOON [PONTOON-OPERATOR]
-# With the controller's binary, it also applies Keyspace resources and scales down.
+#     kubelet.sh PONTOON PONTOON-OPERATOR
 # Needs Docker on cgroup v1, gcc, openssl, helm, coredns, containerd, runc, the Kubernetes binaries in one directory, and the CNI
 # plugins in CNI_PATH (default: /usr/lib/cni). The images are built from PONTOON, and the cluster's own etcd is a Pontoon store too.
 # The node is a container without a network, which sees this machine's programs read-only. KEEP=1 keeps the logs.
@@ -13,7 +12,8 @@ chart=$repository/deploy/helm/pontoon
 if [[ ${1-} != --inside ]]; then
   pontoon=$(realpath "${1:?give the path of the pontoon binary}")
   work=$(mktemp -d)
-  [[ -z ${2-} ]] || strip -o "$work/pontoon-operator" "$2"
+  strip -o "$work/pontoon-operator" "${2:?give the path of the pontoon-operator binary}"
+  git -C "$repository" archive 7436f613 deploy | tar -x -C "$work"
   name=pontoon-kubelet-$$
   clean_up() {
     docker rm --force "$name" >/dev/null 2>&1 || true
@@ -33,7 +33,7 @@ if [[ ${1-} != --inside ]]; then
   # What containerd and the kubelet need to create namespaces, mounts and cgroups inside the container.
   rights=(--cap-add={SYS_ADMIN,NET_ADMIN,SYS_PTRACE,DAC_READ_SEARCH} --security-opt={seccomp,systempaths}=unconfined)
   docker run --name "$name" --hostname node "${rights[@]}" --network none --cgroupns private "${volumes[@]}" \
-    --env PATH --env CNI_PATH "$name" timeout 900 "$script" --inside "$pontoon" "$work"
+    --env PATH --env CNI_PATH "$name" timeout 1500 "$script" --inside "$pontoon" "$work"
   exit
 fi
 pontoon=$2
@@ -123,7 +123,7 @@ END
   echo 'int pause(void); int main(void) { pause(); }' | gcc -static -x c -o pause/pause -
   import_image pause pause:local '{"Entrypoint": ["/pause"]}'
   strip -o pontoon/pontoon "$pontoon"
-  [[ ! -e pontoon-operator ]] || cp pontoon-operator pontoon/
+  cp pontoon-operator pontoon/
   # A dynamically linked binary needs its libraries.
   for library in $(ldd pontoon/* | grep -o '\s/[^ ]*' || true); do install -D "$library" "pontoon$library"; done
   # The settings of deploy/Dockerfile.
@@ -195,9 +195,17 @@ in_pod() {
   kubectl exec "pontoon-$1" -- /pontoon "${@:2}"
 }
 
+# Succeeds if the StatefulSet has $1 pods that are up to date and ready.
+is_rolled_out() {
+  local generation
+  generation=$(kubectl get statefulset/pontoon --output 'jsonpath={.metadata.generation}')
+  [[ $(kubectl get statefulset/pontoon --output 'jsonpath={.status.observedGeneration} {.status.updatedReplicas} {.status.readyReplicas}') == \
+    "$generation $1 $1" ]]
+}
+
 # Succeeds if $1 stores are up, all pods are ready, and `status --check` finds no problem.
 is_healthy() {
-  kubectl rollout status statefulset/pontoon --timeout 5s &&
+  is_rolled_out "$1" &&
     [[ $(in_pod 0 store list --output json | grep -c '"alive": *true') == "$1" ]] && in_pod 0 status --check
 }
 
@@ -215,8 +223,8 @@ start_containerd
 start_kubernetes
 for volume in 1 2 3 4 5 6; do add_volume $volume; done
 
-step "helm install"
-install_chart
+step "helm install of the earlier chart"
+chart=$PWD/deploy/helm/pontoon install_chart
 eventually is_healthy 3
 in_pod 0 store list
 in_pod 0 keyspace create tenant
@@ -228,17 +236,33 @@ echo "$(kubectl get service pontoon --output 'jsonpath={.spec.clusterIP}') ponto
 mount --bind hosts /etc/hosts
 eventually through_service put kept yes --keyspace tenant
 
-step "rolling restart"
-kubectl rollout restart statefulset/pontoon
-kubectl rollout status statefulset/pontoon --timeout 240s >last.log &
-rollout=$! written=0 failed=0
-while kill -0 $rollout 2>/dev/null; do
-  if through_service put k v --keyspace tenant >>writes.log 2>&1; then written=$((written + 1)); else failed=$((failed + 1)); fi
-  sleep 0.2
-done
-wait $rollout || fail "the rolling restart"
-echo "$written writes through the Service succeeded during the restart, and $failed failed"
-((failed == 0)) || fail "$(grep -v OK writes.log | head -n 3)"
+# Runs the command $2... while a client writes through the Service. $1 describes it.
+under_writes() {
+  step "$1"
+  "${@:2}" &
+  local procedure=$! written=0 failed=0
+  while kill -0 $procedure 2>/dev/null; do
+    if through_service put k v --keyspace tenant >>writes.log 2>&1; then written=$((written + 1)); else failed=$((failed + 1)); fi
+    sleep 0.2
+  done
+  wait $procedure || fail "$1"
+  echo "$written writes through the Service succeeded, and $failed failed"
+  ((failed == 0)) || fail "$(grep -v OK writes.log | head -n 3)"
+}
+upgrade() {
+  install_chart
+  eventually is_rolled_out 3
+}
+# Evicts each pod as soon as the disruption budget allows, as node drains do.
+evict_in_turn() {
+  for pod in pontoon-{0,1,2}; do
+    printf '{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "%s"}}' "$pod" >eviction.json
+    eventually kubectl create --raw "/api/v1/namespaces/db/pods/$pod/eviction" --filename eviction.json
+  done
+  eventually is_healthy 3
+}
+under_writes "upgrade to this chart" upgrade
+under_writes "evictions" evict_in_turn
 
 step "scale out to four stores"
 install_chart --set replicas=4
@@ -255,38 +279,36 @@ eventually is_replaced
 in_pod 0 store list
 [[ $(through_service get kept --keyspace tenant) == yes ]] || fail "the key is lost"
 
-if [[ -e pontoon-operator ]]; then
-  step "Keyspace resources"
-  install_chart --set replicas=4,operator.enabled=true
-  kubectl create namespace team
-  # Applies the resource $1 with the spec $2, and writes its Secret to the directory $1.
-  add_keyspace() {
-    printf 'apiVersion: pontoon.dev/v1alpha1\nkind: Keyspace\nmetadata: {name: %s}\nspec: %s\n' "$1" "$2" |
-      kubectl apply --namespace team --filename -
-    eventually kubectl wait --namespace team --for condition=Ready "keyspace/$1"
-    mkdir "$1"
-    for file in endpoints ca.crt tls.crt tls.key; do
-      kubectl get secret --namespace team "$1-etcd-client" --output "go-template={{index .data \"$file\" | base64decode}}" >"$1/$file"
-    done
-    local service
-    service=$(kubectl get --namespace team "keyspace/$1" --output 'jsonpath={.status.keyspaceName}')
-    echo "$(kubectl get service "$service" --output 'jsonpath={.spec.clusterIP}') $service.db.svc" >>hosts
-  }
-  with_secret() {
-    "$pontoon" "${@:2}" --endpoints "$(<"$1/endpoints")" --cacert "$1/ca.crt" --cert "$1/tls.crt" --key "$1/tls.key"
-  }
-  add_keyspace first '{quota: 1Gi}'
-  eventually with_secret first put kept yes
-  add_keyspace copy '{source: {clone: {name: first}}}'
-  kubectl get keyspaces --namespace team
+step "Keyspace resources"
+install_chart --set replicas=4,operator.enabled=true
+kubectl create namespace team
+# Applies the resource $1 with the spec $2, and writes its Secret to the directory $1.
+add_keyspace() {
+  printf 'apiVersion: pontoon.dev/v1alpha1\nkind: Keyspace\nmetadata: {name: %s}\nspec: %s\n' "$1" "$2" |
+    kubectl apply --namespace team --filename -
+  eventually kubectl wait --namespace team --for condition=Ready "keyspace/$1"
+  mkdir "$1"
+  for file in endpoints ca.crt tls.crt tls.key; do
+    kubectl get secret --namespace team "$1-etcd-client" --output "go-template={{index .data \"$file\" | base64decode}}" >"$1/$file"
+  done
+  local service
+  service=$(kubectl get --namespace team "keyspace/$1" --output 'jsonpath={.status.keyspaceName}')
+  echo "$(kubectl get service "$service" --output 'jsonpath={.spec.clusterIP}') $service.db.svc" >>hosts
+}
+with_secret() {
+  "$pontoon" "${@:2}" --endpoints "$(<"$1/endpoints")" --cacert "$1/ca.crt" --cert "$1/tls.crt" --key "$1/tls.key"
+}
+add_keyspace first '{quota: 1Gi}'
+eventually with_secret first put kept yes
+add_keyspace copy '{source: {clone: {name: first}}}'
+kubectl get keyspaces --namespace team
 
-  step "scale down to three stores, and out again"
-  install_chart --set replicas=3,operator.enabled=true
-  eventually is_healthy 3
-  install_chart --set replicas=4,operator.enabled=true
-  eventually is_healthy 4
-  eventually with_secret copy get kept
-  [[ $(<last.log) == yes ]] || fail "the clone's key is lost"
-  kubectl delete namespace team --timeout 240s
-fi
+step "scale down to three stores, and out again"
+install_chart --set replicas=3,operator.enabled=true
+eventually is_healthy 3
+install_chart --set replicas=4,operator.enabled=true
+eventually is_healthy 4
+eventually with_secret copy get kept
+[[ $(<last.log) == yes ]] || fail "the clone's key is lost"
+kubectl delete namespace team --timeout 240s
 step "passed"

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::busy;
 use super::cli::items;
 use super::context::{Context, shuffled};
+use super::procedures::Procedure;
 use super::recorder::{Check, lock, retry};
 use super::stores::{Binary, STORES, name};
 use super::tenant::Tenant;
@@ -44,8 +45,14 @@ pub(super) enum Fault {
     StalledClients,
     /// One more tenant writes as fast as it can.
     BusyTenant,
-    /// A store loses its disk and is removed, and a new store joins.
+    /// A store loses its disk and is removed, and a new store joins. Once that is ready, another store is killed.
     Replace,
+    /// All stores restart in turn. One is killed between two steps.
+    RollingRestart,
+    /// A store is drained and undrained. Another one is killed meanwhile.
+    Drain,
+    /// A running store is removed, and a new one joins. Another one is killed meanwhile.
+    Scale,
     /// The backup's object storage fails. These outages overlap the other faults.
     BucketOutage,
 }
@@ -198,6 +205,17 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
     let (stores, recorder) = (&context.stores, &context.recorder);
     let (store, extra) = (first + random.below(STORES - first), random.millis(0, 3_000));
     let (victim, cut) = (name(store), Cut::value_variants()[random.below(Cut::value_variants().len())]);
+    let fail = async |store| {
+        let work = async {
+            stores.kill(store).await?;
+            expect_progress(context).await?;
+            stores.start(store)
+        };
+        recorder.span(true, format!("kill {} during the procedure", name(store)), work).await
+    };
+    let procedure = |random| Procedure { context, store, first, random, fail };
+    // Earlier releases report readiness too early, or lack the commands.
+    let runs_procedures = (0..STORES).all(|store| stores.binary(store).is_built());
     match fault {
         Fault::Kill => {
             let work = async {
@@ -275,7 +293,21 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
             };
             recorder.span(true, "busy tenant".to_owned(), work).await
         }
-        Fault::Replace => recorder.span(true, format!("replace {victim}"), replace(context, store)).await,
+        Fault::Replace => {
+            let work = async {
+                replace(context, store).await?;
+                if runs_procedures { procedure(random).finish_replacement().await } else { Ok(()) }
+            };
+            recorder.span(true, format!("replace {victim}"), work).await
+        }
+        Fault::RollingRestart | Fault::Drain | Fault::Scale if !runs_procedures => Ok(()),
+        Fault::RollingRestart => {
+            recorder.span(true, "rolling restart".to_owned(), procedure(random).rolling_restart()).await
+        }
+        Fault::Drain => recorder.span(true, format!("drain {victim}"), procedure(random).drain()).await,
+        Fault::Scale => {
+            recorder.span(true, format!("remove and add {victim}"), procedure(random).scale()).await
+        }
         Fault::BucketOutage => Ok(()),
     }
 }

@@ -44,6 +44,11 @@ impl Binary {
         Ok(Self { path, serve_help })
     }
 
+    /// Whether this is the binary that was built with this test.
+    pub(super) fn is_built(&self) -> bool {
+        self.serve_help.is_none()
+    }
+
     /// Whether `pontoon serve` accepts a flag, given as `--name` or `--name=value`. An old release lacks some of the profile's.
     pub(super) fn accepts(&self, flag: &str) -> bool {
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
@@ -176,7 +181,7 @@ impl Stores {
     }
 
     /// Waits for a store's process to exit. From this call on, not from the first poll, `check_running` ignores that process.
-    fn wait(&self, store: usize) -> impl Future<Output = anyhow::Result<ExitStatus>> + use<> {
+    pub(super) fn wait(&self, store: usize) -> impl Future<Output = anyhow::Result<ExitStatus>> + use<> {
         let process = self.store(store).process.take();
         async move {
             let mut process = process.context("the store has no process")?;
@@ -190,8 +195,14 @@ impl Stores {
         self.wait(store).await.map(drop)
     }
 
-    /// Stops a store with SIGTERM, and starts it again with `binary`.
-    pub(super) async fn upgrade(&self, store: usize, binary: &Binary) -> anyhow::Result<()> {
+    /// The address of a store's metrics listener, which `init` puts two ports above the client port.
+    pub(super) fn metrics_address(&self, store: usize) -> anyhow::Result<String> {
+        let client: SocketAddr = self.addresses[store].parse()?;
+        Ok(SocketAddr::new(client.ip(), client.port() + 2).to_string())
+    }
+
+    /// Stops a store with SIGTERM.
+    pub(super) async fn stop(&self, store: usize) -> anyhow::Result<()> {
         self.signal(store, Signal::TERM)?;
         let status = self.wait(store).await?;
         ensure!(
@@ -200,6 +211,12 @@ impl Stores {
             name(store),
             tail(&self.log(store))
         );
+        Ok(())
+    }
+
+    /// Stops a store, and starts it again with `binary`.
+    pub(super) async fn upgrade(&self, store: usize, binary: &Binary) -> anyhow::Result<()> {
+        self.stop(store).await?;
         // Move the old release's log aside, because only the log of the binary under test is checked.
         std::fs::rename(self.log(store), self.log(store).with_extension("old.log"))?;
         self.store(store).binary = binary.clone();

@@ -63,7 +63,65 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- toJson $all }}
 {{- end }}
 
-{{/* The labels of the controller and of the scale-down hook, which the stores' selector must not match. Takes `root` and `component`. */}}
+{{/* The two CAs as JSON, each with its certificates. Peers and clients have separate CAs, because a peer can read every keyspace. */}}
+{{- define "pontoon.authorities" -}}
+{{- $name := include "pontoon.name" . }}
+{{- $all := dict }}
+{{- range $side := list "peer" "client" }}
+{{- $certificates := dict }}
+{{- range $suffix, $wanted := include "pontoon.certificates" $ | fromJson }}
+{{- if eq $wanted.ca $side }}
+{{- $_ := set $certificates (printf "%s-%s" $name $suffix) $wanted }}
+{{- end }}
+{{- end }}
+{{- $given := dig "tls" "caSecrets" $side "" $.Values.AsMap }}
+{{- $_ := set $all $side (dict
+  "secret" ($given | default (printf "%s-%s-ca" $name $side))
+  "isGiven" (not (empty $given))
+  "alsoTrusted" (dig "tls" "alsoTrusted" $side "" $.Values.AsMap | default "")
+  "days" (int $.Values.tls.days)
+  "certificates" $certificates) }}
+{{- end }}
+{{- toJson $all }}
+{{- end }}
+
+{{/* Not empty if `lookup` works. Under `helm template` and Argo CD it returns nothing, not even an empty list. */}}
+{{- define "pontoon.readsCluster" -}}
+{{ if lookup "v1" "Secret" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
+{{/*
+The pod settings that all pods share. The defaults are here, because `helm upgrade --reuse-values` ignores new ones in values.yaml.
+The image sets the user. OpenShift assigns the user and the volumes' group itself, and rejects others.
+*/}}
+{{- define "pontoon.pod" -}}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not (or .Values.openShift (.Capabilities.APIVersions.Has "security.openshift.io/v1")) }}
+{{- $_ := set $context "fsGroup" 65532 }}
+{{- end -}}
+securityContext: {{ include "pontoon.overridden" (list $context .Values.podSecurityContext) }}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{- define "pontoon.securityContext" -}}
+{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- include "pontoon.overridden" (list $context .Values.securityContext) }}
+{{- end }}
+
+{{/* Takes a list of two dictionaries, and returns the first with the entries of the second, as JSON. A null removes an entry. */}}
+{{- define "pontoon.overridden" -}}
+{{- $result := first . }}
+{{- range $key, $value := last . }}
+{{- $result = kindIs "invalid" $value | ternary (omit $result $key) (set $result $key $value) }}
+{{- end }}
+{{- toJson $result }}
+{{- end }}
+
+{{/* The labels of the controller, the maintenance pod and the scale-down hook, which the stores' selector must not match. Takes `root` and `component`. */}}
 {{- define "pontoon.operator.labels" -}}
 app.kubernetes.io/name: pontoon-operator
 app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
@@ -72,13 +130,7 @@ app.kubernetes.io/component: {{ .component }}
 
 {{- define "pontoon.operator.pod" -}}
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  seccompProfile: { type: RuntimeDefault }
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-tolerations: {{ toJson .Values.tolerations }}
+{{ include "pontoon.pod" . }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 {{- end }}
 
@@ -86,8 +138,5 @@ nodeSelector: {{ toJson .Values.nodeSelector }}
 image: {{ include "pontoon.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 resources: {{ dig "operator" "resources" dict .Values.AsMap | toJson }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: { drop: [ALL] }
+securityContext: {{ include "pontoon.securityContext" . }}
 {{- end }}

@@ -11,6 +11,9 @@ kind: ServiceAccount
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
+  {{- with $operator.serviceAccountAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -83,7 +86,12 @@ spec:
     matchLabels: {{- $labels | nindent 6 }}
   template:
     metadata:
-      labels: {{- $labels | nindent 8 }}
+      labels:
+        {{- $labels | nindent 8 }}
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       serviceAccountName: {{ $name }}
       {{- include "pontoon.operator.pod" . | nindent 6 }}
@@ -133,6 +141,9 @@ spec:
             - --backup-key=/backup/key
             {{- end }}
             {{- end }}
+          {{- with .Values.extraEnv }}
+          env: {{ toJson . }}
+          {{- end }}
           {{- with .Values.backup.credentialsSecret }}
           envFrom:
             - secretRef: { name: {{ quote . }} }
@@ -143,9 +154,11 @@ spec:
             {{- if .Values.backup.keySecret }}
             - { name: backup-key, mountPath: /backup, readOnly: true }
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - { name: admin, secret: { secretName: {{ include "pontoon.name" . }}-admin } }
         - { name: tls, secret: { secretName: {{ $name }} } }
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
         # Clones, restores and imports each keep a copy of their keyspace here.
         - { name: scratch, emptyDir: {} }
         {{- with .Values.backup.keySecret }}

@@ -42,8 +42,16 @@ subjects:
 ---
 apiVersion: batch/v1
 kind: Job
+{{- if include "pontoon.readsCluster" . }}
 metadata: {{ $metadata }}
 spec:
+{{- else }}
+{{- /* `kubectl apply` treats a hook as an ordinary Job, and cannot change a Job's pod template. */}}
+{{- $digest := list .Chart.Version .Chart.AppVersion .Values | toJson | sha256sum | trunc 8 }}
+metadata: {{ set (fromJson $metadata) "name" (printf "%s-%s" $name $digest) | toJson }}
+spec:
+  ttlSecondsAfterFinished: 3600
+{{- end }}
   backoffLimit: 3
   template:
     metadata:

@@ -17,10 +17,8 @@ spec:
   replicas: {{ include "pontoon.replicas" (dict "root" $ "index" $index) }}
   # The founders have to start together.
   podManagementPolicy: Parallel
-  {{- if $zone }}
-  # Several StatefulSets would roll at the same time and could take a quorum down. Delete the pods one by one instead.
-  updateStrategy: { type: OnDelete }
-  {{- end }}
+  # Kubernetes would replace a pod while another store is unready. The maintenance pod replaces them instead.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
   selector:
     matchLabels:
       {{- include "pontoon.selector" . | nindent 6 }}
@@ -30,20 +28,23 @@ spec:
       labels:
         {{- include "pontoon.labels" . | nindent 8 }}
         pontoon/set: {{ $set }}
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
+      {{- $account := .Values.serviceAccount | default dict }}
+      {{- if or $account.create $account.name }}
+      serviceAccountName: {{ $account.name | default $name | quote }}
+      {{- end }}
       automountServiceAccountToken: false
       # Service links would set variables named PONTOON_*, which a store reads as flags.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
-      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-      tolerations: {{ toJson .Values.tolerations }}
+      {{- include "pontoon.pod" . | nindent 6 }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       nodeSelector: {{ toJson (merge (ternary (dict "topology.kubernetes.io/zone" $zone) dict (ne $zone "")) .Values.nodeSelector) }}
       topologySpreadConstraints:
         {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
@@ -99,6 +100,7 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
               {{- end }}
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .Values.backup.credentialsSecret }}
           envFrom:
             - secretRef: { name: {{ quote . }} }
@@ -117,7 +119,7 @@ spec:
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 10
             timeoutSeconds: 5
-          # Ready means that the store has a quorum and has caught up, so a rolling update waits for it.
+          # Ready means that the store can serve, and that its replicas have caught up or have been rebuilt.
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 5
@@ -126,10 +128,7 @@ spec:
             preStop:
               sleep: { seconds: 3 }
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+          securityContext: {{ include "pontoon.securityContext" . }}
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: run, mountPath: /run/pontoon }
@@ -138,6 +137,7 @@ spec:
             {{- if .Values.backup.keySecret }}
             - { name: backup-key, mountPath: /backup, readOnly: true }
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - { name: run, emptyDir: {} }
         - { name: client-tls, secret: { secretName: {{ $name }}-client-tls } }
@@ -145,6 +145,7 @@ spec:
         {{- with .Values.backup.keySecret }}
         - { name: backup-key, secret: { secretName: {{ quote . }} } }
         {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   volumeClaimTemplates:
     - metadata:

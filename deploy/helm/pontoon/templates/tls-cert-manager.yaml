@@ -7,8 +7,11 @@ metadata:
   labels: {{- include "pontoon.labels" . | nindent 4 }}
 spec:
   selfSigned: {}
-{{- /* Peers and clients have separate CAs, because a peer can read every keyspace. */}}
-{{- range $side := list "peer" "client" }}
+{{- range $side, $authority := include "pontoon.authorities" . | fromJson }}
+{{- if .alsoTrusted }}
+{{- fail "tls.alsoTrusted needs tls.source=generated, because cert-manager writes ca.crt itself" }}
+{{- end }}
+{{- if not .isGiven }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -22,6 +25,7 @@ spec:
   duration: 87600h
   privateKey: { algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Never }
   issuerRef: { name: {{ $name }}-self-signed }
+{{- end }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Issuer
@@ -29,7 +33,7 @@ metadata:
   name: {{ $name }}-{{ $side }}
   labels: {{- include "pontoon.labels" $ | nindent 4 }}
 spec:
-  ca: { secretName: {{ $name }}-{{ $side }}-ca }
+  ca: { secretName: {{ quote .secret }} }
 {{- end }}
 {{- range $suffix, $wanted := include "pontoon.certificates" . | fromJson }}
 ---

@@ -1,0 +1,101 @@
+//! The manual's maintenance procedures. Each waits only for what the manual tells an operator to wait for, and at one random step
+//! another store fails.
+
+use anyhow::ensure;
+
+use super::context::Context;
+use super::recorder::retry;
+use super::stores::{STORES, name};
+use crate::metrics::is_ready;
+use crate::random::SplitMix64;
+
+/// The parameters of one run of a procedure.
+#[derive(Debug)]
+pub(super) struct Procedure<'a, F> {
+    pub(super) context: &'a Context,
+    /// The store that the procedure is about.
+    pub(super) store: usize,
+    /// Stores with a lower index are never stopped.
+    pub(super) first: usize,
+    pub(super) random: SplitMix64,
+    /// Kills a store, checks that all tenants make progress, and starts the store again.
+    pub(super) fail: F,
+}
+
+impl<F: AsyncFn(usize) -> anyhow::Result<()>> Procedure<'_, F> {
+    async fn until_ready(&self, store: usize) -> anyhow::Result<()> {
+        let address = self.context.stores.metrics_address(store)?;
+        retry(async || {
+            ensure!(is_ready(&address).await, "{} is not ready", name(store));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Fails a random store other than `except`, and waits until it is ready again.
+    async fn fail_other(&mut self, except: usize) -> anyhow::Result<()> {
+        let others: Vec<_> = (self.first..STORES).filter(|other| *other != except).collect();
+        let victim = others[self.random.below(others.len())];
+        (self.fail)(victim).await?;
+        self.until_ready(victim).await
+    }
+
+    /// Restarts the stores in turn. The failure follows directly on the readiness of one of them.
+    pub(super) async fn rolling_restart(mut self) -> anyhow::Result<()> {
+        for store in self.first..STORES {
+            self.context.stores.stop(store).await?;
+            self.context.stores.start(store)?;
+            self.until_ready(store).await?;
+            if store == self.store {
+                self.fail_other(store).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drains a store and undrains it. The failure comes while its replicas move away, or back.
+    pub(super) async fn drain(mut self) -> anyhow::Result<()> {
+        let (store, failing_step) = (name(self.store), self.random.below(3));
+        let steps = [
+            format!("store drain {store} --detach"),
+            format!("store drain {store}"),
+            format!("store undrain {store}"),
+        ];
+        for (step, line) in steps.iter().enumerate() {
+            self.context.cli.run_until_success(line).await?;
+            if step == failing_step {
+                self.fail_other(self.store).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a running store, and adds a new one. The failure comes during the removal, after it, or once the new store is ready.
+    pub(super) async fn scale(mut self) -> anyhow::Result<()> {
+        let (Context { cli, stores, .. }, store, failing_step) =
+            (self.context, self.store, self.random.below(3));
+        let (name, exit) = (name(store), stores.wait(store));
+        let is_leaving = async || Ok(cli.store_state(&name).await?.as_deref() != Some("member"));
+        cli.change(("Kick", &name), &format!("kick {name} --yes --detach"), is_leaving).await?;
+        if failing_step == 0 {
+            self.fail_other(store).await?;
+        }
+        exit.await?;
+        if failing_step == 1 {
+            self.fail_other(store).await?;
+        }
+        stores.wipe(store)?;
+        stores.start(store)?;
+        self.until_ready(store).await?;
+        if failing_step == 2 {
+            self.fail_other(store).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the readiness of a lost store's successor, which has just been started. Then another store fails.
+    pub(super) async fn finish_replacement(mut self) -> anyhow::Result<()> {
+        self.until_ready(self.store).await?;
+        self.fail_other(self.store).await
+    }
+}

@@ -1,0 +1,65 @@
+{{- $rolls := dig "rollout" "enabled" true .Values.AsMap }}
+{{- $issues := and (eq .Values.tls.source "generated") (not (include "pontoon.readsCluster" .)) }}
+{{- if or $rolls $issues }}
+{{- $name := printf "%s-maintenance" (include "pontoon.name" .) }}
+{{- $labels := include "pontoon.operator.labels" (dict "root" . "component" "maintenance") }}
+{{- $metadata := dict "name" $name "labels" (fromYaml $labels) | toJson }}
+{{- $authorities := include "pontoon.authorities" . | fromJson }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{ $metadata }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ $metadata }}
+rules:
+  {{- if $rolls }}
+  - { apiGroups: [apps], resources: [statefulsets], verbs: [list] }
+  - { apiGroups: [""], resources: [pods], verbs: [list] }
+  - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
+  {{- end }}
+  {{- if $issues }}
+  - { apiGroups: [""], resources: [secrets], verbs: [create] }
+  {{- range $authorities }}
+  - { apiGroups: [""], resources: [secrets], resourceNames: [{{ quote .secret }}], verbs: [get] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: {{ keys .certificates | sortAlpha | toJson }}, verbs: [get, patch] }
+  {{- end }}
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ $metadata }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }} }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{ $metadata }}
+spec:
+  # A rolling update keeps the old pod if the new image is broken. Two pods at a time are safe.
+  replicas: 1
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+    spec:
+      serviceAccountName: {{ $name }}
+      {{- include "pontoon.operator.pod" . | nindent 6 }}
+      containers:
+        - name: maintenance
+          {{- include "pontoon.operator.container" . | nindent 10 }}
+          command: [/pontoon-operator]
+          args:
+            - maintain
+            - --store-namespace={{ .Release.Namespace }}
+            {{- if $rolls }}
+            - --roll=app.kubernetes.io/name=pontoon,app.kubernetes.io/instance={{ .Release.Name }}
+            {{- end }}
+            {{- if $issues }}
+            {{- range $authorities }}
+            - {{ printf "--authority=%s" (toJson .) | quote }}
+            {{- end }}
+            {{- end }}
+{{- end }}

@@ -1,0 +1,126 @@
+"""The chart's upgrades and its maintenance pod, with the real StatefulSet and disruption controllers.
+
+These releases have a namespace of their own. Their pods never run: the test writes each pod's status, as a kubelet would.
+"""
+
+import os
+import subprocess
+from pathlib import Path
+
+from rig import CHART, Failed, Object, Process, Rig, decode, run, until
+
+# The last release whose StatefulSet had rolling updates, and whose `helm template` generated the CAs.
+EARLIER_RELEASE = "7436f613"
+
+
+class Release:
+    def __init__(self, rig: Rig, namespace: str) -> None:
+        self.rig, self.namespace = rig, namespace
+        self.path = f"/api/v1/namespaces/{namespace}"
+        rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+
+    def helm(self, *command: str | Path) -> str:
+        return run("helm", *command, f"--namespace={self.namespace}")
+
+    def apply(self, chart: Path, *flags: str) -> None:
+        rendered = self.helm("template", "pontoon", chart, "--kube-version=1.34.0", *flags)
+        run("kubectl", "apply", f"--namespace={self.namespace}", "--filename=-", stdin=rendered)
+
+    def secret(self, name: str) -> dict[str, str]:
+        return decode(self.rig.api.call("GET", f"{self.path}/secrets/{name}"))
+
+    def start_maintenance(self) -> Process:
+        deployment = self.rig.api.call("GET", f"/apis/apps/v1/namespaces/{self.namespace}/deployments/pontoon-maintenance")
+        spec = deployment["spec"]["template"]["spec"]
+        return self.rig.container(self.namespace, spec, spec["containers"][0], namespace=self.namespace)()
+
+    def wait_for_log(self, text: str) -> None:
+        until(f"`{text}` in the log", lambda: text in (self.rig.directory / f"{self.namespace}.log").read_text())
+
+    def images(self) -> list[str]:
+        return [pod["spec"]["containers"][0]["image"] for pod in self.rig.api.call("GET", f"{self.path}/pods")["items"]]
+
+    def set_ready(self, ordinal: int, is_ready: bool) -> None:
+        status: Object = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
+        until("the pod", lambda: self.rig.api.call("PATCH", f"{self.path}/pods/pontoon-{ordinal}/status", {"status": status}))
+
+    def assert_verifies(self, name: str) -> None:
+        directory = self.rig.directory / "verified"
+        self.rig.write_secret(self.namespace, name, directory)
+        run("openssl", "verify", "-purpose", "sslclient", "-CAfile", directory / "ca.crt", directory / "tls.crt")
+
+
+def earlier_chart(rig: Rig) -> Path:
+    archive = subprocess.run(["git", "-C", CHART.parents[2], "archive", EARLIER_RELEASE, "deploy"], capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", rig.directory], input=archive.stdout, check=True)
+    return rig.directory / "deploy" / "helm" / "pontoon"
+
+
+def gitops(rig: Rig) -> None:
+    """Under `helm template | kubectl apply`, the CAs are created once and are never replaced by accident."""
+    fresh = Release(rig, "fresh")
+    fresh.apply(CHART)
+    pod = fresh.start_maintenance()
+    first = until("the certificates", lambda: fresh.secret("pontoon-peer-tls") and fresh.secret("pontoon-client-tls"))
+    fresh.assert_verifies("pontoon-client-tls")
+    pod.kill()
+    rig.api.call("DELETE", f"{fresh.path}/secrets/pontoon-peer-ca")
+    fresh.apply(CHART, "--set=image.tag=next")
+    (rig.directory / "fresh.log").unlink()
+    pod = fresh.start_maintenance()
+    fresh.wait_for_log("pontoon-client-ca are up to date")
+    fresh.wait_for_log("restore the Secret")
+    assert fresh.secret("pontoon-client-tls") == first and not rig.api.find(f"{fresh.path}/secrets/pontoon-peer-ca")
+    pod.kill()
+
+    upgraded = Release(rig, "upgraded")
+    upgraded.apply(earlier_chart(rig))
+    before = upgraded.secret("pontoon-client-tls")
+    upgraded.apply(CHART, "--set=tls.extraDnsNames={etcd.example}")
+    pod = upgraded.start_maintenance()
+    after = until("the new name", lambda: it if (it := upgraded.secret("pontoon-client-tls"))["tls.crt"] != before["tls.crt"] else None)
+    assert after["ca.crt"] == before["ca.crt"]
+    upgraded.assert_verifies("pontoon-client-tls")
+    pod.kill()
+
+
+def rollout(rig: Rig) -> None:
+    """An upgrade from the earlier chart replaces no pod while another is unready. Then the release changes its CA."""
+    flags = [f"--kubeconfig={os.environ['KUBECONFIG']}", "--leader-elect=false", "--secure-port=0"]
+    controllers = Process(
+        rig.directory / "controllers.log", ["kube-controller-manager", *flags, "--controllers=statefulset,disruption,serviceaccount"]
+    )
+    release = Release(rig, "rolled")
+    release.helm("install", "pontoon", earlier_chart(rig), "--set=image.tag=old")
+    for ordinal in range(3):
+        release.set_ready(ordinal, ordinal > 0)
+    before = release.secret("pontoon-client-tls")
+    release.helm("upgrade", "pontoon", CHART, "--reuse-values", "--set=image.tag=new")
+    assert release.secret("pontoon-client-tls") == before
+    pod = release.start_maintenance()
+    release.wait_for_log("waits for pontoon-0")
+    assert release.images() == ["pontoon:old"] * 3
+    release.set_ready(0, True)
+    for ordinal in (2, 1, 0):
+        wanted = ["pontoon:old"] * ordinal + ["pontoon:new"] * (3 - ordinal)
+        until(f"the images {wanted}", lambda wanted=wanted: release.images() == wanted)  # type: ignore[misc]
+        release.set_ready(ordinal, True)
+    pod.kill()
+    controllers.kill()
+
+    ca, key = rig.directory / "ca.crt", rig.directory / "ca.key"
+    run("kubectl", "create", "secret", "tls", "own-ca", "--namespace=rolled", f"--cert={ca}", f"--key={key}")
+    switch = ["upgrade", "pontoon", str(CHART), "--reuse-values", "--set=tls.caSecrets.client=own-ca"]
+    try:
+        release.helm(*switch)
+    except Failed as error:
+        assert "first add it to tls.alsoTrusted" in str(error), error
+    else:
+        raise AssertionError("the CA was replaced before it was trusted")
+    release.helm("upgrade", "pontoon", CHART, "--reuse-values", f"--set-file=tls.alsoTrusted.client={ca}")
+    release.helm(*switch, "--set=tls.alsoTrusted.client=")
+    assert release.secret("pontoon-admin")["ca.crt"] == ca.read_text()
+    release.assert_verifies("pontoon-admin")
+
+
+ALL = [gitops, rollout]

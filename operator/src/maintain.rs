@@ -1,0 +1,64 @@
+//! The chart's maintenance pod. It keeps no state, never calls a store, and may be killed at any time.
+
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::rollout;
+use crate::store_certificates::{self, Authority};
+
+const ROLLOUT_INTERVAL: Duration = Duration::from_secs(2);
+const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
+/// The timeout of one step, in case its connection to the Kubernetes API server hangs.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The stores' namespace
+    #[arg(long, value_name = "NAMESPACE")]
+    store_namespace: String,
+    /// Replace the outdated pods of the StatefulSets with these labels
+    #[arg(long, value_name = "KEY=VALUE,..")]
+    roll: Option<String>,
+    /// Issue and renew the certificates of this CA
+    #[arg(long, value_name = "JSON", value_parser = store_certificates::authority)]
+    authority: Vec<Authority>,
+}
+
+/// Runs `step` at an interval, and logs its outcome whenever that changes.
+async fn repeat(interval: Duration, step: impl AsyncFn() -> anyhow::Result<String>) {
+    let mut last = None;
+    loop {
+        let outcome =
+            tokio::time::timeout(STEP_TIMEOUT, step()).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let outcome = outcome.map_err(|error| format!("{error:#}"));
+        match &outcome {
+            _ if last.as_ref() == Some(&outcome) => {}
+            Ok(state) => tracing::info!("{state}"),
+            Err(error) => tracing::warn!("{error}"),
+        }
+        last = Some(outcome);
+        tokio::time::sleep(interval).await;
+    }
+}
+
+pub async fn run(kube: kube::Client, args: Args) -> anyhow::Result<()> {
+    let (kube, namespace) = (&kube, &args.store_namespace);
+    let rollouts = args
+        .roll
+        .iter()
+        .map(|it| repeat(ROLLOUT_INTERVAL, async move || rollout::step(kube, namespace, it).await));
+    let issuers = args
+        .authority
+        .iter()
+        .map(|it| repeat(CERTIFICATES_INTERVAL, async move || it.reconcile(kube, namespace).await));
+    let all = futures_util::future::join(
+        futures_util::future::join_all(rollouts),
+        futures_util::future::join_all(issuers),
+    );
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = all => anyhow::bail!("there is nothing to do; give --roll or --authority"),
+        _ = terminate.recv() => Ok(()),
+    }
+}

@@ -1,0 +1,135 @@
+//! Replaces the stores' outdated pods one at a time, and only while all other stores are ready.
+//!
+//! The StatefulSet controller cannot do this. With `podManagementPolicy: Parallel`, which the founders need, it deletes the next pod
+//! even if one with a lower ordinal is unready, and it updates the StatefulSets of several zones at the same time. So the chart uses
+//! `OnDelete`. Pods are evicted, not deleted, so that the disruption budget also orders this against a node drain.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{DeleteParams, EvictParams, ListParams, Preconditions};
+use kube::{Api, ResourceExt as _};
+
+/// The label that names a pod's StatefulSet.
+const SET_LABEL: &str = "pontoon/set";
+const REVISION_LABEL: &str = "controller-revision-hash";
+
+#[derive(Debug, PartialEq)]
+enum Step<'a> {
+    Done,
+    Wait(String),
+    Evict(&'a Pod),
+}
+
+fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    pod.metadata.deletion_timestamp.is_none()
+        && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// Returns whether the pod's store is down because it cannot be scheduled, has no image or has exited. Replacing such a pod costs
+/// no quorum, and may be the repair.
+fn is_down(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let mut states = status.container_statuses.iter().flatten().filter_map(|it| it.state.as_ref()).peekable();
+    let has_stopped = states.peek().is_some() && states.all(|state| state.running.is_none());
+    pod.metadata.deletion_timestamp.is_none() && (has_stopped || status.phase.as_deref() == Some("Pending"))
+}
+
+fn next<'a>(sets: &[StatefulSet], pods: &'a [Pod]) -> Step<'a> {
+    let (mut outdated, mut unready) = (Vec::new(), Vec::new());
+    for set in sets {
+        let name = set.name_any();
+        let status =
+            set.status.as_ref().filter(|status| status.observed_generation >= set.metadata.generation);
+        let Some(revision) = status.and_then(|status| status.update_revision.as_ref()) else {
+            return Step::Wait(format!("the StatefulSet {name}"));
+        };
+        let of_set = pods.iter().filter(|pod| pod.labels().get(SET_LABEL) == Some(&name));
+        outdated.extend(of_set.filter(|pod| pod.labels().get(REVISION_LABEL) != Some(revision)));
+        let replicas = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+        let expected = (0..replicas).map(|ordinal| format!("{name}-{ordinal}"));
+        unready
+            .extend(expected.filter(|name| pods.iter().all(|pod| pod.metadata.name.as_ref() != Some(name))));
+    }
+    unready.extend(pods.iter().filter(|pod| !is_ready(pod)).map(Pod::name_any));
+    // If an updated pod is down too, the new revision may be broken, and a crashed store is better off restarting as it is.
+    let is_update_down = pods.iter().any(|pod| is_down(pod) && !outdated.contains(&pod));
+    match (outdated.iter().find(|pod| is_down(pod) && !is_update_down), outdated.last()) {
+        (_, None) => Step::Done,
+        (Some(down), _) => Step::Evict(down),
+        (None, Some(last)) if unready.is_empty() => Step::Evict(last),
+        (None, Some(_)) => Step::Wait(unready.join(", ")),
+    }
+}
+
+/// Evicts at most one pod. Returns the state of the rollout, for the log.
+pub async fn step(kube: &kube::Client, namespace: &str, selector: &str) -> anyhow::Result<String> {
+    let (api, selected) =
+        (Api::<Pod>::namespaced(kube.clone(), namespace), ListParams::default().labels(selector));
+    let sets = Api::<StatefulSet>::namespaced(kube.clone(), namespace).list(&selected).await?;
+    let pods = api.list(&selected).await?;
+    Ok(match next(&sets.items, &pods.items) {
+        Step::Done => "all pods are up to date".to_owned(),
+        Step::Wait(what) => format!("the rollout waits for {what} to be ready"),
+        Step::Evict(pod) => {
+            // The precondition fails if the pod has changed, for example because its store has started meanwhile.
+            let unchanged = Preconditions { uid: pod.uid(), resource_version: pod.resource_version() };
+            let delete_options = Some(DeleteParams::default().preconditions(unchanged));
+            api.evict(&pod.name_any(), &EvictParams { delete_options, ..Default::default() }).await?;
+            format!("evicted the outdated pod {}", pod.name_any())
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the next step for a set of three pods. Each pod is its revision and its state.
+    fn step(pods: &[(&str, &str)]) -> String {
+        let set = json!({
+            "metadata": { "name": "p", "generation": 2 },
+            "spec": { "replicas": 3, "selector": {}, "template": {} },
+            "status": { "replicas": 3, "observedGeneration": 2, "updateRevision": "new" },
+        });
+        let pod = |(ordinal, (revision, state)): (usize, &(&str, &str))| {
+            let pod = json!({
+                "metadata": {
+                    "name": format!("p-{ordinal}"),
+                    "labels": { SET_LABEL: "p", REVISION_LABEL: revision },
+                    "deletionTimestamp": (*state == "terminating").then_some("2026-01-01T00:00:00Z"),
+                },
+                "status": {
+                    "phase": if *state == "pending" { "Pending" } else { "Running" },
+                    "conditions": [{
+                        "type": "Ready",
+                        "status": if ["ready", "terminating"].contains(state) { "True" } else { "False" },
+                    }],
+                },
+            });
+            serde_json::from_value(pod).unwrap()
+        };
+        let pods: Vec<Pod> = pods.iter().enumerate().map(pod).collect();
+        match next(&[serde_json::from_value(set).unwrap()], &pods) {
+            Step::Done => "done".into(),
+            Step::Wait(what) => format!("wait {what}"),
+            Step::Evict(pod) => format!("evict {}", pod.name_any()),
+        }
+    }
+
+    #[test]
+    fn a_running_store_is_evicted_only_while_all_are_ready() {
+        let (old, new) = (("old", "ready"), ("new", "ready"));
+        assert_eq!(step(&[old, old, old]), "evict p-2");
+        assert_eq!(step(&[("old", "unready"), old, old]), "wait p-0");
+        assert_eq!(step(&[old, old, ("old", "terminating")]), "wait p-2");
+        assert_eq!(step(&[old, old]), "wait p-2");
+        assert_eq!(step(&[old, old, ("new", "pending")]), "wait p-2");
+        assert_eq!(step(&[("old", "pending"), old, old]), "evict p-0");
+        assert_eq!(step(&[("old", "pending"), old, ("new", "pending")]), "wait p-0, p-2");
+        assert_eq!(step(&[old, old, new]), "evict p-1");
+        assert_eq!(step(&[new, new, new]), "done");
+    }
+}
