@@ -6,8 +6,9 @@
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{DeleteParams, EvictParams, ListParams, Preconditions};
+use kube::api::{DeleteParams, EvictParams, ListParams, Patch, Preconditions};
 use kube::{Api, ResourceExt as _};
+use serde_json::json;
 
 /// The label that names a pod's StatefulSet.
 const SET_LABEL: &str = "pontoon/set";
@@ -66,7 +67,18 @@ fn next<'a>(sets: &[StatefulSet], pods: &'a [Pod]) -> Step<'a> {
 pub async fn step(kube: &kube::Client, namespace: &str, selector: &str) -> anyhow::Result<String> {
     let (api, selected) =
         (Api::<Pod>::namespaced(kube.clone(), namespace), ListParams::default().labels(selector));
-    let sets = Api::<StatefulSet>::namespaced(kube.clone(), namespace).list(&selected).await?;
+    let set_api = Api::<StatefulSet>::namespaced(kube.clone(), namespace);
+    let sets = set_api.list(&selected).await?;
+    // An upgrade from a chart with rolling updates only pauses them (`pontoon.hasRollingUpdates` in `_helpers.tpl`). An evicted pod
+    // would come back outdated.
+    let rolls = |set: &&StatefulSet| {
+        set.spec.iter().flat_map(|it| &it.update_strategy).any(|it| it.rolling_update.is_some())
+    };
+    if let Some(name) = sets.iter().find(rolls).map(|set| set.name_any()) {
+        let patch = json!({ "spec": { "updateStrategy": { "type": "OnDelete", "rollingUpdate": null } } });
+        set_api.patch(&name, &Default::default(), &Patch::Merge(patch)).await?;
+        return Ok(format!("changed the update strategy of {name} to OnDelete"));
+    }
     let pods = api.list(&selected).await?;
     Ok(match next(&sets.items, &pods.items) {
         Step::Done => "all pods are up to date".to_owned(),
@@ -83,8 +95,6 @@ pub async fn step(kube: &kube::Client, namespace: &str, selector: &str) -> anyho
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     /// Returns the next step for a set of three pods. Each pod is its revision and its state.

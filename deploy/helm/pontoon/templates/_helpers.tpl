@@ -91,6 +91,16 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
 {{/*
+Not empty if an earlier chart's StatefulSet still has rolling updates. Helm's server-side apply cannot change that to OnDelete, because
+it does not own the defaulted field `rollingUpdate`. So this upgrade only pauses the rolling update, and the maintenance pod or the
+next upgrade makes the change.
+*/}}
+{{- define "pontoon.hasRollingUpdates" -}}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "pontoon.name" .) }}
+{{- if eq (int (dig "spec" "updateStrategy" "rollingUpdate" "partition" -1 $live)) 0 }}true{{ end }}
+{{- end }}
+
+{{/*
 The pod settings that all pods share. The defaults are here, because `helm upgrade --reuse-values` ignores new ones in values.yaml.
 The image sets the user. OpenShift assigns the user and the volumes' group itself, and rejects others.
 */}}

@@ -15,6 +15,9 @@ metadata: {{ $metadata }}
 rules:
   {{- if $rolls }}
   - { apiGroups: [apps], resources: [statefulsets], verbs: [list] }
+  {{- if include "pontoon.hasRollingUpdates" . }}
+  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ include "pontoon.name" . }}], verbs: [patch] }
+  {{- end }}
   - { apiGroups: [""], resources: [pods], verbs: [list] }
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
   {{- end }}

@@ -18,7 +18,11 @@ spec:
   # The founders have to start together.
   podManagementPolicy: Parallel
   # Kubernetes would replace a pod while another store is unready. The maintenance pod replaces them instead.
+  {{- if include "pontoon.hasRollingUpdates" . }}
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 100000 } }
+  {{- else }}
   updateStrategy: { type: OnDelete, rollingUpdate: null }
+  {{- end }}
   selector:
     matchLabels:
       {{- include "pontoon.selector" . | nindent 6 }}

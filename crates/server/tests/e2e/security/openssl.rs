@@ -157,7 +157,7 @@ async fn a_store_does_not_reload_a_certificate_that_other_stores_would_reject() 
         ("other", HOST, "", "fails verification"),
         ("ca", HOST, "-days -1", "has expired"),
         ("ca", "subjectAltName=DNS:elsewhere", "", "advertised host 127.0.0.1"),
-        ("ca", &server_only, "", "lacks the extended key usage clientAuth"),
+        ("ca", server_only.as_str(), "", "lacks the extended key usage clientAuth"),
     ] {
         files.signed("store", ca, P256, extensions, flags);
         for reloader in &mut reloaders {
