@@ -39,12 +39,13 @@ RUN profile=dist; case "$(uname -m)" in \
  && RUSTFLAGS="-C target-feature=+crt-static" \
     cargo build --profile "$profile" --locked --target "$target" -p pontoon-server \
  && install -D "target/$target/$profile/pontoon" /out/pontoon \
+ && install -m 0644 /etc/ssl/certs/ca-certificates.crt /out/ca-certificates.crt \
  && install -d -o 65532 -g 65532 -m 0700 /out/data
 
 FROM base AS server
 COPY --from=build /out/pontoon /pontoon
 # The public CAs, for backups over HTTPS.
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /out/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build --chown=65532:65532 /out/data /data
 VOLUME /data
 

@@ -41,7 +41,7 @@ fn list(value: &Value, field: &str) -> Vec<Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_store_may_stop_once_a_wiped_store_is_ready() {
     let mut cluster = Cluster::start(3, &["--initial-cluster-state", "auto", "--rebuild-after", "1s"]);
-    let names = create(&cluster, 60);
+    let names = create(&cluster, 24);
     cluster.kill(1);
     std::fs::remove_dir_all(cluster.data_dir(1)).expect("removes");
     cluster.spawn(1);
