@@ -80,6 +80,10 @@ pub(crate) fn open(place: &BucketUrl, env: &Env<'_>) -> Result<Clients, BucketEr
     })
 }
 
+fn connector(place: &BucketUrl, endpoint: Option<&str>, env: &Env<'_>) -> Result<Connector, BucketError> {
+    Connector::new(env).reaching(endpoint).map_err(|why| BucketError::new(place, why))
+}
+
 fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let profile = Profile::load(env);
     let setting = |names: &[&str], setting: &str| {
@@ -105,7 +109,7 @@ fn s3(place: &BucketUrl, env: &Env<'_>, retries: RetryConfig) -> Result<Arc<dyn 
         .with_bucket_name(&place.bucket)
         .with_region(region)
         .with_virtual_hosted_style_request(by_host)
-        .with_http_connector(Connector::new(env))
+        .with_http_connector(connector(place, endpoint.as_deref(), env)?)
         .with_retry(retries);
     if let Some(endpoint) = endpoint {
         let (scheme, host) = endpoint.split_once("://").unwrap_or(("https", &endpoint));
@@ -216,7 +220,7 @@ fn google(
 ) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(&place.bucket)
-        .with_http_connector(Connector::new(env))
+        .with_http_connector(connector(place, place.endpoint.as_deref(), env)?)
         .with_retry(retries);
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_config(GoogleConfigKey::BaseUrl, endpoint);
@@ -249,7 +253,7 @@ fn azure(
 ) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
-        .with_http_connector(Connector::new(env))
+        .with_http_connector(connector(place, place.endpoint.as_deref(), env)?)
         .with_retry(retries);
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_endpoint(endpoint.clone());

@@ -84,6 +84,14 @@ impl Connector {
         };
         Self { tls: tls.map_err(Arc::from) }
     }
+
+    /// Fails if `endpoint` needs TLS and there is no usable CA bundle. Without an endpoint, the service's own is meant.
+    pub(crate) fn reaching(self, endpoint: Option<&str>) -> Result<Self, String> {
+        match &self.tls {
+            Err(why) if !endpoint.is_some_and(|url| url.starts_with("http://")) => Err(why.to_string()),
+            _ => Ok(self),
+        }
+    }
 }
 
 /// Builds a TLS connector that trusts the CAs in a file. Skips certificates that rustls cannot parse, which system bundles often

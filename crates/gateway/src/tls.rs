@@ -90,6 +90,11 @@ impl Tls {
             tls.peers = Some(listener.for_peers());
             tls.links = Some(ClientTls::load(authority.clone(), Some(own.clone())).map_err(unusable)?);
         }
+        for (listener, dialer) in [(&tls.clients, &tls.stores.0), (&tls.peers, &tls.links)] {
+            if let (Some(listener), Some(dialer)) = (listener, dialer) {
+                listener.check_with(dialer).map_err(unusable)?;
+            }
+        }
         Ok(tls)
     }
 

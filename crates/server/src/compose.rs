@@ -612,6 +612,7 @@ fn start_node(
 
 /// Prints the `ready` line on standard output, for scripts.
 fn announce_ready(header: &Header, config: &Config) {
+    pontoon_cluster::systemd::notify_ready();
     if !restart::is_first_announcement() {
         tracing::info!("ready again");
         return;

@@ -111,6 +111,7 @@ mod metadata;
 mod reader;
 pub mod records;
 mod recovery;
+mod slow_syncs;
 mod space;
 mod state;
 mod stats;

@@ -459,6 +459,13 @@ impl LogStore {
         }
     }
 
+    /// Returns the duration of a recent sync in microseconds if the disk is persistently slow, or else 0. It is slow while six
+    /// of its last eight syncs took 200 ms or more. Lock-free.
+    pub fn slow_sync_micros(&self) -> u64 {
+        let shared = &self.inner.shared;
+        shared.counters.slow_syncs.micros(|| shared.micros())
+    }
+
     /// Returns a view of one group's log for `raft-core`.
     pub fn reader(&self, group: GroupId) -> GroupLog {
         GroupLog { store: self.clone(), group }

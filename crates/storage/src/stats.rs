@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use pontoon_measure::Histogram;
 
+use crate::slow_syncs::SlowSyncs;
+
 /// Counters since the store was opened, and its present state.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
@@ -77,6 +79,7 @@ pub(crate) struct Counters {
     pub(crate) last_sync_micros: AtomicU64,
     pub(crate) sync_micros_max: AtomicU64,
     pub(crate) sync_times: Histogram,
+    pub(crate) slow_syncs: SlowSyncs,
     /// Start time of the current group commit, in microseconds since the store was opened. One is added, so
     /// that 0 can mean that no group commit is in flight.
     pub(crate) round_began: AtomicU64,

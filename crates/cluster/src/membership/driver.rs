@@ -29,7 +29,7 @@ use crate::membership::leader_balance::LeaderBalancer;
 use crate::membership::move_throttle::MoveThrottle;
 use crate::net::liveness::reached;
 use crate::placement::Downtime;
-use crate::placement::leaders::LeaderPlacement;
+use crate::placement::leaders::{LeaderPlacement, has_slow_disk};
 use crate::registry::change_registry;
 
 /// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
@@ -141,7 +141,7 @@ impl Members {
             self.lead(&registry, detector.with_extra_members(), &mut pace).await;
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
             self.plan(&downtime).await;
-            if has_changed || leader_placement.is_pending() {
+            if has_changed || leader_placement.is_pending() || has_slow_disk(&self.node) {
                 leader_placement.step(&self.node, &registry).await;
             }
             if is_busy {

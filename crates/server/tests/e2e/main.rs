@@ -48,6 +48,7 @@ mod log_level;
 mod logs;
 mod losses;
 mod lost_state;
+mod maintenance;
 mod members;
 mod moves;
 mod offline;

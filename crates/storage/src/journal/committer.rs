@@ -206,6 +206,7 @@ impl Committer {
         let micros = took.as_micros() as u64;
         let counters = &shared.counters;
         counters.sync_times.record(took);
+        counters.slow_syncs.record(micros, || shared.micros());
         Counters::add(&counters.syncs, 1);
         Counters::add(&counters.rounds, 1);
         Counters::add(&counters.batches, round.len() as u64);
