@@ -42,6 +42,10 @@ pub(crate) fn open(place: &BucketUrl, env: &Env<'_>) -> Result<Arc<dyn ObjectSto
     }
 }
 
+fn reaching(http: Connector, place: &BucketUrl, endpoint: Option<&str>) -> Result<Connector, BucketError> {
+    http.reaching(endpoint).map_err(|why| BucketError::new(place, why))
+}
+
 fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let profile = Profile::load(env);
     let setting = |names: &[&str], setting: &str| {
@@ -67,7 +71,7 @@ fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn Objec
         .with_bucket_name(&place.bucket)
         .with_region(region)
         .with_virtual_hosted_style_request(by_host)
-        .with_http_connector(http)
+        .with_http_connector(reaching(http, place, endpoint.as_deref())?)
         .with_retry(retries());
     // A bucket with Object Lock rejects uploads without a checksum. The setting that turns it off is that of the AWS clients.
     let checksums = setting(&["AWS_REQUEST_CHECKSUM_CALCULATION"], "request_checksum_calculation");
@@ -179,7 +183,7 @@ impl CredentialProvider for FromFiles {
 fn google(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(&place.bucket)
-        .with_http_connector(http)
+        .with_http_connector(reaching(http, place, place.endpoint.as_deref())?)
         .with_retry(retries());
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_config(GoogleConfigKey::BaseUrl, endpoint);
@@ -208,7 +212,7 @@ fn google(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn O
 fn azure(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
-        .with_http_connector(http)
+        .with_http_connector(reaching(http, place, place.endpoint.as_deref())?)
         .with_retry(retries());
     if let Some(endpoint) = &place.endpoint {
         builder = builder.with_endpoint(endpoint.clone());

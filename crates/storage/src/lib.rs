@@ -118,6 +118,7 @@ mod reader;
 pub mod records;
 mod recovery;
 mod scrub;
+mod slow_syncs;
 mod space;
 mod state;
 mod stats;

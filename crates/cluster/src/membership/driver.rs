@@ -23,7 +23,7 @@ use crate::membership::change_detector::ChangeDetector;
 use crate::membership::leader_balance::LeaderBalancer;
 use crate::net::liveness::reached;
 use crate::placement::Downtime;
-use crate::placement::leaders::LeaderPlacement;
+use crate::placement::leaders::{LeaderPlacement, has_slow_disk};
 
 /// The polling interval while the cluster is idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ impl Members {
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
             let lost = |registry: &Registry| downtime.lost(registry, Instant::now());
             mover.plan(|registry| plan_rebuilding(registry, &observed(&self.node), &lost(registry))).await;
-            if has_changed || leader_placement.is_pending() {
+            if has_changed || leader_placement.is_pending() || has_slow_disk(&self.node) {
                 leader_placement.step(&self.node, &registry).await;
             }
             if is_busy {

@@ -50,6 +50,7 @@ mod log_repair;
 mod logs;
 mod losses;
 mod lost_state;
+mod maintenance;
 mod members;
 mod moves;
 mod offline;
