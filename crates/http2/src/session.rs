@@ -68,6 +68,8 @@ struct Stream {
     unread: Vec<u8>,
     window: Window,
     has_come_whole: bool,
+    /// Whether the method is HEAD, whose response ends with its headers.
+    is_head: bool,
     /// The body bytes that are still expected according to `content-length`.
     expected_bytes: Option<u64>,
     /// Whether the handler still holds the request body. If not, further data is discarded.
@@ -124,6 +126,8 @@ pub(crate) struct Session {
     phase: Phase,
     /// The part of the client's HTTP/2 connection preface that has not been received yet.
     preface: &'static [u8],
+    /// Whether the SETTINGS frame that completes the client's preface has been received.
+    has_settings: bool,
     /// The received part of an incomplete frame.
     partial: Vec<u8>,
     block: Option<Block>,
@@ -171,6 +175,7 @@ impl Session {
             rules,
             phase: Phase::Open,
             preface: PREFACE,
+            has_settings: false,
             partial: Vec::new(),
             block: None,
             decoder: Decoder::default(),

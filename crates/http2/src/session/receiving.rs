@@ -75,6 +75,10 @@ impl Session {
     }
 
     fn take_frame(&mut self, frame: Frame<'_>, now: &dyn Fn() -> Instant) -> Result<(), Fault> {
+        let is_first = !std::mem::replace(&mut self.has_settings, true);
+        if is_first && (frame.kind != frame::SETTINGS || frame.has(ACK)) {
+            return Err(Fault(Code::Protocol, "the first frame is not SETTINGS"));
+        }
         if let Some(block) = self.block.take() {
             return self.continue_block(block, frame);
         }
@@ -141,7 +145,7 @@ impl Session {
         }
         self.last_stream = id;
         let is_taken = self.phase != Phase::Closing && self.streams.len() < self.rules.streams_max as usize;
-        let (mut length, mut is_malformed) = (None, false);
+        let (mut length, mut is_malformed, mut is_head) = (None, false, false);
         let fields = &mut self.arrivals.fields;
         let (begin, mut size, mut timeout) = (fields.len(), 0, None);
         // Decode the header block even if its request is refused, because it updates HPACK's dynamic table.
@@ -150,6 +154,7 @@ impl Session {
             if !is_taken || size > FIELDS_BYTES_MAX {
                 return;
             }
+            is_head |= name == b":method" && value == b"HEAD";
             if name == b"content-length" {
                 let declared = head::content_length(value);
                 is_malformed |= declared.is_none() || length.is_some_and(|earlier| Some(earlier) != declared);
@@ -171,7 +176,7 @@ impl Session {
             fields.truncate(begin);
             self.send_reset(id, Code::Protocol);
         } else {
-            self.streams.insert(id, Box::new(Stream::new(ends_stream, length)));
+            self.streams.insert(id, Box::new(Stream { is_head, ..Stream::new(ends_stream, length) }));
             if size > FIELDS_BYTES_MAX {
                 fields.truncate(begin);
                 self.send_head(id, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &HeaderMap::new(), true);
@@ -315,6 +320,7 @@ impl Stream {
             unread: Vec::new(),
             window: Window::new(STREAM_WINDOW_BYTES),
             has_come_whole,
+            is_head: false,
             expected_bytes,
             is_read: true,
             reader: None,

@@ -31,6 +31,7 @@ impl Session {
     }
 
     pub(crate) fn send_head(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, is_all: bool) {
+        let is_all = is_all || self.streams.get(&id).is_some_and(|stream| stream.is_head);
         self.send_fields(id, Some(status), headers, is_all);
     }
 
@@ -65,7 +66,7 @@ impl Session {
     pub(crate) fn send_success(&mut self, id: u32, message: &[u8]) -> bool {
         let Some(stream) = self.streams.get(&id) else { return true };
         let credit = self.credit.min(self.initial_window + stream.credit).min(PAYLOAD_BYTES_MAX as i64);
-        if message.len() as i64 > credit || self.out.len() >= BATCH_BYTES {
+        if stream.is_head || message.len() as i64 > credit || self.out.len() >= BATCH_BYTES {
             return false;
         }
         self.credit -= message.len() as i64;

@@ -93,6 +93,29 @@ async fn the_server_begins_with_settings_and_rejects_a_wrong_preface() {
     assert!(received.ends_with(b"\0\0\0\x01this is not HTTP/2"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_first_frame_of_a_client_must_be_settings() {
+    for first in
+        [block(&[ECHO]), frame(PING, 0, 0, &[0; 8]), frame(SETTINGS, 1, 0, &[]), frame(0x42, 0, 0, &[])]
+    {
+        let (mut socket, _server) = start(1 << 20);
+        socket.write_all(&[pontoon_http2::PREFACE, &first].concat()).await.unwrap();
+        let mut received = Vec::new();
+        socket.read_to_end(&mut received).await.unwrap();
+        assert!(received.ends_with(b"\0\0\0\x01the first frame is not SETTINGS"), "{first:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_to_head_has_no_body() {
+    for path in ["/long", "/grpc"] {
+        let request = block(&[&literal(":method", "HEAD"), &[0x86], &literal(":path", path)]);
+        let frames = Client::new(1 << 20).await.exchange(&request).await;
+        let kinds: Vec<_> = frames.iter().filter(|frame| frame.1 == 1).map(|frame| frame.0).collect();
+        assert_eq!(kinds, [HEADERS], "{path}");
+    }
+}
+
 #[rustfmt::skip]
 #[tokio::test(start_paused = true)]
 async fn frames() {

@@ -50,7 +50,8 @@ pub(crate) fn exercise_frames(data: &[u8]) {
 /// Splits `data` into header blocks, each after a byte with its length, and sends them as the requests of one connection. So later
 /// blocks use the dynamic table that earlier ones built.
 pub(crate) fn exercise_header_blocks(mut data: &[u8]) {
-    let (mut frames, mut stream) = (vec![u8::MAX], 1_u32);
+    // The size of each write, and the SETTINGS frame that must come first.
+    let (mut frames, mut stream) = (vec![u8::MAX, 0, 0, 0, 4, 0, 0, 0, 0, 0], 1_u32);
     while let Some((&length, rest)) = data.split_first() {
         let block;
         (block, data) = rest.split_at(rest.len().min(length.into()));
