@@ -1,21 +1,70 @@
-//! `--memory-budget`, and its default.
+//! The capacities of a store's memory pools. By default each is a share of the memory that the process may use, up to a size beyond
+//! which it gains little. All shares add up to less than 4/5; the rest is for the program, its fixed buffers and the allocator.
 
 use std::fs;
 use std::path::Path;
 
 use clap::Args;
 use pontoon_cli::units;
-use pontoon_kv::EngineOptions;
+use pontoon_kv::{EngineOptions, Limits};
 
-/// The default `--memory-budget` is the memory that the process may use, divided by this number.
-const DEFAULT_DIVISOR: u64 = 8;
+const MIB: u64 = 1 << 20;
 
-/// The largest default `--memory-budget`. The kernel's page cache holds the engine's files too, so a larger
-/// cache saves little.
-const DEFAULT_MAX: u64 = 512 << 20;
+/// The memory that is assumed if the machine does not report it.
+const AVAILABLE_UNKNOWN: u64 = 1024 * MIB;
 
-/// The default `--memory-budget` if the machine does not report its memory.
-const DEFAULT_UNKNOWN: u64 = 128 << 20;
+/// The memory that an open request or stream, and a watcher, take outside the pools of bytes.
+const REQUEST_BYTES: u64 = 8 << 10;
+const WATCHER_BYTES: u64 = 1 << 10;
+
+/// The capacities of the pools.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MemoryPools {
+    /// `--memory-budget`: the page cache and write buffers of all keyspaces.
+    pub(crate) budget: u64,
+    /// `--answers-bytes-max`: one keyspace's share of the pools for large responses.
+    pub(crate) answers_bytes: u64,
+    /// Each of the two pools for clients' requests and for their unread responses.
+    pub(crate) client_bytes: usize,
+    /// The writes of this store's clients that wait to be committed.
+    pub(crate) proposal_bytes: usize,
+    /// The messages from peers that wait to be processed.
+    pub(crate) peer_bytes: u64,
+    /// The numbers of open requests and streams, and of watchers.
+    pub(crate) requests: usize,
+    pub(crate) watchers: usize,
+}
+
+impl MemoryPools {
+    /// Divides `available` bytes among the pools. However little that is, a request of `request_bytes_max` fits.
+    fn within(available: u64, request_bytes_max: usize) -> Self {
+        let share = |divisor: u64, least: u64, most: u64| (available / divisor).max(least).min(most);
+        let count = |value: u64| usize::try_from(value).unwrap_or(usize::MAX);
+        let request = request_bytes_max as u64;
+        Self {
+            // The kernel's page cache holds the engine's files too, so a larger cache saves little.
+            budget: share(8, EngineOptions::MEMORY_BUDGET_MIN, 512 * MIB),
+            answers_bytes: share(8, 4 * request, 512 * MIB),
+            // One connection gets 7/16 of a pool, and JSON needs a request three times: twice as text, and once translated.
+            client_bytes: count(share(16, 8 * (request + MIB / 2), 256 * MIB)),
+            proposal_bytes: count(share(32, 8 * request, 64 * MIB)),
+            // A peer's largest message has 16 MiB.
+            peer_bytes: share(32, 32 * MIB, 64 * MIB),
+            requests: count(share(16 * REQUEST_BYTES, 2000, 50_000)),
+            watchers: count(share(32 * WATCHER_BYTES, 4096, Limits::default().watchers_max as u64)),
+        }
+    }
+
+    /// Returns the memory that all pools hold when they are full.
+    fn total(&self) -> u64 {
+        // Responses to reads and to writes have one pool each, and streams a quarter of one. Each pool is a quarter larger than a
+        // keyspace's share.
+        let answers = (self.answers_bytes / 16).saturating_mul(45);
+        let counted = self.requests as u64 * REQUEST_BYTES + self.watchers as u64 * WATCHER_BYTES;
+        let others = (2 * self.client_bytes + self.proposal_bytes) as u64 + self.peer_bytes + counted;
+        self.budget.saturating_add(answers).saturating_add(others)
+    }
+}
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MemoryArgs {
@@ -26,9 +75,25 @@ pub(crate) struct MemoryArgs {
 }
 
 impl MemoryArgs {
-    /// The memory budget for the page cache and write buffers of all keyspaces, in bytes.
-    pub(crate) fn budget(&self) -> u64 {
-        self.memory_budget.unwrap_or_else(|| default_budget(Path::new("/")))
+    /// Returns the pools' capacities, and logs a warning if they do not fit in the memory that the process may use.
+    /// `answers_bytes` is the value of `--answers-bytes-max`.
+    pub(crate) fn pools(&self, answers_bytes: Option<u64>, request_bytes_max: usize) -> MemoryPools {
+        let available = available(Path::new("/"));
+        let default = MemoryPools::within(available.unwrap_or(AVAILABLE_UNKNOWN), request_bytes_max);
+        let pools = MemoryPools {
+            budget: self.memory_budget.unwrap_or(default.budget),
+            answers_bytes: answers_bytes.unwrap_or(default.answers_bytes),
+            ..default
+        };
+        if let Some(available) = available.filter(|available| pools.total() > *available) {
+            tracing::warn!(
+                "the memory pools can hold {} MiB, but this process may use only {} MiB, so the kernel may kill it under load; \
+                 give it more memory, or lower --memory-budget, --answers-bytes-max or --max-request-bytes",
+                pools.total() / MIB,
+                available / MIB
+            );
+        }
+        pools
     }
 }
 
@@ -41,11 +106,9 @@ fn budget(text: &str) -> Result<u64, String> {
     }
 }
 
-fn default_budget(root: &Path) -> u64 {
-    let available = cgroup_limits(root).into_iter().chain(machine_memory(root)).min();
-    available.map_or(DEFAULT_UNKNOWN, |bytes| {
-        (bytes / DEFAULT_DIVISOR).clamp(EngineOptions::MEMORY_BUDGET_MIN, DEFAULT_MAX)
-    })
+/// Returns the memory that the process may use: the tightest limit of its cgroups, or the machine's memory.
+fn available(root: &Path) -> Option<u64> {
+    cgroup_limits(root).into_iter().chain(machine_memory(root)).min()
 }
 
 fn machine_memory(root: &Path) -> Option<u64> {
@@ -92,7 +155,22 @@ mod tests {
             fs::create_dir_all(path.parent().expect("a parent")).expect("created");
             fs::write(path, text).expect("written");
         }
-        default_budget(root.path()) >> 20
+        defaults(available(root.path()).unwrap_or(AVAILABLE_UNKNOWN)).budget >> 20
+    }
+
+    fn defaults(available: u64) -> MemoryPools {
+        MemoryPools::within(available, Limits::default().request_bytes_max)
+    }
+
+    #[test]
+    fn the_default_pools_fit_in_the_limit() {
+        for mib in (512..32_768).step_by(64) {
+            assert!(defaults(mib * MIB).total() <= mib * MIB / 5 * 4, "{mib} MiB: {:?}", defaults(mib * MIB));
+        }
+        assert!(defaults(256 * MIB).total() <= 256 * MIB);
+        let largest = defaults(u64::MAX);
+        assert_eq!(defaults(8192 * MIB), largest);
+        assert_eq!((largest.answers_bytes, largest.requests, largest.watchers), (512 * MIB, 50_000, 1 << 18));
     }
 
     #[test]
