@@ -74,6 +74,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The keyspace {{ $labels.keyspace }} rejects puts. Delete and compact, or give it a larger quota; `pontoon explain {{ $labels.keyspace }}` says more."
+      - alert: PontoonRequestsFail
+        expr: max by (keyspace, cause) (pontoon_keyspace_failure_ratio) > 0.05
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 5 % of the requests to the keyspace {{ $labels.keyspace }} fail on one store ({{ $labels.cause }}); `pontoon explain {{ $labels.keyspace }}` says what to do."
       - alert: PontoonBackupBehind
         expr: max by (instance) (pontoon_backup_behind_seconds) > 30
         for: 2m

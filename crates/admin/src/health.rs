@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
+use pontoon_cluster::diagnosis::is_nearly_full;
 use pontoon_cluster::{dormant, fatal_errors, reached, restart};
-use pontoon_gateway::health::resident_bytes;
+use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
-use pontoon_node::meta::{GroupKind, GroupRecord, Registry, StoreRecord, StoreState};
+use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole, Registry, StoreRecord, StoreState};
 use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{self as api};
@@ -25,6 +26,10 @@ use super::{AdminService, owners, status};
 
 /// The timeout for another store's report. It is short because the caller is usually interactive.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout and the size limit of a report with the data of a debug bundle, and the most replicas that it lists.
+const DEBUG_TIMEOUT: Duration = Duration::from_secs(3);
+const DEBUG_BYTES_MAX: usize = 64 << 20;
+const DEBUG_REPLICAS_MAX: usize = 10_000;
 /// The maximum numbers of unhealthy replicas, unhealthy groups and busiest keyspaces that `Health` lists.
 const REPLICAS_MAX: usize = 1000;
 const GROUPS_MAX: usize = 100;
@@ -41,12 +46,35 @@ pub struct HealthFacts {
     tls: Tls,
     limits: Limits,
     lately: Arc<RecentStats>,
+    settings: Vec<api::StoreSetting>,
+    metrics: Option<MetricsPage>,
+    recent_log: fn() -> String,
 }
 
 impl HealthFacts {
     /// Creates the health report's inputs, and records the current time as the store's start time.
     pub fn new(data_dir: PathBuf, limits: Limits, tls: Tls, lately: Arc<RecentStats>) -> Self {
-        Self { started: Instant::now(), data_dir, tls, limits, lately }
+        Self {
+            started: Instant::now(),
+            data_dir,
+            tls,
+            limits,
+            lately,
+            settings: Vec::new(),
+            metrics: None,
+            recent_log: String::new,
+        }
+    }
+
+    /// Adds the store's settings to its reports, and the sources of the metrics and the log output for debug bundles.
+    #[must_use]
+    pub fn describing(
+        self,
+        settings: Vec<api::StoreSetting>,
+        metrics: MetricsPage,
+        recent_log: fn() -> String,
+    ) -> Self {
+        Self { settings, metrics: Some(metrics), recent_log, ..self }
     }
 }
 
@@ -61,11 +89,21 @@ impl AdminService {
         if is_owner && request.group.is_empty() {
             return Err(owners::whole_cluster());
         }
+        let debug = request.debug;
+        // The log output names clients, as the audit log does. A store that asks on an operator's behalf has no name.
+        let may_read_logs = |caller: &Caller| {
+            caller.name.is_empty() || matches!(caller.role, OperatorRole::Operator | OperatorRole::Admin)
+        };
+        if debug && !caller.get::<Caller>().is_none_or(may_read_logs) {
+            return Err(Status::permission_denied(
+                "pontoon: a debug bundle needs the role operator at least",
+            ));
+        }
         if request.alone && !is_owner {
             // If the request names a group that this store does not know, the health report describes no
             // replica of it.
             let named = self.registry().group_named(&request.group).map(GroupRecord::id);
-            let reports = vec![self.own_health(named).await];
+            let reports = vec![self.own_health(named, debug).await];
             return Ok(api::HealthResponse { cluster, store, reports, ..Default::default() });
         }
         let named = match request.group.as_str() {
@@ -77,9 +115,9 @@ impl AdminService {
             other.store != store && matches!(other.state(), StoreState::Member | StoreState::Leaving)
         };
         let others = registry.stores.values().filter(counts);
-        let query = api::HealthRequest { alone: true, group: request.group.clone() };
+        let query = api::HealthRequest { alone: true, group: request.group.clone(), debug };
         let asked = join_all(others.map(|other| self.ask_health(other, &query)));
-        let (own, answers) = tokio::join!(self.own_health(named), asked);
+        let (own, answers) = tokio::join!(self.own_health(named, debug), asked);
         let (mut reports, mut silent) = (vec![own], Vec::new());
         for answer in answers {
             match answer {
@@ -108,11 +146,13 @@ impl AdminService {
             return Err(silent("it has not announced its address".to_owned(), false));
         }
         let channel = self.dialer.channel(&other.client_address);
-        let mut client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
+        let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
+        let mut client = client.max_decoding_message_size(DEBUG_BYTES_MAX);
+        let timeout = if query.debug { DEBUG_TIMEOUT } else { REPORT_TIMEOUT };
         let (began, asked_at) = (Instant::now(), now_ms());
         let query = self.relay.own(query.clone()).await;
-        match tokio::time::timeout(REPORT_TIMEOUT, client.health(query)).await {
-            Err(_) => Err(silent(format!("no answer within {REPORT_TIMEOUT:?}"), false)),
+        match tokio::time::timeout(timeout, client.health(query)).await {
+            Err(_) => Err(silent(format!("no answer within {timeout:?}"), false)),
             Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
                 Err(silent("its version does not support health reports".to_owned(), true))
             }
@@ -130,7 +170,7 @@ impl AdminService {
     }
 
     /// Builds this store's health report.
-    async fn own_health(&self, named: Option<GroupId>) -> api::StoreHealth {
+    async fn own_health(&self, named: Option<GroupId>, debug: bool) -> api::StoreHealth {
         let (node, registry) = (&self.node, self.registry());
         let reached = reached(&node.transport().links());
         let own = self.header.store.0;
@@ -157,6 +197,7 @@ impl AdminService {
             Some(group) => self.whole_replica(group).await,
             None => None,
         };
+        let debug = if debug { Some(self.debug(&registry).await) } else { None };
         api::StoreHealth {
             store: own,
             name: self.header.name.clone(),
@@ -186,7 +227,36 @@ impl AdminService {
             busiest: busiest.collect(),
             backups: self.backups(),
             exposed: self.exposure.warning().unwrap_or_default(),
+            traffic: lately.traffic(&registry, named),
+            settings: self.health.settings.clone(),
+            debug,
         }
+    }
+
+    /// Collects the data that only a debug bundle needs.
+    async fn debug(&self, registry: &Registry) -> api::StoreDebug {
+        let position = |group: GroupId| {
+            let ((term, leader), (commit, applied)) =
+                (self.node.leadership(group)?, self.node.progress(group)?);
+            let name = registry.group(group).map(|record| record.name.clone()).unwrap_or_default();
+            let leader = leader.map(|store| store.0);
+            Some(api::ReplicaPosition {
+                group: name,
+                group_id: group.0,
+                term,
+                leader,
+                commit: commit.0,
+                applied: applied.0,
+            })
+        };
+        let mut groups = self.node.groups();
+        groups.sort_unstable();
+        let metrics = match &self.health.metrics {
+            Some(page) => page.text().await,
+            None => String::new(),
+        };
+        let replicas = groups.into_iter().filter_map(position).take(DEBUG_REPLICAS_MAX).collect();
+        api::StoreDebug { metrics, log: (self.health.recent_log)(), replicas }
     }
 
     fn backups(&self) -> Vec<api::FollowingBackup> {
@@ -244,7 +314,9 @@ impl AdminService {
         unwell.extend(self.node.lost_states());
         unwell.extend(self.node.diverged_groups().into_keys());
         for keyspace in self.engine.keyspaces() {
-            if !keyspace.alarms().is_empty() || keyspace.unfinished_restore().is_some() {
+            let is_nearly_full =
+                is_nearly_full(keyspace.size_bytes(), keyspace.quota_bytes(&self.health.limits));
+            if is_nearly_full || !keyspace.alarms().is_empty() || keyspace.unfinished_restore().is_some() {
                 unwell.insert(keyspace.group());
             }
         }

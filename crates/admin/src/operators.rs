@@ -172,7 +172,14 @@ impl Operators for AdminService {
         let operators =
             registry.operators.by_name.values().map(|record| operator(&registry, record)).collect();
         let login_needed = registry.operators.ask_for_login();
-        Ok(Response::new(api::ListOperatorsResponse { operators, login_needed }))
+        let join_tokens = registry.credentials.join_tokens().map(|(id, record)| api::JoinToken {
+            token: Some(api::Token { id, made_ms: record.token.made_ms, ends_ms: record.token.ends_ms }),
+            operator: record.token.operator.clone(),
+            is_used: record.lineage != 0,
+        });
+        let mut join_tokens: Vec<_> = join_tokens.collect();
+        join_tokens.sort_by_key(|join| join.token.map(|token| token.made_ms));
+        Ok(Response::new(api::ListOperatorsResponse { operators, login_needed, join_tokens }))
     }
 
     async fn remove_operator(

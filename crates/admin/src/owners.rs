@@ -23,6 +23,8 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::Store
     let mut latencies = report.latencies;
     let own_queue = pontoon_cluster::diagnosis::Explanation::queue_latency_name(group_id);
     latencies.retain(|latency| latency.what == "sync" || latency.what == own_queue);
+    let mut traffic = report.traffic;
+    traffic.retain(|traffic| traffic.keyspace_id == group_id);
     let mut unreached = report.unreached;
     unreached.retain(|store| stores.contains(store));
     api::StoreHealth {
@@ -34,6 +36,7 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::Store
         disk: report.disk,
         unreached,
         latencies,
+        traffic,
         ..Default::default()
     }
 }
@@ -65,6 +68,11 @@ mod tests {
             store,
             name: format!("n{store}"),
             busiest: vec![api::GroupRate { group: "theirs".into(), ..Default::default() }],
+            traffic: vec![api::KeyspaceTraffic {
+                keyspace: "theirs".into(),
+                keyspace_id: 8,
+                ..Default::default()
+            }],
             unreached: vec![2, 9],
             latencies: ["write", "sync"]
                 .map(|what| api::Latency { what: what.into(), ..Default::default() })

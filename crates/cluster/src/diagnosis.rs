@@ -11,6 +11,8 @@
 //! | `diagnosis/stores.rs` | disks, certificates, clocks, versions, limits |
 //! | `diagnosis/security.rs` | open ports, and admin tokens that expire |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
+//! | `diagnosis/traffic.rs` | requests that fail, by cause |
+//! | `diagnosis/settings.rs` | settings that differ among the stores |
 //! | `diagnosis/explain.rs` | why one keyspace takes no writes, or is slow |
 
 use pontoon_proto::v1::HealthResponse;
@@ -24,9 +26,13 @@ mod groups;
 mod quorum;
 mod replication;
 pub mod security;
+mod settings;
 mod stores;
+mod traffic;
 
 pub use explain::{Explanation, explain};
+pub use groups::is_nearly_full;
+pub use traffic::{FailureCause, Traffic, is_about_requests};
 
 /// The severity of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -89,7 +95,8 @@ impl Problem {
 }
 
 /// The names of the problems that a tenant causes in its own keyspace.
-const TENANT_PROBLEMS: [&str; 3] = ["alarm-raised", "keyspace-full", "restore-unfinished"];
+const TENANT_PROBLEMS: [&str; 4] =
+    ["alarm-raised", "keyspace-full", "keyspace-nearly-full", "restore-unfinished"];
 
 /// Returns all problems: the cluster's, then the tenants', then notes, each by severity. The first is not always the most severe.
 #[must_use]
@@ -100,9 +107,13 @@ pub fn problems(health: &HealthResponse) -> Vec<Problem> {
     replication::diagnose(&facts, &mut problems);
     groups::diagnose(&facts, &mut problems);
     stores::diagnose(&facts, &mut problems);
+    settings::diagnose(&facts, &mut problems);
+    traffic::diagnose(&facts, &mut problems);
     // The sort is stable: a problem found earlier is more often the cause of a later one than its effect.
     problems.sort_by_key(|problem| {
-        (problem.severity == Severity::Note, TENANT_PROBLEMS.contains(&problem.name), problem.severity)
+        let is_tenants =
+            TENANT_PROBLEMS.contains(&problem.name) || traffic::is_caused_by_tenant(problem.name);
+        (problem.severity == Severity::Note, is_tenants, problem.severity)
     });
     problems
 }

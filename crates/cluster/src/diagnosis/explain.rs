@@ -2,6 +2,7 @@
 //!
 //! Causes are checked in the order in which a write encounters them: quorum, leader, capacity, the followers' acknowledgements,
 //! the state machine. An earlier cause explains the later symptoms. The fair queue is last, because any of the others fills it.
+//! If clients' requests fail although none of these causes is present, the failures themselves are the cause.
 
 use pontoon_proto::v1::{
     DiskHealth, FollowerHealth, GroupHealth, HealthResponse, Latency, MemberStatus, ReplicaHealth,
@@ -12,7 +13,7 @@ use serde::Serialize;
 use super::facts::{Facts, counted, entries, listed, time};
 use super::quorum::{hung_disks_advice, silence, stuck_stores, titled};
 use super::stores::{hangs, latency, pending};
-use super::{Problem, Severity, groups, problems};
+use super::{Problem, Severity, groups, problems, traffic};
 
 /// A follower that has not responded for this long counts as unresponsive rather than slow.
 const UNRESPONSIVE_MS: u64 = 2000;
@@ -29,7 +30,7 @@ const QUEUED_REQUESTS_MIN: u64 = 100;
 pub struct Explanation {
     /// The group's name.
     pub group: String,
-    /// [`Severity::Down`]: the group accepts no writes. [`Severity::Risk`]: it accepts writes, but may be slow. `None`: it is
+    /// [`Severity::Down`]: the group accepts no writes. [`Severity::Risk`]: it accepts writes, but some requests fail, are slow, or soon will. `None`: it is
     /// healthy.
     pub state: Option<Severity>,
     /// The problem that explains why the group rejects writes or is slow, if there is one.
@@ -60,7 +61,30 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
     for replica in &mut group.replicas {
         replica.followers.sort_by_key(|follower| facts.name(follower.store));
     }
+    let mut failures = traffic::of_group(&facts, &group);
     let cause = cause(&facts, &group);
+    // An outage explains all failed requests. Slowness explains those that the stores fail, but not those that a limit or a
+    // wrong credential causes.
+    let is_explained = |failure: &Problem| {
+        cause.as_ref().is_some_and(|cause| {
+            cause.severity == Severity::Down
+                || failure.severity == Severity::Note
+                || !traffic::is_caused_by_tenant(failure.name)
+        })
+    };
+    let cause = match failures.iter().position(|failure| !is_explained(failure)) {
+        Some(at) => Some(failures.remove(at)),
+        None => cause,
+    };
+    let (cause, nearly_full) = match (cause, groups::nearly_full(&facts, &group)) {
+        (Some(cause), Some(nearly_full)) if cause.severity != Severity::Note => {
+            (Some(cause), Some(nearly_full))
+        }
+        (note, Some(nearly_full)) => (Some(nearly_full), note),
+        (cause, None) => (cause, None),
+    };
+    let others = failures.into_iter().chain(nearly_full).map(|other| other.what);
+    let cause = cause.map(|cause| cause.because(others));
     let stores = facts.names(group.stores.iter().copied());
     let concerns = |problem: &Problem| {
         problem.groups.is_empty()
@@ -68,7 +92,7 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
             && cause.as_ref().is_none_or(|cause| cause.name != problem.name)
     };
     let also = problems(health).into_iter().filter(concerns).collect();
-    let state = cause.as_ref().map(|cause| cause.severity);
+    let state = cause.as_ref().map(|cause| cause.severity).filter(|severity| *severity != Severity::Note);
     Some(Explanation { group: group.group, state, cause, also })
 }
 

@@ -6,6 +6,9 @@ use super::facts::{Facts, counted, size};
 use super::quorum::{some_of, titled};
 use super::{Problem, Severity};
 
+/// A keyspace is reported as nearly full from this percentage of its quota.
+const NEARLY_FULL_PERCENT: u128 = 80;
+
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let groups = &facts.health.unwell;
     let of = |diagnose: fn(&Facts<'_>, &GroupHealth) -> Option<Problem>| -> Vec<Problem> {
@@ -15,6 +18,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let more = facts.health.unwell_total > groups.len() as u64;
     let mut add = |problems_of, many| problems.extend(merge(problems_of, many, more));
     add(of(full), "keyspaces are full, and reject puts");
+    add(of(nearly_full), "keyspaces are nearly full");
     add(of(alarmed), "keyspaces reject puts, because a client has raised an alarm");
     add(of(differs), "groups have replicas that differ");
     add(of(failed), "groups have replicas that do not work");
@@ -63,6 +67,28 @@ pub(super) fn full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     );
     let evidence = "the quota has raised the alarm NOSPACE".to_owned();
     Some(Problem::new("keyspace-full", Severity::Down, what, next).because([evidence]).of([name]))
+}
+
+/// Returns whether a keyspace of this size is close enough to its quota to be reported. A quota of 0 means none.
+#[must_use]
+pub fn is_nearly_full(size_bytes: u64, quota_bytes: u64) -> bool {
+    quota_bytes > 0 && u128::from(size_bytes) * 100 >= u128::from(quota_bytes) * NEARLY_FULL_PERCENT
+}
+
+pub(super) fn nearly_full(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
+    let replica = representative(group)
+        .filter(|r| !has_alarm(r, "NOSPACE") && is_nearly_full(r.size_bytes, r.quota_bytes))?;
+    let name = &group.group;
+    let percent = u128::from(replica.size_bytes) * 100 / u128::from(replica.quota_bytes);
+    let what = format!(
+        "the keyspace {name} is nearly full: it uses {percent} % of its quota of {}",
+        size(replica.quota_bytes)
+    );
+    let next = format!(
+        "delete what is not needed in {name} and compact it, or raise its quota: `pontoon keyspace limit {name} --storage SIZE`"
+    );
+    let evidence = format!("it has {}, including old revisions", size(replica.size_bytes));
+    Some(Problem::new("keyspace-nearly-full", Severity::Risk, what, next).because([evidence]).of([name]))
 }
 
 pub(super) fn alarmed(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {

@@ -1,5 +1,7 @@
 //! Diagnoses unresponsive stores, and the groups that have lost their quorum because of them.
 
+use std::collections::BTreeMap;
+
 use pontoon_proto::v1::{GroupHealth, GroupKind, MemberStatus, StoreState};
 
 use super::facts::{Facts, counted, listed};
@@ -18,12 +20,18 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
             || (led && replication.unavailable.as_ref().is_some_and(|sample| sample.count == 0))
     });
     if !missing.is_empty() && missing.len() * 2 >= members && !has_quorum {
-        problems.push(without_quorum(facts, &missing, members));
+        let evidence = zone_evidence(facts, &lost_zones(facts, &missing), &missing);
+        problems.push(without_quorum(facts, &missing, members).because(evidence));
     } else {
         if !led {
             problems.push(without_leader(facts, &missing));
         }
-        problems.extend(missing.iter().map(|id| down(facts, *id, members)));
+        let zones = lost_zones(facts, &missing);
+        let shared = zones.iter().filter(|(_, stores)| stores.len() > 1);
+        problems.extend(shared.map(|(zone, stores)| zone_down(facts, zone, stores)));
+        problems.extend(
+            missing.iter().map(|id| down(facts, *id, members).because(zone_evidence(facts, &zones, &[*id]))),
+        );
     }
     problems.extend(facts.unreachable_for_clients().into_iter().map(|id| unreachable_for_clients(facts, id)));
     for store in facts.members().filter(|store| store.state() == StoreState::Fenced) {
@@ -37,6 +45,36 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         problems.push(problem.at([&store.name]));
     }
     cut_off(facts, &missing, problems);
+}
+
+/// Returns the zones in which no store responds, with their stores.
+fn lost_zones<'a>(facts: &Facts<'a>, missing: &[u64]) -> BTreeMap<&'a str, Vec<u64>> {
+    let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for store in facts.members().filter(|store| !store.zone.is_empty()) {
+        zones.entry(store.zone.as_str()).or_default().push(store.store);
+    }
+    zones.retain(|_, stores| stores.iter().all(|id| missing.contains(id)));
+    zones
+}
+
+/// Describes the lost zones that have one of the stores `ids`.
+fn zone_evidence(facts: &Facts<'_>, zones: &BTreeMap<&str, Vec<u64>>, ids: &[u64]) -> Vec<String> {
+    let concerned = zones.iter().filter(|(_, stores)| stores.iter().any(|id| ids.contains(id)));
+    let describe = |(zone, stores): (&&str, &Vec<u64>)| {
+        format!("the whole zone {zone} is down ({})", listed(&facts.names(stores.iter().copied())))
+    };
+    concerned.map(describe).collect()
+}
+
+fn zone_down(facts: &Facts<'_>, zone: &str, stores: &[u64]) -> Problem {
+    let names = facts.names(stores.iter().copied());
+    let what =
+        format!("the zone {zone} is down: none of its {} stores answers ({})", names.len(), listed(&names));
+    let next = format!(
+        "check the power and the network of {zone}; if it is permanently lost, `pontoon kick` its stores and let new ones join"
+    );
+    let evidence = stores.iter().map(|id| silence(facts, *id));
+    Problem::new("zone-down", Severity::Risk, what, next).because(evidence).at(names)
 }
 
 /// Describes an unresponsive store: its name, its client address and the error.

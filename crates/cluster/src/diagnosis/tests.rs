@@ -8,6 +8,7 @@ use pontoon_proto::v1::{
 use super::*;
 
 mod explaining;
+mod requests;
 
 const DAY_MS: u64 = 86_400_000;
 const NOW_MS: u64 = 20_000 * DAY_MS;

@@ -1,0 +1,80 @@
+//! The settings that a store reports to `pontoon status` and `pontoon debug bundle`. None of them is a secret.
+
+use std::fmt::Display;
+
+use pontoon_kv::Retention;
+use pontoon_proto::v1::StoreSetting;
+
+use super::Config;
+
+fn or_off(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "off".to_owned(), |value| value.to_string())
+}
+
+/// Joins a list whose order has no meaning.
+fn sorted(items: &[impl Display]) -> String {
+    let mut items: Vec<_> = items.iter().map(ToString::to_string).collect();
+    items.sort();
+    items.join(",")
+}
+
+impl Config {
+    /// Returns the effective values of the flags, first those that all stores should share.
+    pub(crate) fn settings(&self) -> Vec<StoreSetting> {
+        let (limits, archive, memory) = (&self.limits, self.archive.as_ref(), &self.memory);
+        let retention = self.retention.map(|retention| match retention {
+            Retention::Period(period) => format!("{period:?}"),
+            Retention::Revisions(revisions) => format!("{revisions} revisions"),
+        });
+        let shared = [
+            ("quota-backend-bytes", or_off(limits.quota_bytes)),
+            ("max-request-bytes", limits.request_bytes_max.to_string()),
+            ("max-txn-ops", limits.txn_ops_max.to_string()),
+            ("auth-token-ttl", format!("{:?}", limits.auth_token_ttl)),
+            ("watch-progress-interval", format!("{:?}", limits.watch_progress_interval)),
+            ("auto-compaction-retention", or_off(retention)),
+            ("backup-to", or_off(archive.map(|archive| archive.bucket.place()))),
+            (
+                "backup-key",
+                or_off(
+                    archive
+                        .and_then(|archive| archive.bucket.key_id())
+                        .map(|id| format!("the key with id {id}")),
+                ),
+            ),
+            ("backup-keep", or_off(archive.map(|archive| format!("{:?}", archive.keep)))),
+            ("rebuild-after", or_off(self.placement.rebuild_after.0.map(|after| format!("{after:?}")))),
+            ("lease-reads", self.lease_reads.to_string()),
+            ("flow-control", self.flow_control.name().to_owned()),
+            ("fair-queueing", self.fair_queueing.to_string()),
+            ("keyspace-metrics", self.keyspace_metrics.to_string()),
+            ("close-new-keyspaces", self.access.close_new_keyspaces.to_string()),
+            ("tls-client-auth", self.tls.client_auth.to_string()),
+            ("cors", sorted(&self.access.cors)),
+            ("cluster-name", or_off(self.cluster_name.as_ref())),
+        ];
+        let own = [
+            ("data-dir", self.data_dir.display().to_string()),
+            ("zone", or_off(self.placement.zone.as_ref())),
+            ("listen-client", sorted(&self.listen_client)),
+            ("listen-admin", sorted(&self.listen_admin)),
+            ("listen-peer", self.listen_peer.to_string()),
+            ("advertise-client", self.advertise_client.to_string()),
+            ("advertise-peer", self.advertise_peer.to_string()),
+            ("metrics-listen", or_off(self.metrics_listen.as_ref())),
+            ("listen-console", or_off(self.listen_console.as_ref())),
+            ("host-whitelist", sorted(&self.access.host_whitelist)),
+            ("memory-budget", memory.budget.to_string()),
+            ("answers-bytes-max", memory.answers_bytes.to_string()),
+            ("snapshot-rate", self.snapshot_rate.to_string()),
+            ("dormant-above", self.dormant_above.to_string()),
+            ("backup-interval", or_off(archive.map(|archive| format!("{:?}", archive.interval)))),
+        ];
+        let all = shared
+            .into_iter()
+            .map(|setting| (setting, true))
+            .chain(own.into_iter().map(|setting| (setting, false)));
+        all.map(|((name, value), is_shared)| StoreSetting { name: name.to_owned(), value, is_shared })
+            .collect()
+    }
+}
