@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `access/policy.rs` | decides whether a caller may make a request, by the current registry |
 //! | `access/grant.rs` | repeats that decision for each message of the request and of its response |
+//! | `access/scope.rs` | restricts requests to the keyspaces that their certificate and TLS handshake allow |
 //! | `access/certificates.rs` | checks client certificates against those that keyspaces accept or have revoked |
 //! | `access/trust.rs` | gives TLS handshakes the certificates and CAs of keyspaces |
 //! | `access/changes.rs` | executes calls that change the cluster, each message with its audit record |
@@ -35,4 +36,5 @@ pub(crate) mod policy;
 pub(crate) mod private_keyspaces;
 pub(crate) mod recheck;
 pub(crate) mod rights;
+pub(crate) mod scope;
 pub(crate) mod trust;

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | connections | connections that serve a keyspace, by client address | `admission/connections.rs` |
 //! | watchers | watchers of all streams | `listener/router.rs` |
-//! | requests, reserved requests | open requests and streams | `admission/layer.rs` |
+//! | requests, reserved requests, probe requests | open requests and streams | `admission/layer.rs` |
 //! | [`REQUEST_BYTES`] | request bodies | `listener/http2.rs`, `admission/receiving.rs`, `json/requests.rs` |
 //! | [`RESPONSE_BYTES`] | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs`, `json/websocket.rs` |
 
@@ -20,7 +20,7 @@ pub(crate) mod sending;
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::EvictionHandle;
@@ -31,9 +31,9 @@ pub(crate) use pool::{Charge, Pool};
 
 use connections::Slot;
 
-/// The capacity of each of the two memory pools, for requests and for responses. It is four times the node's
-/// memory budget for pending Raft proposals, because the pools also hold requests that propose nothing, such
-/// as reads.
+/// The initial capacity of each of the two memory pools, for requests and for responses. It is four times the
+/// node's memory budget for pending Raft proposals, because the pools also hold requests that propose nothing,
+/// such as reads.
 const POOL_BYTES: usize = 256 << 20;
 
 /// A connection that holds at most this many bytes counts as *light*, and may exceed its tenant's usual share
@@ -72,9 +72,9 @@ impl Tenant {
     /// Requests for keyspaces that do not exist or that the client may not use. They share one tenant, so a
     /// client gains nothing by inventing names and cannot use up the share of a private keyspace.
     pub(crate) const UNKNOWN: Self = Self(u64::MAX - 1);
-    /// The tenant of requests to the admin API and the console.
+    /// The tenant of operators' requests, and of the metrics and console listeners.
     pub(crate) const OPERATORS: Self = Self(u64::MAX - 2);
-    /// The tenant of health checks and metrics scrapes.
+    /// The tenant of anonymous health checks and metrics scrapes.
     pub(crate) const PROBES: Self = Self(u64::MAX - 3);
 }
 
@@ -89,6 +89,8 @@ impl From<GroupId> for Tenant {
 pub(crate) struct Account {
     connection: u64,
     tenant: AtomicU64,
+    /// The keyspace for which a refused request counts as a failure, although it is not billed to that keyspace.
+    subject: OnceLock<GroupId>,
     /// The account of the connection, if this is the account of a request.
     parent: Option<Arc<Self>>,
     /// The connection's eviction state, if its listener may evict it to make room for a new one.
@@ -96,6 +98,10 @@ pub(crate) struct Account {
 }
 
 impl Account {
+    fn new(connection: u64, tenant: Tenant) -> Self {
+        Self { connection, tenant: tenant.0.into(), subject: OnceLock::new(), parent: None, slot: None }
+    }
+
     /// Creates the account of a new connection. Its tenant is that of the connection's latest request.
     pub(crate) fn for_connection() -> Arc<Self> {
         Self::for_accepted(None, None)
@@ -111,18 +117,12 @@ impl Account {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let connection = NEXT.fetch_add(1, Relaxed);
         let slot = eviction_handle.map(|eviction_handle| Box::new(Slot::new(eviction_handle, pool)));
-        Arc::new(Self { connection, tenant: Tenant::UNASSIGNED.0.into(), parent: None, slot })
+        Arc::new(Self { slot, ..Self::new(connection, Tenant::UNASSIGNED) })
     }
 
     /// Creates the account of a request on this connection.
     pub(crate) fn for_request(self: &Arc<Self>) -> Arc<Self> {
-        let parent = Some(Arc::clone(self));
-        Arc::new(Self {
-            connection: self.connection,
-            tenant: Tenant::UNASSIGNED.0.into(),
-            parent,
-            slot: None,
-        })
+        Arc::new(Self { parent: Some(Arc::clone(self)), ..Self::new(self.connection, Tenant::UNASSIGNED) })
     }
 
     /// Returns the account to which the running request's resources are billed. A call from inside the
@@ -144,6 +144,18 @@ impl Account {
     pub(crate) fn keyspace(&self) -> Option<GroupId> {
         let Tenant(id) = self.tenant();
         (id < Tenant::PROBES.0).then_some(GroupId(id))
+    }
+
+    /// Counts the request's outcome for `keyspace`, without billing the keyspace.
+    pub(crate) fn set_subject(&self, keyspace: GroupId) {
+        let _ = self.subject.set(keyspace);
+    }
+
+    /// Returns the keyspace for which the request's outcome counts. For a request that was rejected before it was routed, that is
+    /// the keyspace of the connection's previous request.
+    pub(crate) fn subject(&self) -> Option<GroupId> {
+        let routed = if self.is_assigned() { Some(self) } else { self.parent.as_deref() };
+        self.subject.get().copied().or_else(|| routed?.keyspace())
     }
 
     /// Records that this connection has sent a request.

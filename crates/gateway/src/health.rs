@@ -39,6 +39,7 @@ use space::SpaceMetrics;
 mod backups;
 mod calls;
 mod etcd;
+mod failures;
 mod keyspace;
 mod latency;
 mod limits;
@@ -90,6 +91,8 @@ pub fn routes(
         node: node.clone(),
         registry: exposure.registry(),
     }));
+    let outcomes = Arc::clone(&measured.requests.calls.outcomes);
+    ours.register_collector(Box::new(failures::FailureMetrics { outcomes, registry: exposure.registry() }));
     ours.register_collector(Box::new(NodeMetrics(node.clone())));
     ours.register_collector(Box::new(exposure.expiry_metrics()));
     ours.register_collector(Box::new(AdminMetrics(exposure)));
@@ -124,6 +127,27 @@ pub fn serve(
     let mut state = ListenerState::new(service.service(routes), None);
     state.rules.streams_max = STREAMS_MAX;
     connections::serve(accepted.boxed(), state, stop).boxed()
+}
+
+/// Renders a store's `/metrics` page for a caller in the process.
+#[derive(Clone, Debug)]
+pub struct MetricsPage(Router);
+
+impl MetricsPage {
+    /// Uses the metrics of `pages`, which [`routes`] has returned.
+    #[must_use]
+    pub fn of(pages: Router) -> Self {
+        Self(pages)
+    }
+
+    /// Returns the page's text.
+    pub async fn text(&self) -> String {
+        let mut request = http::Request::new(axum::body::Body::empty());
+        *request.uri_mut() = http::Uri::from_static("/metrics");
+        let Ok(response) = tower::ServiceExt::oneshot(self.0.clone(), request).await;
+        let page = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+        String::from_utf8_lossy(&page).into_owned()
+    }
 }
 
 struct HealthState {

@@ -72,14 +72,15 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub(crate) struct JsonLayer {
     receiving: ReceivingLayer,
     bytes_max: usize,
+    ops_max: usize,
     browsers: Arc<Browsers>,
 }
 
 impl JsonLayer {
     /// Creates the layer. Request bodies are charged against the memory pool of `receiving`, and each request
-    /// has at most `bytes_max` bytes of JSON.
-    pub(crate) fn new(receiving: ReceivingLayer, bytes_max: usize) -> Self {
-        Self { receiving, bytes_max, browsers: Arc::default() }
+    /// has at most `bytes_max` bytes of JSON, and `ops_max` operations in each list of a transaction.
+    pub(crate) fn new(receiving: ReceivingLayer, bytes_max: usize, ops_max: usize) -> Self {
+        Self { receiving, bytes_max, ops_max, browsers: Arc::default() }
     }
 
     /// Restricts the origins and host names of HTTP requests.
@@ -217,7 +218,8 @@ impl JsonLayer {
         request: Request<Body>,
     ) -> Result<(Request<Body>, Refusal), Status> {
         let (parts, body) = request.into_parts();
-        let (requests, refused) = Requests::new(body, call, self.receiving.charge(), self.bytes_max);
+        let (requests, refused) =
+            Requests::new(body, call, self.receiving.charge(), self.bytes_max, self.ops_max);
         let mut translated = Request::new(Body::new(requests));
         *translated.method_mut() = Method::POST;
         *translated.version_mut() = Version::HTTP_2;

@@ -7,10 +7,10 @@
 //! | `protocol` | gRPC's rules for methods, content types, deadlines and compression |
 //! | `admission` | admission control: shares of connections, request slots, watchers and memory |
 //! | `access` | authentication, authorization and the audit log |
-//! | `tls` | certificates of the listeners and dialers; the permissions of a client certificate |
+//! | `tls` | certificates of the listeners and dialers |
 //! | `forward` | proxies requests for keyspaces that are on other stores |
 //! | `tenancy` | fair queueing among keyspaces, per-keyspace rate limits and work classes |
-//! | `telemetry` | call counters, latency histograms and traces |
+//! | `telemetry` | call counters, failures by cause, latency histograms and traces |
 //! | `health` | health probes, and the metrics endpoint |
 //! | `files` | the budget of file descriptors |
 
@@ -36,7 +36,9 @@ pub use access::forwarded_identity::keep_secret;
 #[doc(hidden)]
 pub use json::fuzzing::exercise as exercise_json;
 pub use listener::connections::serve_peers;
-pub use listener::server::{ClientServer, ClientServices, InternalKv, Listener, ListenerConfig};
+pub use listener::server::{
+    CONSOLE_PROXY_HEADER, ClientServer, ClientServices, InternalKv, Listener, ListenerConfig,
+};
 pub use listener::stage::{Stages, StartupStage};
 pub use telemetry::latency::{Effect, Method, RequestTimes};
 pub use telemetry::recent;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `listener/server.rs` | assembles a client listener: the services and the tower layers in front of them |
 //! | `listener/connections.rs` | detects the protocol of a connection; serves HTTP/1.1 |
+//! | `listener/unread_body.rs` | keeps or closes an HTTP/1.1 connection after an early response |
 //! | `listener/http2.rs` | dispatches HTTP/2 requests |
 //! | `listener/fast_path.rs` | serves small KV calls without the layer stack |
 //! | `listener/router.rs` | the innermost service of the layer stack: fair queue, then routing |
@@ -15,3 +16,4 @@ pub(crate) mod http2;
 pub(crate) mod router;
 pub(crate) mod server;
 pub(crate) mod stage;
+mod unread_body;

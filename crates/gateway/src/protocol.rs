@@ -27,6 +27,11 @@ pub(crate) const GATEWAY_METADATA: &str = "grpcgateway-accept";
 pub(crate) const SCRAPE_CALL: &str = "/etcdserverpb.Maintenance/Status";
 pub(crate) const SCRAPE_METADATA: &str = "pontoon-scrape";
 
+/// Returns whether operators use a call to diagnose a keyspace. Their calls of this kind are exempt from the keyspace's limits.
+pub(crate) fn is_diagnosis(path: &str) -> bool {
+    path == SCRAPE_CALL || path.starts_with(pontoon_proto::keyspace::PATH_PREFIX)
+}
+
 pub(crate) fn is_scrape<B>(request: &Request<B>) -> bool {
     request.uri().path() == SCRAPE_CALL && request.headers().contains_key(SCRAPE_METADATA)
 }

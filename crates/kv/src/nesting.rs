@@ -3,6 +3,8 @@
 //! prost stops at 100 nested messages, which is 49 nested transactions. etcd allows one for each of its 128 operations. The decoders
 //! here descend into nested transactions themselves, and leave all other fields to prost.
 
+use std::ops::ControlFlow;
+
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::response_op::Response;
@@ -17,6 +19,7 @@ pub(crate) const DEPTH_MAX: usize = 128;
 /// The deepest nesting that prost decodes. It is the limit of older stores, which lack `FEATURE_DEEP_TXNS`.
 pub(crate) const PROST_DEPTH_MAX: usize = 49;
 
+const COMPARE_FIELD: u32 = 1;
 const SUCCESS_FIELD: u32 = 2;
 const FAILURE_FIELD: u32 = 3;
 const RESPONSES_FIELD: u32 = 3;
@@ -49,6 +52,57 @@ fn payload(wire_type: WireType, buf: &mut impl Buf) -> Result<Bytes, DecodeError
     let mut payload = Bytes::new();
     encoding::bytes::merge(wire_type, &mut payload, buf, DecodeContext::default())?;
     Ok(payload)
+}
+
+/// A transaction and all its nested ones together may have this many times the operations and comparisons of one list.
+/// Every valid transaction with a single level of nesting fits at etcd's default limit.
+const TOTAL_OPS_FACTOR: usize = 256;
+
+/// A message up to this size decodes to less than half a megabyte, so its operations need not be counted first.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+
+/// Returns whether an encoded transaction has too many operations, without decoding it. An empty operation takes two bytes on
+/// the wire and about a hundred times as much once it is decoded.
+pub(crate) fn has_too_many_ops(bytes: &[u8], ops_max: usize) -> bool {
+    let mut total_left = ops_max.max(DEPTH_MAX).saturating_mul(TOTAL_OPS_FACTOR);
+    bytes.len() > UNCOUNTED_BYTES_MAX && count_ops(bytes, ops_max, &mut total_left, DEPTH_MAX).is_break()
+}
+
+/// Breaks as soon as a list exceeds `ops_max`, or all lists together exceed `total_left`.
+fn count_ops(mut txn: &[u8], ops_max: usize, total_left: &mut usize, levels_left: usize) -> ControlFlow<()> {
+    let mut counts = [0; 3];
+    while let Some((field, mut op)) = next_payload(&mut txn) {
+        let Some(list) = [COMPARE_FIELD, SUCCESS_FIELD, FAILURE_FIELD].iter().position(|list| *list == field)
+        else {
+            continue;
+        };
+        counts[list] += 1;
+        if counts[list] > ops_max || *total_left == 0 {
+            return ControlFlow::Break(());
+        }
+        *total_left -= 1;
+        while let Some((kind, nested)) = next_payload(&mut op).filter(|_| field != COMPARE_FIELD) {
+            if kind == TXN_FIELD {
+                let Some(levels_left) = levels_left.checked_sub(1) else { return ControlFlow::Break(()) };
+                count_ops(nested, ops_max, total_left, levels_left)?;
+            }
+        }
+    }
+    ControlFlow::Continue(())
+}
+
+/// Takes the next length-delimited field from a message. Returns `None` at its end, and at malformed bytes, where decoding
+/// stops too.
+fn next_payload<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    while !message.is_empty() {
+        let (field, wire_type) = decode_key(message).ok()?;
+        if wire_type == WireType::LengthDelimited {
+            let length = usize::try_from(encoding::decode_varint(message).ok()?).ok()?;
+            return Some((field, message.split_off(..length)?));
+        }
+        encoding::skip_field(wire_type, field, message, DecodeContext::default()).ok()?;
+    }
+    None
 }
 
 /// Decodes a transaction with up to [`DEPTH_MAX`] levels below it.
@@ -165,6 +219,22 @@ mod tests {
             assert_eq!(TxnRequest::decode(encoded(levels)).is_ok(), levels <= PROST_DEPTH_MAX);
         }
         assert_eq!(decode_request(encoded(DEPTH_MAX + 1)), Err(Undecodable::TooDeep));
+    }
+
+    #[test]
+    fn operations_are_counted_without_decoding() {
+        let repeated = |inner: TxnRequest, count| {
+            let ops = vec![RequestOp { request: Some(Request::RequestTxn(inner)) }; count];
+            TxnRequest { compare: vec![Compare::default(); count], success: ops.clone(), failure: ops }
+        };
+        let levels = |counts: &[usize]| {
+            let txn = counts.iter().fold(TxnRequest::default(), |inner, count| repeated(inner, *count));
+            has_too_many_ops(&txn.encode_to_vec(), 128)
+        };
+        assert!(!levels(&[128]) && !levels(&[64, 64]));
+        assert!(levels(&[1000]) && levels(&[1000, 1]), "one list is too long");
+        assert!(levels(&[20, 20, 20]), "each path is short, and the tree is large");
+        assert!(has_too_many_ops(&[0x0a, 0].repeat(10_000), 128), "comparisons count too");
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! Authorized calls write their own records (`access/audit.rs`). Any client can cause rejected calls, so
 //! their records go through a bounded queue and a rate limit, and have their own retention.
 
+use std::collections::HashMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +19,7 @@ use futures_util::future::BoxFuture;
 use pontoon_cluster::{JoinAttempt, JoinAudit};
 use pontoon_kv::outcome;
 use pontoon_node::Node;
-use pontoon_node::meta::{MetaReply, Registry};
+use pontoon_node::meta::{MetaReply, OperatorRole, Registry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use prost::Message as _;
@@ -42,8 +43,8 @@ const QUEUED_MAX: usize = 1024;
 const WRITES_MAX: usize = 4096;
 /// Old audit records are deleted once per this many record writes.
 const TRIM_INTERVAL: u64 = 100;
-/// The rate limit for recording rejected calls on one store. Authenticated and unauthenticated callers are
-/// counted separately.
+/// The rate limit for recording rejected calls on one store. It applies to each operator, to the
+/// certificates of each keyspace, and to all anonymous callers together.
 const REFUSED_PER_MINUTE_MAX: u32 = 100;
 const MINUTE: Duration = Duration::from_secs(60);
 /// How long the write of a `Pending` record is retried before its change is rejected. Long enough for an
@@ -59,9 +60,8 @@ const JOIN: &str = "/pontoon.peer.v1.Membership/Join";
 #[derive(Debug)]
 pub struct AuditLog {
     queue: mpsc::Sender<Audited>,
-    /// The start of the current rate-limit window, and its counts of rejected calls: `[unauthenticated,
-    /// authenticated]`.
-    refusals: Mutex<(Instant, [u32; 2])>,
+    /// The start of the current rate-limit window, and its counts of rejected calls by operator or keyspace.
+    refusals: Mutex<(Instant, HashMap<String, u32>)>,
     log: Arc<Log>,
 }
 
@@ -86,9 +86,11 @@ impl Auditor for AuditLog {
     fn note(&self, audited: Audited) {
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.0.elapsed() >= MINUTE {
-            *refusals = (Instant::now(), [0; 2]);
+            *refusals = (Instant::now(), HashMap::new());
         }
-        let count = &mut refusals.1[usize::from(audited.caller.is_some())];
+        // A tenant may choose the common name after the slash.
+        let name = audited.caller.as_ref().and_then(|caller| caller.name.split_inclusive('/').next());
+        let count = refusals.1.entry(name.unwrap_or_default().to_owned()).or_default();
         *count = count.saturating_add(u32::from(audited.outcome.is_err()));
         let is_throttled = audited.outcome.is_err() && *count > REFUSED_PER_MINUTE_MAX;
         if is_throttled || self.queue.try_send(audited).is_err() {
@@ -218,7 +220,8 @@ impl AuditLog {
             writes: Semaphore::new(WRITES_MAX),
             trim: Notify::new(),
         });
-        let audit_log = Self { queue, refusals: Mutex::new((Instant::now(), [0; 2])), log: Arc::clone(&log) };
+        let audit_log =
+            Self { queue, refusals: Mutex::new((Instant::now(), HashMap::new())), log: Arc::clone(&log) };
         (Arc::new(audit_log), AuditLogWriter { refused, log })
     }
 }
@@ -238,8 +241,8 @@ impl AuditLogWriter {
                     let Some(audited) = audited else { return };
                     let class = match (&audited.outcome, &audited.caller) {
                         (Ok(()), _) => Class::Change,
-                        (Err(_), Some(_)) => Class::Refused,
-                        (Err(_), None) => Class::Unauthenticated,
+                        (Err(_), Some(caller)) if caller.role != OperatorRole::Unknown => Class::Refused,
+                        (Err(_), _) => Class::Unauthenticated,
                     };
                     self.log.write(class, &audited.into()).await;
                 }

@@ -17,7 +17,7 @@ use pontoon_cluster::{OperatorToken, now_ms};
 use pontoon_kv::CertificateUser;
 use pontoon_node::meta::{GroupRecord, OperatorRecord, OperatorRole, Registry};
 use pontoon_proto::metadata::{FORWARDED, OPERATOR};
-use pontoon_tls::ConnectionInfo;
+use pontoon_tls::{ConnectionInfo, PeerCertificate};
 use tokio::sync::watch;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::{Request, Status};
@@ -48,6 +48,19 @@ impl Caller {
     /// Returns the anonymous admin: the store's own user on a Unix socket, or any caller while no login is required.
     pub(crate) fn anonymous_admin() -> Self {
         Self { name: "".into(), role: OperatorRole::Admin, owns: [].into() }
+    }
+
+    /// Describes the holder of a tenant's certificate for the audit log, as `KEYSPACE/COMMON_NAME`. No operator has such a name,
+    /// and the caller has no role.
+    pub(crate) fn holder_of(certificate: &PeerCertificate) -> Self {
+        let keyspace = certificate.keyspaces.first().map_or("", String::as_str);
+        let common_name: String =
+            certificate.common_name.as_deref().unwrap_or_default().chars().take(64).collect();
+        Self {
+            name: format!("{keyspace}/{common_name}").into(),
+            role: OperatorRole::Unknown,
+            owns: [].into(),
+        }
     }
 
     /// Returns whether a group is visible to the caller of a request. An owner sees only its own groups.

@@ -10,6 +10,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -33,6 +34,8 @@ use crate::admission::receiving::ReceivingLayer;
 
 /// The most bytes of a rejected request that are read for its audit record.
 const REFUSED_BYTES_MAX: usize = 8 << 10;
+/// The longest wait for those bytes. A caller that never sends them must not keep its request slot.
+const REFUSED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of cluster changes in flight on one store. A change keeps running after its caller
 /// disconnects, so the limit on concurrent requests does not bound them.
 const CHANGES_MAX: usize = 1024;
@@ -71,7 +74,7 @@ impl Changes {
 
     fn audited(&self, head: &Request<()>, message: &Bytes) -> Audited {
         let message = message.slice(PREFIX_BYTES.min(message.len())..);
-        Audited::new(self.policy.caller(head), remote(head), head.uri().path(), message)
+        Audited::new(self.policy.audited_caller(head), remote(head), head.uri().path(), message)
     }
 
     fn record_rejection(&self, head: &Request<()>, message: &Bytes, status: &Status) {
@@ -83,9 +86,19 @@ impl Changes {
         self.auditor.note(audited);
     }
 
+    /// Records a refused call that changes no setting of the cluster. Its request is not read, because it may hold a tenant's
+    /// data. Anonymous calls are not recorded: they are how the console finds out that it needs a login.
+    pub(crate) fn record_refused_read(&self, head: &Request<()>, status: &Status) {
+        if self.policy.audited_caller(head).is_some() && status.code() != Code::Unavailable {
+            self.record_rejection(head, &Bytes::new(), status);
+        }
+    }
+
     /// Rejects a call with `status`, and records the first bytes of its request in the audit log.
     pub(crate) async fn refuse(&self, head: &Request<()>, body: Body, status: Status) -> Response<Body> {
-        let message = Messages::new(body).next(REFUSED_BYTES_MAX).await.ok().flatten().unwrap_or_default();
+        let mut messages = Messages::new(body);
+        let read = tokio::time::timeout(REFUSED_READ_TIMEOUT, messages.next(REFUSED_BYTES_MAX)).await;
+        let message = read.ok().and_then(Result::ok).flatten().unwrap_or_default();
         self.record_rejection(head, &message, &status);
         status.into_http()
     }

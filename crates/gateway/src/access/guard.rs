@@ -4,7 +4,8 @@
 //!
 //! A restarted store has the registry of its last checkpoint, and a joining store has the cluster's initial
 //! registry. Either may lack operators and private keyspaces, so the first requests wait for a read barrier.
-//! So does a call with an unknown token, because the token may be new.
+//! So does a call with an unknown token, because the token may be new. With `--initial-admin`, requests also wait
+//! until that admin exists, because a cluster without one refuses no caller.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -16,13 +17,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::{Request, Response};
+use http::{Extensions, HeaderMap, Request, Response};
 use pontoon_kv::keyspace::{HiddenKeyspace, names_one, with_name};
 use pontoon_kv::outcome;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::keyspace::PATH_PREFIX;
-use pontoon_proto::metadata::OPERATOR;
+use pontoon_proto::metadata::{OPERATOR, VOUCHED};
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::watch;
@@ -33,17 +34,20 @@ use tower::{Layer, Service};
 use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::access::authors;
 use crate::access::callers::{Caller, bad_token, remove_tokens, token};
-use crate::access::certificates;
 use crate::access::changes::{Changes, remote, set_caller};
 use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::grant::Grant;
-use crate::access::policy::{LOGIN, Policy, Refusal};
+use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
 use crate::access::private_keyspaces::EnteredByRole;
 use crate::access::recheck::is_long_lived;
 use crate::access::rights::{METRICS, MinRole, Owners, Right};
 use crate::access::trust::RegistryTrust;
+use crate::admission::Account;
+use crate::admission::layer::{IdentifyOrigin, Origin};
 use crate::admission::receiving::ReceivingLayer;
 use crate::forward::lookup::KeyspaceLookup;
+use crate::protocol::is_diagnosis;
+use crate::telemetry::outcomes::Outcomes;
 
 /// How long requests wait for the local copy of the registry to catch up after startup. It is enough for the
 /// registry's replica to open, provided that there is a quorum.
@@ -77,8 +81,22 @@ struct Shared {
     catch_up_task: Once,
     /// The time at which the first request began to wait for the local registry to catch up.
     first_wait: OnceLock<Instant>,
+    /// The value of `--initial-admin`.
+    first_admin: OnceLock<String>,
+    /// The local registry has caught up, and has shown that the first admin was added.
+    has_first_admin: AtomicBool,
     /// When each operator's access to a keyspace was last recorded in the audit log.
     accesses: Mutex<HashMap<Access, Instant>>,
+}
+
+/// The guard's decision on the headers of a KV call, for the fast path. It holds until the registry changes.
+#[derive(Debug)]
+pub(crate) struct Decision {
+    registry: Weak<Registry>,
+    /// The request as the guard would pass it on.
+    pub(crate) request: Request<()>,
+    /// The keyspace that the request is authorized for; `None` if the request must take the layer stack.
+    pub(crate) keyspace: Option<GroupId>,
 }
 
 /// The deduplication key of an audited access: operator, keyspace and gRPC path.
@@ -95,6 +113,8 @@ impl GuardLayer {
             current: watch::Sender::new(false),
             catch_up_task: Once::new(),
             first_wait: OnceLock::new(),
+            first_admin: OnceLock::new(),
+            has_first_admin: AtomicBool::new(false),
             accesses: Mutex::default(),
         };
         let shared = Arc::new(shared);
@@ -120,25 +140,49 @@ impl GuardLayer {
         Self { changes: Some(Arc::new(changes)), ..self }
     }
 
-    /// Returns whether a KV call may take the fast path. If the cluster has operators, the keyspace must be
-    /// public, and the call must have no token or client certificate, which could select another keyspace.
-    /// The result holds only now: a message that arrives later needs another check.
-    pub(crate) fn passes<B>(&self, request: &Request<B>, keyspace: GroupId) -> bool {
-        let registry = self.shared.policy.registry.borrow();
-        let has_certificate = || {
-            let connection = request.extensions().get::<ConnectionInfo>();
-            connection.is_some_and(|connection| connection.certificate.is_some())
-        };
-        self.shared.is_current.load(Ordering::Relaxed)
-            && crate::access::hosts::is_current(request, &registry)
-            && certificates::check(&registry, request).is_ok()
-            && (registry.operators.by_name.is_empty()
-                || !registry.is_closed(keyspace) && token(request.headers()).is_none() && !has_certificate())
+    /// Counts refused TLS handshakes in `outcomes`.
+    pub(crate) fn count_in(&self, outcomes: &Arc<Outcomes>) {
+        let _ = self.shared.policy.outcomes.set(Arc::clone(outcomes));
+    }
+
+    /// Holds back changes and calls to keyspaces until the cluster has had the admin `name`.
+    pub(crate) fn await_first_admin(&self, name: &str) {
+        let _ = self.shared.first_admin.set(name.to_owned());
+    }
+
+    /// Makes the checks of [`Self::serve`] for a KV call that may take the fast path. A call that needs more than those takes the
+    /// layer stack: an operator's access is audited, and an operator's token expires without a change of the registry. Returns
+    /// `None` while requests have to wait for the registry.
+    pub(crate) fn decide(&self, request: &Request<()>) -> Option<Decision> {
+        let (shared, policy) = (&self.shared, &self.shared.policy);
+        if !shared.is_current.load(Ordering::Relaxed) || shared.lacks_first_admin() {
+            return None;
+        }
+        let (registry, mut request) = (Arc::downgrade(&policy.registry.borrow()), request.clone());
+        let is_authorized = token(request.headers()).is_none()
+            && policy.certify(&mut request).is_ok()
+            && policy.enter(&mut request).is_ok()
+            && request.extensions().get::<HiddenKeyspace>().is_none()
+            && request.extensions().get::<EnteredByRole>().is_none();
+        authors::identify(&mut request, policy);
+        let keyspace = policy.keyspace(&request).filter(|_| is_authorized);
+        Some(Decision { registry, request, keyspace })
+    }
+
+    /// Returns whether a decision still holds.
+    pub(crate) fn holds(&self, decision: &Decision) -> bool {
+        std::ptr::eq(decision.registry.as_ptr(), Arc::as_ptr(&self.shared.policy.registry.borrow()))
     }
 
     /// Returns this layer for one listener. `has_admin` is whether that listener serves the admin API.
     pub(crate) fn at(self, has_admin: bool) -> Self {
         Self { has_admin, ..self }
+    }
+}
+
+impl IdentifyOrigin for GuardLayer {
+    fn origin(&self, path: &str, headers: &HeaderMap, extensions: &Extensions) -> Origin {
+        self.shared.policy.origin(path, headers, extensions, self.has_admin)
     }
 }
 
@@ -224,17 +268,41 @@ impl Shared {
         Err(outcome::mark(status, outcome::NOT_EXECUTED))
     }
 
+    /// Returns whether the store has `--initial-admin`, and its registry does not show yet that this admin was added.
+    fn lacks_first_admin(&self) -> bool {
+        let Some(name) = self.first_admin.get().filter(|_| !self.has_first_admin.load(Ordering::Relaxed))
+        else {
+            return false;
+        };
+        let is_current = self.is_current.load(Ordering::Relaxed);
+        let lacks = lacks_first_admin(&self.policy.registry.borrow(), name);
+        if is_current && !lacks {
+            self.has_first_admin.store(true, Ordering::Relaxed);
+        }
+        lacks
+    }
+
+    /// Waits for a few seconds until the first admin was added.
+    async fn await_first_admin(&self) -> Result<(), Status> {
+        let mut registry = self.policy.registry.clone();
+        let added = async { while self.lacks_first_admin() && registry.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, added).await;
+        if !self.lacks_first_admin() {
+            return Ok(());
+        }
+        let status = Status::unavailable(
+            "pontoon: the cluster cannot check logins until it has added its first admin (--initial-admin), which needs a \
+             quorum of its stores; try again",
+        );
+        Err(outcome::mark(status, outcome::NOT_EXECUTED))
+    }
+
     /// Authorizes the headers of a call that needs a role. `has_admin` is whether this listener serves the
     /// admin API.
     async fn admit(&self, head: &Request<()>, right: Right, has_admin: bool) -> Result<Caller, Status> {
         let policy = &self.policy;
-        if !has_admin && head.uri().path() != METRICS {
-            if head.headers().contains_key(OPERATOR) && policy.signer.lacks_secret() {
-                policy.signer.clone().wait_for_secret().await;
-            }
-            if !policy.comes_from_store(head) {
-                return Err(wrong_listener());
-            }
+        if !has_admin && head.uri().path() != METRICS && !policy.comes_from_store(head) {
+            return Err(wrong_listener());
         }
         if self.may_lack_operators(right) {
             self.catch_up().await?;
@@ -320,20 +388,40 @@ impl GuardLayer {
         if shared.is_behind(head.uri().path()) {
             Box::pin(Arc::clone(shared).become_current(is_for_keyspace)).await?;
         }
+        // Calls that only read the cluster's state need not wait, so that `status` can show why a new cluster has no quorum.
+        if shared.lacks_first_admin()
+            && policy
+                .right(head.uri().path())
+                .map_or(is_for_keyspace, |right| right.min_role > MinRole::Viewer)
+            && !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
+        {
+            Box::pin(shared.await_first_admin()).await?;
+        }
+        if [VOUCHED, OPERATOR].iter().any(|name| head.headers().contains_key(*name))
+            && policy.signer.lacks_secret()
+        {
+            Box::pin(policy.signer.clone().wait_for_secret()).await;
+        }
         let decided_by = Arc::downgrade(&policy.registry.borrow());
-        policy.check_certificate(&head)?;
+        let certified = policy.certify(&mut head);
         let (caller, by_role) = match policy.right(head.uri().path()) {
             Some(right) => {
-                let admitted = Box::pin(shared.admit(&head, right, self.has_admin)).await;
+                let admitted = match certified {
+                    Ok(()) => Box::pin(shared.admit(&head, right, self.has_admin)).await,
+                    Err(status) => Err(status),
+                };
                 // A forwarded call was already audited by the store that forwarded it.
                 let is_first = !policy.comes_from_store(&head);
-                if let Some(changes) =
-                    self.changes.clone().filter(|_| is_first && right.changes(head.uri().path()))
-                {
-                    return Ok(match admitted {
-                        Ok(_) => Box::pin(changes.serve(inner, head, right, body)).await,
-                        Err(status) => Box::pin(changes.refuse(&head, body, status)).await,
-                    });
+                if let Some(changes) = self.changes.clone().filter(|_| is_first) {
+                    if right.changes(head.uri().path()) {
+                        return Ok(match admitted {
+                            Ok(_) => Box::pin(changes.serve(inner, head, right, body)).await,
+                            Err(status) => Box::pin(changes.refuse(&head, body, status)).await,
+                        });
+                    }
+                    if let Err(status) = &admitted {
+                        changes.record_refused_read(&head, status);
+                    }
                 }
                 let caller = admitted?;
                 head.extensions_mut().insert(caller.clone());
@@ -342,12 +430,28 @@ impl GuardLayer {
                 (Some(caller.clone()), is_recorded.then_some(caller))
             }
             None if is_for_keyspace => {
-                shared.enter(&mut head).await?;
+                let entered = match certified {
+                    Ok(()) => shared.enter(&mut head).await,
+                    Err(status) => Err(status),
+                };
+                if (entered.is_err() || head.extensions().get::<HiddenKeyspace>().is_some())
+                    && let Some(keyspace) = policy.subject(&head)
+                {
+                    Account::current().set_subject(keyspace);
+                }
+                entered?;
                 authors::identify(&mut head, policy);
                 let by_role = head.extensions_mut().remove().map(|EnteredByRole(caller)| caller);
-                (None, by_role.or_else(|| authors::inspecting_operator(&head, policy)))
+                let by_role = by_role.or_else(|| authors::inspecting_operator(&head, policy));
+                // The caller's role exempts a diagnosis from the keyspace's limits, also on a store that it is forwarded to.
+                let diagnoses =
+                    is_diagnosis(head.uri().path()) && policy.registry.borrow().operators.ask_for_login();
+                let operator =
+                    diagnoses.then(|| policy.caller(&head)).flatten().filter(Caller::has_access_to_all);
+                (operator, by_role.filter(|_| !policy.comes_from_store(&head)))
             }
             None => {
+                certified?;
                 let Ok(response) = inner.call(head.map(|()| body)).await;
                 return Ok(response);
             }

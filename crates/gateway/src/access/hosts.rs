@@ -38,12 +38,3 @@ pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry) {
         request.extensions_mut().insert(AnyAddress);
     }
 }
-
-/// Returns whether the request's host name still selects the keyspace that [`resolve`] found. The fast path
-/// needs this check because it caches resolved headers for the lifetime of a connection.
-pub(crate) fn is_current<B>(request: &Request<B>, registry: &Registry) -> bool {
-    let dialled = request.extensions().get::<DialledHost>();
-    dialled.is_none_or(|DialledHost(authority)| {
-        meaning(registry, authority.host()).as_ref() == request.extensions().get()
-    })
-}

@@ -4,16 +4,18 @@
 //! These functions never wait, so they can run both when the headers arrive and again for each message
 //! (`grant.rs`).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use http::Request;
+use http::{Extensions, HeaderMap, Request};
 use pontoon_cluster::OperatorToken;
 use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, with_name};
-use pontoon_node::meta::{AUDIT_NAME, OperatorRole, Registry};
+use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
+use pontoon_raft_core::types::GroupId;
+use pontoon_tls::{ConnectionInfo, PeerCertificate};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::certificates;
+use super::{certificates, scope};
 use crate::access::callers::{
     Authentication, Caller, bad_token, forwarded_operator, identify, login_needed, operator_of,
 };
@@ -21,6 +23,8 @@ use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
 use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
+use crate::admission::layer::Origin;
+use crate::telemetry::outcomes::Outcomes;
 
 /// The permission needed to read the metrics while any keyspace is private.
 const METRICS_RIGHT: Right = Right { min_role: MinRole::Viewer, owners: Owners::No };
@@ -34,6 +38,8 @@ pub(crate) struct Policy {
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
     pub(crate) signer: IdentitySigner,
     rights: RightsWatcher,
+    /// The counters for refused TLS handshakes.
+    pub(crate) outcomes: OnceLock<Arc<Outcomes>>,
 }
 
 /// The reason why a call is refused.
@@ -54,7 +60,7 @@ impl From<Refusal> for Status {
 
 impl Policy {
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
-        Self { registry, signer, rights: RightsWatcher::default() }
+        Self { registry, signer, rights: RightsWatcher::default(), outcomes: OnceLock::new() }
     }
 
     /// A snapshot of the registry.
@@ -96,6 +102,67 @@ impl Policy {
         }
     }
 
+    /// Returns the caller to name in an audit record: an operator, or the holder of a tenant's certificate.
+    pub(crate) fn audited_caller(&self, head: &Request<()>) -> Option<Caller> {
+        self.caller(head).or_else(|| bound_certificate(head.extensions()).map(Caller::holder_of))
+    }
+
+    /// Returns the kind of caller to bill for a request that has passed no other check yet. `has_admin` is whether its listener
+    /// serves the admin API.
+    pub(crate) fn origin(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        extensions: &Extensions,
+        has_admin: bool,
+    ) -> Origin {
+        let registry = self.registry();
+        if bound_certificate(extensions).is_some() {
+            return self.keyspace_of_certificate(extensions).map_or(Origin::Anonymous, Origin::Tenant);
+        }
+        let mut extensions = extensions.clone();
+        if let Some(user) = scope::user(headers, &extensions, &self.signer) {
+            extensions.insert(user);
+        }
+        match identify(&registry, &self.signer, headers, &extensions) {
+            Authentication::Operator(caller) if caller.role == OperatorRole::Owner => {
+                let owned = caller.owned().iter().find(|id| registry.groups.get(id).is_some());
+                owned.map_or(Origin::Anonymous, |id| Origin::Tenant(GroupId(*id)))
+            }
+            Authentication::Operator(_) => Origin::Operator,
+            // Until the cluster has an admin, every caller of the admin API is one.
+            _ if has_admin && !registry.operators.ask_for_login() && rights::of_call(path).is_some() => {
+                Origin::Operator
+            }
+            _ => Origin::Anonymous,
+        }
+    }
+
+    /// Returns the first existing keyspace to which the connection's certificate is restricted.
+    fn keyspace_of_certificate(&self, extensions: &Extensions) -> Option<GroupId> {
+        let registry = self.registry.borrow();
+        bound_certificate(extensions)?
+            .keyspaces
+            .iter()
+            .find_map(|name| registry.group_named(name))
+            .map(GroupRecord::id)
+    }
+
+    /// Returns the keyspace that a request addresses, if it exists.
+    pub(crate) fn keyspace(&self, head: &Request<()>) -> Option<GroupId> {
+        let id = |name: &str| self.registry.borrow().group_named(name).map(GroupRecord::id);
+        with_name(head.headers(), head.extensions(), id).ok().flatten()
+    }
+
+    /// Returns the keyspace for which a refused request counts as a failure. A tenant's certificate counts against its own
+    /// keyspace, so that it cannot make another one appear unhealthy.
+    pub(crate) fn subject(&self, head: &Request<()>) -> Option<GroupId> {
+        match bound_certificate(head.extensions()) {
+            Some(_) => self.keyspace_of_certificate(head.extensions()),
+            None => self.keyspace(head),
+        }
+    }
+
     /// Authorizes a call that needs a role, and returns its caller.
     pub(crate) fn admit(&self, head: &Request<()>, right: Right) -> Result<Caller, Refusal> {
         let registry = self.registry();
@@ -125,9 +192,9 @@ impl Policy {
         if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry, &self.signer) }
     }
 
-    /// Checks that the connection's client certificate is not revoked, and that the request's keyspace still
-    /// accepts it.
-    pub(crate) fn check_certificate(&self, head: &Request<()>) -> Result<(), Status> {
+    /// Resolves a request's keyspace, and checks that the connection's client certificate is valid for the request.
+    pub(crate) fn certify(&self, head: &mut Request<()>) -> Result<(), Status> {
+        scope::bind(head, &self.signer)?;
         certificates::check(&self.registry.borrow(), head)
     }
 
@@ -136,7 +203,7 @@ impl Policy {
     /// # Errors
     /// The request would now be rejected.
     pub(crate) fn confirm(&self, head: &Request<()>) -> Result<(), Status> {
-        self.check_certificate(head)?;
+        certificates::check(&self.registry.borrow(), head)?;
         if let Some(right) = self.right(head.uri().path()) {
             let now = self.admit(head, right)?;
             // The service keeps filtering its results by the rights that the caller had when the call began.
@@ -162,6 +229,23 @@ impl Policy {
         }
         Ok(())
     }
+}
+
+/// Returns whether the stores have yet to add the first admin `name` (`--initial-admin`), or to make `default` private.
+pub(crate) fn lacks_first_admin(registry: &Registry, name: &str) -> bool {
+    let operators = &registry.operators;
+    // Setup is unfinished if the admin exists but the keyspace `default` is still public: another store is
+    // between those two steps, or this store stopped between them.
+    let is_unfinished = operators.by_name.len() == 1
+        && operators.by_name.contains_key(name)
+        && !registry.is_closed(DEFAULT_GROUP);
+    let has_audit_log = registry.group_named(AUDIT_NAME).is_some_and(|group| registry.is_closed(group.id()));
+    !has_audit_log && (!operators.ask_for_login() || is_unfinished)
+}
+
+/// Returns the connection's client certificate, if it is restricted to keyspaces.
+fn bound_certificate(extensions: &Extensions) -> Option<&PeerCertificate> {
+    extensions.get::<ConnectionInfo>()?.certificate.as_deref().filter(|it| !it.keyspaces.is_empty())
 }
 
 /// Checks the caller's role against the right that a call needs.

@@ -1,12 +1,16 @@
 //! Gives TLS handshakes the certificates and CAs that keyspaces accept.
 
 use std::sync::Arc;
+use std::time::Instant;
 
+use pontoon_cluster::diagnosis::FailureCause;
 use pontoon_node::meta::{CertificateRecord, Registry};
-use pontoon_tls::{Accepted, KeyspaceTrust, Sha256};
+use pontoon_raft_core::types::GroupId;
+use pontoon_tls::{Accepted, KeyspaceTrust, Sha256, Summary};
 use tokio::sync::watch;
 
 use super::policy::Policy;
+use crate::telemetry::outcomes::Outcome;
 
 /// Returns what a TLS handshake needs to accept a certificate's public key, including the keyspaces that
 /// accept it. Returns `None` if the key is revoked or all those keyspaces are deleted.
@@ -49,5 +53,16 @@ impl KeyspaceTrust for RegistryTrust {
 
     fn changes(&self) -> watch::Receiver<()> {
         self.0.changes()
+    }
+
+    /// Counts a failure for the keyspace that lists the certificate or its CA, or that the certificate names.
+    fn refused(&self, certificate: &Summary) {
+        let Some(outcomes) = self.0.outcomes.get() else { return };
+        let registry = self.0.registry();
+        let mut digests = [&certificate.key].into_iter().chain(&certificate.issuer_digests);
+        let listed =
+            digests.find_map(|digest| Some(GroupId(registry.credentials.find(digest, 1).first()?.group)));
+        let named = || certificate.keyspaces.iter().find_map(|name| Some(registry.group_named(name)?.id()));
+        outcomes.record(listed.or_else(named), Outcome::Failed(FailureCause::Certificate), Instant::now());
     }
 }

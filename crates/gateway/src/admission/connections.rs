@@ -39,12 +39,7 @@ impl Slot {
         let Some(pool) = self.pool.as_ref().filter(|_| self.charge.get().is_none()) else { return true };
         // The connection pool is divided by client address, not by connection, so the address goes into the
         // account's `connection` field.
-        let address = Account {
-            connection: self.eviction_handle.source(),
-            tenant: tenant.0.into(),
-            parent: None,
-            slot: None,
-        };
+        let address = Account::new(self.eviction_handle.source(), tenant);
         let mut charge = pool.charge(Arc::new(address));
         if !charge.resize(1) {
             return false;

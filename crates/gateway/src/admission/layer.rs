@@ -2,22 +2,35 @@
 //!
 //! tower's concurrency limit releases its permit when the response *headers* are ready, so streams would not count; here the slot
 //! lives in the response body.
+//!
+//! A request is billed to its caller or its keyspace, never to its path: each further class that one caller could use would let it
+//! take most of what the previous class has left.
+//!
+//! | request | billed to | pools, in this order |
+//! |---|---|---|
+//! | a call to a keyspace | the keyspace, once it is routed | requests |
+//! | an operator's other calls, and its diagnosis of a keyspace | all operators | requests, reserved requests |
+//! | a tenant's other calls | the tenant's keyspace | requests, probe requests |
+//! | an anonymous probe | all probes | probe requests |
+//! | other anonymous calls | the tenant of unknown keyspaces | requests |
 
+use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 
-use http::{HeaderValue, Request, Response};
+use http::{Extensions, HeaderMap, HeaderValue, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::outcome;
+use pontoon_raft_core::types::GroupId;
 use tonic::Status;
 use tower::{Layer, Service};
 
 use crate::admission::receiving::ETCD_CALLS;
 use crate::admission::{Account, Charge, Pool, Tenant, metrics};
+use crate::protocol::{SCRAPE_CALL, is_diagnosis};
 
-/// The request slots that only operators, health checks and metrics scrapes may use, in addition to those for
-/// all requests.
+/// The capacity of the pool that only operators may use, and of the pool for probes.
 const RESERVED_SLOTS: usize = 2_000;
 
 /// A connection that holds at most this many request slots counts as *light*, and may exceed its tenant's
@@ -39,6 +52,29 @@ const HEADER_ENTRY_BYTES: usize = 100;
 pub(crate) struct AdmissionLayer {
     slots: Arc<Pool>,
     reserved: Arc<Pool>,
+    probes: Arc<Pool>,
+    callers: Arc<dyn IdentifyOrigin>,
+}
+
+/// The kind of caller that sends a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Operator,
+    /// The holder of a certificate or token that is restricted to this keyspace, and maybe to others.
+    Tenant(GroupId),
+    Anonymous,
+}
+
+/// Authenticates the sender of a request, for billing.
+pub(crate) trait IdentifyOrigin: Debug + Send + Sync {
+    fn origin(&self, path: &str, headers: &HeaderMap, extensions: &Extensions) -> Origin;
+}
+
+/// Treats all callers as one kind.
+impl IdentifyOrigin for Origin {
+    fn origin(&self, _: &str, _: &HeaderMap, _: &Extensions) -> Origin {
+        *self
+    }
 }
 
 /// Returns the number of slots that a request takes of the limit on concurrent requests. Large headers take
@@ -53,36 +89,38 @@ pub(crate) fn slots_of<B>(request: &Request<B>) -> usize {
     1 + (target + request.headers().iter().map(entry).sum::<usize>()) / HEADER_BYTES_PER_SLOT
 }
 
-/// Returns the class of a request that may use the reserved slots, or `None` for a tenant's request.
-fn reserved_class(path: &str) -> Option<Tenant> {
-    const PROBES: [&str; 7] = [
-        "/grpc.health.",
-        "/etcdserverpb.Maintenance/Status",
-        "/livez",
-        "/readyz",
-        "/health",
-        "/metrics",
-        "/version",
-    ];
-    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
-    if has_prefix(&PROBES) {
-        Some(Tenant::PROBES)
-    } else if path.starts_with("/etcdserverpb.Cluster/")
-        || !has_prefix(&ETCD_CALLS) && !path.starts_with("/pontoon.v1.Restore/")
-    {
-        Some(Tenant::OPERATORS)
-    } else {
-        None
+/// Returns whether a path is a health check or a metrics scrape. None of them is a stream.
+fn is_probe(path: &str) -> bool {
+    const PROBES: [&str; 7] =
+        ["/grpc.health.v1.Health/Check", SCRAPE_CALL, "/livez", "/readyz", "/health", "/metrics", "/version"];
+    PROBES.iter().any(|prefix| path.starts_with(prefix))
+}
+
+/// Returns whether a call is billed to the keyspace that it is routed to.
+fn is_routed(path: &str) -> bool {
+    match path.strip_prefix("/etcdserverpb.Cluster/") {
+        Some(method) => method == "MemberList",
+        None => {
+            ETCD_CALLS.iter().any(|prefix| path.starts_with(prefix)) && path != SCRAPE_CALL
+                || path.starts_with("/pontoon.v1.Restore/")
+        }
     }
 }
 
 impl AdmissionLayer {
-    /// Allows `requests_max` requests and streams at a time, and [`RESERVED_SLOTS`] more.
+    /// Allows `requests_max` requests and streams at a time, and [`RESERVED_SLOTS`] more each for operators and for probes.
     pub(crate) fn new(requests_max: usize) -> Self {
         Self {
             slots: Pool::new(requests_max, LIGHT_SLOTS, &metrics::REQUESTS),
             reserved: Pool::new(RESERVED_SLOTS, LIGHT_SLOTS, &metrics::RESERVED_REQUESTS),
+            probes: Pool::new(RESERVED_SLOTS, LIGHT_SLOTS, &metrics::PROBE_REQUESTS),
+            callers: Arc::new(Origin::Anonymous),
         }
+    }
+
+    /// Returns a layer with the same pools that identifies callers with `callers`.
+    pub(crate) fn identifying(self, callers: impl IdentifyOrigin + 'static) -> Self {
+        Self { callers: Arc::new(callers), ..self }
     }
 
     /// Takes `slots` request slots if the shares of the account's connection and tenant allow it. A failure
@@ -94,13 +132,28 @@ impl AdmissionLayer {
 
     fn take<B>(&self, request: &Request<B>) -> Option<Charge> {
         let (account, slots) = (Account::current(), slots_of(request));
+        let path = request.uri().path();
+        let origin = || self.callers.origin(path, request.headers(), request.extensions());
+        let billed = if is_routed(path) {
+            (is_diagnosis(path) && origin() == Origin::Operator)
+                .then_some((Tenant::OPERATORS, &self.reserved))
+        } else {
+            Some(match origin() {
+                Origin::Operator => (Tenant::OPERATORS, &self.reserved),
+                Origin::Tenant(keyspace) => (keyspace.into(), &self.probes),
+                Origin::Anonymous if is_probe(path) => (Tenant::PROBES, &self.probes),
+                Origin::Anonymous => (Tenant::UNKNOWN, &self.slots),
+            })
+        };
         let mut last_resort = &self.slots;
-        if let Some(class) = reserved_class(request.uri().path()) {
-            account.assign(class);
-            if let Some(charge) = self.try_take(&account, slots) {
+        if let Some((tenant, pool)) = billed {
+            account.assign(tenant);
+            if tenant != Tenant::PROBES
+                && let Some(charge) = self.try_take(&account, slots)
+            {
                 return Some(charge);
             }
-            last_resort = &self.reserved;
+            last_resort = pool;
         }
         let mut charge = last_resort.charge(account);
         charge.resize(slots).then_some(charge)
@@ -118,8 +171,7 @@ fn rejection() -> Status {
     outcome::mark(outcome::too_many_requests(), outcome::NOT_EXECUTED)
 }
 
-/// Bills the running request to `tenant`, unless it is a probe or an operator's request (which may use the
-/// reserved slots), or did not come through a listener.
+/// Bills the running request to `tenant`, unless it is billed to its caller already, or did not come through a listener.
 ///
 /// # Errors
 /// The tenant has used up its share of the request slots, or the tenant or the client address has used up its
@@ -243,26 +295,62 @@ mod tests {
 
     use super::*;
 
+    /// Sends a request on a new connection. Returns its response, which holds its slot, if it is admitted.
+    async fn call(layer: &AdmissionLayer, origin: Origin, path: &str) -> Option<Response<Held<String>>> {
+        let service =
+            layer.clone().identifying(origin).layer(tower::service_fn(|request: Request<()>| async move {
+                let tenant =
+                    || if let Origin::Tenant(keyspace) = origin { keyspace.into() } else { Tenant::UNKNOWN };
+                Ok::<Response<String>, Infallible>(
+                    assign_tenant(&request, tenant).map_or_else(Status::into_http, |()| Response::default()),
+                )
+            }));
+        let response = service.oneshot(Request::post(path).body(()).unwrap()).await.unwrap();
+        let Some(code) = response.headers().get("grpc-status") else { return Some(response) };
+        assert_eq!(code, "8");
+        assert_eq!(response.headers()[outcome::METADATA], outcome::NOT_EXECUTED);
+        None
+    }
+
     #[tokio::test]
     async fn a_stream_holds_its_slot_until_it_ends_and_operators_have_a_reserve() {
-        let service = AdmissionLayer::new(2).layer(tower::service_fn(|request: Request<()>| async move {
-            let assigned = assign_tenant(&request, || Tenant::UNKNOWN);
-            Ok::<Response<String>, Infallible>(
-                assigned.map_or_else(Status::into_http, |()| Response::default()),
-            )
-        }));
-        let call = async |path| service.clone().oneshot(Request::post(path).body(()).unwrap()).await.unwrap();
-        let is_served = |response: &Response<Held<String>>| !response.headers().contains_key("grpc-status");
-        let first = call("/etcdserverpb.Watch/Watch").await;
-        let refused = call("/etcdserverpb.KV/Put").await;
-        assert!(is_served(&first));
-        assert_eq!(refused.headers()["grpc-status"], "8");
-        assert_eq!(refused.headers()[outcome::METADATA], outcome::NOT_EXECUTED);
-        for path in ["/pontoon.v1.Admin/Status", "/livez", "/grpc.health.v1.Health/Check"] {
-            assert!(is_served(&call(path).await), "{path}");
+        let layer = AdmissionLayer::new(2);
+        let first = call(&layer, Origin::Anonymous, "/etcdserverpb.Watch/Watch").await;
+        assert!(first.is_some() && call(&layer, Origin::Anonymous, "/etcdserverpb.KV/Put").await.is_none());
+        assert!(call(&layer, Origin::Operator, "/pontoon.v1.Admin/Status").await.is_some());
+        for path in ["/livez", "/grpc.health.v1.Health/Check"] {
+            assert!(call(&layer, Origin::Anonymous, path).await.is_some(), "{path}");
         }
         drop(first);
-        assert!(is_served(&call("/etcdserverpb.KV/Put").await));
+        assert!(call(&layer, Origin::Anonymous, "/etcdserverpb.KV/Put").await.is_some());
+    }
+
+    #[tokio::test]
+    async fn no_combination_of_calls_lets_one_caller_lock_out_another() {
+        for greedy in [Origin::Tenant(GroupId(1)), Origin::Anonymous] {
+            let (layer, mut held) = (AdmissionLayer::new(1000), Vec::new());
+            for path in [
+                "/etcdserverpb.Watch/Watch",
+                "/grpc.health.v1.Health/Watch",
+                "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+                "/pontoon.v1.Admin/TailLog",
+                "/etcdserverpb.Cluster/MemberList",
+                "/etcdserverpb.Maintenance/Status",
+                "/readyz",
+            ] {
+                while let Some(response) = call(&layer, greedy, path).await {
+                    held.push(response);
+                }
+            }
+            for (origin, path) in [
+                (Origin::Tenant(GroupId(2)), "/etcdserverpb.KV/Put"),
+                (Origin::Tenant(GroupId(2)), "/grpc.health.v1.Health/Check"),
+                (Origin::Operator, "/pontoon.v1.Admin/Health"),
+                (Origin::Operator, "/pontoon.keyspace.v1.Inspect/Usage"),
+            ] {
+                assert!(call(&layer, origin, path).await.is_some(), "{greedy:?} locks out {path}");
+            }
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 
 pub(crate) static REQUESTS: PoolStats = PoolStats::new("requests");
 pub(crate) static RESERVED_REQUESTS: PoolStats = PoolStats::new("reserved_requests");
+pub(super) static PROBE_REQUESTS: PoolStats = PoolStats::new("probe_requests");
 pub(super) static CONNECTIONS: PoolStats = PoolStats::new("connections");
 pub(super) static WATCHERS: PoolStats = PoolStats::new("watchers");
 pub(super) static REQUEST_BYTES: PoolStats = PoolStats::new("request_bytes");
@@ -56,7 +57,15 @@ pub(crate) struct AdmissionMetrics;
 
 impl Collector for AdmissionMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let pools = [&REQUESTS, &RESERVED_REQUESTS, &REQUEST_BYTES, &RESPONSE_BYTES, &CONNECTIONS, &WATCHERS];
+        let pools = [
+            &REQUESTS,
+            &RESERVED_REQUESTS,
+            &PROBE_REQUESTS,
+            &REQUEST_BYTES,
+            &RESPONSE_BYTES,
+            &CONNECTIONS,
+            &WATCHERS,
+        ];
         let of_services = pontoon_kv::pool_usage();
         let help = "Slots, bytes, connections or watchers that clients hold in an admission pool";
         let mut family = encoder.encode_descriptor("admission_used", help, None, MetricType::Gauge)?;

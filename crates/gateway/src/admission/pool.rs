@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::metrics::PoolStats;
@@ -29,7 +29,7 @@ const LIGHT_TENANT_FACTOR: usize = 31;
 
 #[derive(Debug)]
 pub(crate) struct Pool {
-    capacity: usize,
+    capacity: AtomicUsize,
     /// A connection that holds at most this amount is *light*. It may take more even if its tenant then
     /// exceeds the usual share of the pool.
     light: usize,
@@ -87,7 +87,12 @@ impl Usage {
 
 impl Pool {
     pub(crate) fn new(capacity: usize, light: usize, stats: &'static PoolStats) -> Arc<Self> {
-        Arc::new(Self { capacity, light, usage: Mutex::default(), stats })
+        Arc::new(Self { capacity: capacity.into(), light, usage: Mutex::default(), stats })
+    }
+
+    /// Changes the capacity. Existing charges stay, even if they exceed it.
+    pub(crate) fn set_capacity(&self, capacity: usize) {
+        self.capacity.store(capacity, Relaxed);
     }
 
     /// Returns a charge of zero against this pool, billed to `account`. Resize it to take an amount.
@@ -98,7 +103,7 @@ impl Pool {
     /// Returns whether these amounts, which already include the requested increase, are within the pool's
     /// capacity and the shares of the connection and the tenant.
     fn allows(&self, total: usize, of_connection: usize, of_tenant: usize) -> bool {
-        let Some(free) = self.capacity.checked_sub(total) else { return false };
+        let Some(free) = self.capacity.load(Relaxed).checked_sub(total) else { return false };
         if of_connection <= self.light {
             of_tenant <= free.saturating_mul(LIGHT_TENANT_FACTOR)
         } else {

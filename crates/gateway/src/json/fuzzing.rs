@@ -31,7 +31,7 @@ pub fn exercise(data: &[u8]) {
     let call = SCHEMA.call(path).expect("a known call");
     let parsed = |text: &[u8]| {
         let mut wire = Vec::new();
-        parse::message(&SCHEMA, call.request, text, &mut wire).map(|()| wire)
+        parse::message(&SCHEMA, call.request, text, usize::MAX, &mut wire).map(|()| wire)
     };
     let printed = |shape, wire: &[u8]| {
         let mut text = Vec::new();
@@ -67,7 +67,8 @@ fn translate(call: &'static Call, text: &[u8], chunk_bytes: usize) -> (Vec<Bytes
         .map(|chunk| Ok::<_, std::io::Error>(Bytes::copy_from_slice(chunk)))
         .collect();
     let body = Body::new(FullBody::from_stream(stream::iter(chunks)));
-    let (mut requests, _) = Requests::new(body, call, ReceivingLayer::new(BYTES_MAX).charge(), BYTES_MAX);
+    let (mut requests, _) =
+        Requests::new(body, call, ReceivingLayer::new(BYTES_MAX).charge(), BYTES_MAX, usize::MAX);
     let mut messages = Vec::new();
     loop {
         match Pin::new(&mut requests).poll_frame(&mut Context::from_waker(Waker::noop())) {

@@ -17,19 +17,27 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const FOR_URLS: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 
-/// The JSON is malformed, or does not match the call's request type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid JSON in the request at byte {at}: expected {expected}")]
-pub(super) struct ParseError {
-    at: usize,
-    expected: Cow<'static, str>,
+pub(super) enum ParseError {
+    /// The JSON is malformed, or does not match the call's request type.
+    #[error("invalid JSON in the request at byte {at}: expected {expected}")]
+    Invalid { at: usize, expected: Cow<'static, str> },
+    #[error("a transaction has too many operations")]
+    TooManyOps,
 }
 
 type Parsed<T = ()> = Result<T, ParseError>;
 
-/// Encodes the first JSON object of `text` as a message of type `shape`. Trailing text is ignored, as in etcd.
-pub(super) fn message(schema: &Schema, shape: TypeId, text: &[u8], out: &mut Vec<u8>) -> Parsed {
-    let mut parser = Parser { schema, text, at: 0, depth: 0 };
+/// Encodes the first JSON object of `text` as a message of type `shape`. Trailing text is ignored, as in etcd. Parsing stops
+/// at a list of more than `ops_max` messages; only transactions have lists of messages.
+pub(super) fn message(
+    schema: &Schema,
+    shape: TypeId,
+    text: &[u8],
+    ops_max: usize,
+    out: &mut Vec<u8>,
+) -> Parsed {
+    let mut parser = Parser { schema, text, at: 0, depth: 0, ops_max };
     if parser.peek().is_none() {
         // An empty body means `{}`.
         return Ok(());
@@ -46,11 +54,12 @@ struct Parser<'a> {
     text: &'a [u8],
     at: usize,
     depth: u32,
+    ops_max: usize,
 }
 
 impl<'a> Parser<'a> {
     fn fail<T>(&self, expected: impl Into<Cow<'static, str>>) -> Parsed<T> {
-        Err(ParseError { at: self.at, expected: expected.into() })
+        Err(ParseError::Invalid { at: self.at, expected: expected.into() })
     }
 
     /// Skips white space, and returns the next byte without consuming it.
@@ -134,7 +143,14 @@ impl<'a> Parser<'a> {
         if self.consume_word(b"null") {
             return Ok(());
         }
-        if field.is_repeated { self.list(|parser| parser.value(field, out)) } else { self.value(field, out) }
+        if !field.is_repeated {
+            return self.value(field, out);
+        }
+        let mut left = if matches!(field.kind, Kind::Message(_)) { self.ops_max } else { usize::MAX };
+        self.list(|parser| {
+            left = left.checked_sub(1).ok_or(ParseError::TooManyOps)?;
+            parser.value(field, out)
+        })
     }
 
     fn value(&mut self, field: &Field, out: &mut Vec<u8>) -> Parsed {
@@ -357,7 +373,7 @@ mod tests {
 
     fn parse<M: Message + Default>(path: &str, text: &str) -> Parsed<M> {
         let mut out = Vec::new();
-        message(&SCHEMA, SCHEMA.call(path).expect("a call").request, text.as_bytes(), &mut out)?;
+        message(&SCHEMA, SCHEMA.call(path).expect("a call").request, text.as_bytes(), 128, &mut out)?;
         Ok(M::decode(&out[..]).expect("protobuf"))
     }
 
@@ -445,6 +461,15 @@ mod tests {
         let put = PutRequest { key: "foo".into(), value: value.into(), ..Default::default() };
         assert_eq!(txn.success[0].request, Some(Request::RequestPut(put)));
         assert!(matches!(&txn.failure[0].request, Some(Request::RequestTxn(txn)) if txn.success.len() == 1));
+    }
+
+    #[test]
+    fn parsing_stops_at_the_first_operation_over_the_limit() {
+        let txn = |ops, end| {
+            parse::<TxnRequest>("/v3/kv/txn", &format!("{{\"success\":[{}{end}", "{},".repeat(ops)))
+        };
+        assert_eq!(txn(127, "{}]}").expect("128 operations").success.len(), 128);
+        assert_eq!(txn(129, "the rest is not read"), Err(ParseError::TooManyOps));
     }
 
     #[test]

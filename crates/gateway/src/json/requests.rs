@@ -12,11 +12,11 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
-use pontoon_kv::outcome;
+use pontoon_kv::{EtcdError, outcome};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::parse;
+use super::parse::{self, ParseError};
 use super::schema::{Call, SCHEMA};
 use crate::admission::receiving::{ReceiveTimeout, chargeable, too_long};
 use crate::admission::{Charge, SMALL_BYTES};
@@ -40,6 +40,7 @@ pub(super) struct Requests {
     charge: Charge,
     timeout: ReceiveTimeout,
     bytes_max: usize,
+    ops_max: usize,
 }
 
 /// Finds the end of a JSON object in text that arrives incrementally.
@@ -82,12 +83,14 @@ impl ObjectEnd {
 }
 
 /// Encodes JSON as one gRPC message: a compression flag, the length and the protobuf bytes.
-fn frame(call: &Call, text: &[u8]) -> Result<Bytes, Status> {
+fn frame(call: &Call, text: &[u8], ops_max: usize) -> Result<Bytes, Status> {
     const PREFIX_BYTES: usize = 5;
     let mut out = Vec::with_capacity(PREFIX_BYTES + text.len());
     out.resize(PREFIX_BYTES, 0);
-    parse::message(&SCHEMA, call.request, text, &mut out)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    parse::message(&SCHEMA, call.request, text, ops_max, &mut out).map_err(|error| match error {
+        ParseError::TooManyOps => EtcdError::TooManyOps.status(),
+        ParseError::Invalid { .. } => Status::invalid_argument(error.to_string()),
+    })?;
     let length = u32::try_from(out.len() - PREFIX_BYTES)
         .map_err(|_| Status::invalid_argument("the request exceeds 4 GiB"))?;
     out[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
@@ -100,6 +103,7 @@ impl Requests {
         call: &'static Call,
         charge: Charge,
         bytes_max: usize,
+        ops_max: usize,
     ) -> (Self, Refusal) {
         let refusal = Refusal::default();
         let requests = Self {
@@ -115,6 +119,7 @@ impl Requests {
             charge,
             timeout: ReceiveTimeout::default(),
             bytes_max,
+            ops_max,
         };
         (requests, refusal)
     }
@@ -146,7 +151,7 @@ impl Requests {
     fn next_complete(&mut self) -> Option<Result<Bytes, Status>> {
         let text = &self.text[self.consumed..];
         let end = self.end.find(text)?;
-        let message = frame(self.call, &text[..end]);
+        let message = frame(self.call, &text[..end], self.ops_max);
         self.consumed += end;
         self.end = ObjectEnd::default();
         self.timeout.reset();
@@ -216,7 +221,7 @@ impl http_body::Body for Requests {
                     this.is_done = true;
                     return Poll::Ready(None);
                 }
-                return this.emit(frame(this.call, &rest));
+                return this.emit(frame(this.call, &rest, this.ops_max));
             }
             let Poll::Ready(next) = Pin::new(&mut this.source).poll_frame(cx) else {
                 // A stream may be idle between requests, so the receive timeout does not run then.
@@ -241,7 +246,7 @@ impl http_body::Body for Requests {
             };
             if this.text.is_empty() && !this.call.streams_requests && this.source.is_end_stream() {
                 // Fast path: the whole request arrived in one chunk.
-                return this.emit(frame(this.call, &data));
+                return this.emit(frame(this.call, &data, this.ops_max));
             }
             let buffered = this.text.len() + data.len();
             if buffered > this.bytes_max {
@@ -284,7 +289,7 @@ mod tests {
         let (client, source) = mpsc::unbounded_channel();
         chunks.iter().for_each(|chunk| client.send((*chunk).to_owned()).unwrap());
         let (call, charge) = (SCHEMA.call(path).unwrap(), ReceivingLayer::new(usize::MAX).charge());
-        (client, Requests::new(Body::new(Chunks(source)), call, charge, 4 << 20).0)
+        (client, Requests::new(Body::new(Chunks(source)), call, charge, 4 << 20, 128).0)
     }
 
     async fn next(requests: &mut Requests) -> Result<(), Code> {

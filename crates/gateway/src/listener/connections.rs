@@ -3,6 +3,7 @@
 //! One port serves gRPC and plain HTTP. A connection that begins with the preface of HTTP/2 is for `listener/http2.rs`; the others are served
 //! here.
 
+use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -24,7 +25,6 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
@@ -32,6 +32,7 @@ use tower::ServiceExt as _;
 use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account};
 use crate::listener::http2::{Client, ListenerState};
+use crate::listener::unread_body::UnreadBody;
 
 /// The time after which a connection is closed if it sends no first request, or no next HTTP/1.1 request. It
 /// equals the idle time of gRPC connections; TCP keep-alive detects a dead client sooner.
@@ -196,10 +197,14 @@ async fn serve_http1(
     let abort_handle = abort.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         account.mark_active();
-        let mut request = request.map(Body::new);
+        let (mut request, unread) = UnreadBody::track(request);
         request.extensions_mut().insert(info.clone());
         request.extensions_mut().insert(abort_handle.clone());
-        admission::scope(account.for_request(), state.service.clone().oneshot(request))
+        let response = admission::scope(account.for_request(), state.service.clone().oneshot(request));
+        async move {
+            let Ok(response) = response.await;
+            Ok::<_, Infallible>(unread.settle(response).await)
+        }
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HTTP1_BUFFER_BYTES);
@@ -213,12 +218,11 @@ async fn serve_http1(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use http::Response;
     use pontoon_tls::ConnectionLimit;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::{TcpListener, TcpStream};
+    use tonic::body::Body;
 
     use super::*;
 

@@ -3,10 +3,11 @@
 //! Each tower layer of a listener (`listener/server.rs`) has its own future, and together they cost more than a small call. The fast path
 //! runs the layers' checks inline. If a layer would reject, delay or forward the request, the request takes the full layer stack.
 //!
-//! Calls of one kind on one connection share their headers, which are evaluated once.
+//! Calls of one kind on one connection share their headers, which the guard authorizes once for each version of the
+//! registry.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -19,7 +20,7 @@ use pontoon_proto::metadata::KEYSPACE;
 use tonic::body::Body;
 use tracing::Level;
 
-use crate::access::guard::GuardLayer;
+use crate::access::guard::{Decision, GuardLayer};
 use crate::admission::layer::AdmissionLayer;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::send;
@@ -30,7 +31,6 @@ use crate::protocol::methods::GrpcMethod;
 use crate::telemetry::calls::{Call, observe};
 use crate::telemetry::latency::TimesLayer;
 use crate::tenancy::Permit;
-use crate::tls::CertificateLayer;
 
 /// A call that has waited this long is authorized again. A shorter wait needs no check, because a revocation
 /// takes longer than this to commit.
@@ -41,7 +41,6 @@ pub(crate) struct FastPath {
     pub(crate) admission: AdmissionLayer,
     pub(crate) times: TimesLayer,
     pub(crate) bound: Option<BoundKeyspace>,
-    pub(crate) certificates: CertificateLayer,
     pub(crate) guard: GuardLayer,
     pub(crate) forward: ForwardLayer,
     pub(crate) receiving: ReceivingLayer,
@@ -54,13 +53,16 @@ pub(crate) struct Head {
     /// The kind of KV call, if requests with these headers may take the fast path.
     pub(crate) eligible_call: Option<SmallCall>,
     pub(crate) method: Option<&'static GrpcMethod>,
+    /// The guard's latest decision on these headers.
+    pub(crate) decision: Mutex<Option<Arc<Decision>>>,
 }
 
 /// A request that takes the fast path.
 pub(crate) struct Admitted {
     call: SmallCall,
     method: &'static GrpcMethod,
-    keyspace: Arc<Keyspace>,
+    pub(crate) keyspace: Arc<Keyspace>,
+    decision: Arc<Decision>,
 }
 
 /// Returns the kind of call if `request` is a small KV call and none of its headers needs the layer stack.
@@ -94,28 +96,38 @@ impl FastPath {
         if let Some(bound) = &self.bound {
             request.extensions_mut().insert(bound.clone());
         }
-        self.certificates.prepare(request).ok().map(|()| call)
+        Some(call)
+    }
+
+    /// Returns the guard's decision on a request for the current registry.
+    fn decision(&self, head: &Head) -> Option<Arc<Decision>> {
+        let mut decision = head.decision.lock().unwrap_or_else(PoisonError::into_inner);
+        if !decision.as_ref().is_some_and(|decision| self.guard.holds(decision)) {
+            *decision = self.guard.decide(&head.request).map(Arc::new);
+        }
+        decision.clone()
     }
 
     /// Admits a request to the fast path, if all tower layers would pass it unchanged now.
     pub(crate) fn admit(&self, head: &Head) -> Option<Admitted> {
-        let (call, request) = (head.eligible_call?, &head.request);
+        let call = head.eligible_call?;
         // Requests get tracing spans only at DEBUG level, and only the layer stack creates them.
         let is_traced = tracing::enabled!(target: "tower_http::trace", Level::DEBUG)
             || tracing::enabled!(target: "pontoon_gateway::telemetry::traces", Level::DEBUG);
         if is_traced {
             return None;
         }
-        let keyspace =
-            self.forward.find(request).filter(|found| self.guard.passes(request, found.group()))?;
-        Some(Admitted { call, method: head.method?, keyspace })
+        let decision = self.decision(head)?;
+        let group = decision.keyspace?;
+        let keyspace = self.forward.find(&decision.request).filter(|found| found.group() == group)?;
+        Some(Admitted { call, method: head.method?, keyspace, decision })
     }
 
     /// Serves a request that was admitted to the fast path.
     pub(crate) fn answer(
         self: Arc<Self>,
         head: Arc<Head>,
-        Admitted { call, method, keyspace }: Admitted,
+        Admitted { call, method, keyspace, decision }: Admitted,
         request: pontoon_http2::Request,
         answer: Answer,
     ) -> BoxFuture<'static, ()> {
@@ -126,21 +138,22 @@ impl FastPath {
             let mut counted = self.times.times.calls.begin(method, false);
             counted.assign(keyspace.group());
             let answered = {
-                let _running = self.times.begin(&head.request);
+                let _running = self.times.begin(&decision.request);
                 let answered = pin!(async {
                     let message_bytes = match body.take_whole(SmallCall::is_one_message) {
                         Some(message_bytes) => message_bytes,
                         None => SmallCall::read(Body::new(self.receiving.receive(body))).await?,
                     };
                     let queue = self.times.times.fair_queue();
-                    permit = queue.admit(&keyspace, call.into(), &head.request, &message_bytes).await?;
+                    permit = queue.admit(&keyspace, call.into(), &decision.request, &message_bytes).await?;
                     // Access may have been revoked while the call waited for its message or in the queue.
-                    if began.elapsed() >= RECHECK_AFTER && !self.guard.passes(&head.request, keyspace.group())
+                    if began.elapsed() >= RECHECK_AFTER
+                        && self.decision(&head).is_none_or(|now| now.keyspace != decision.keyspace)
                     {
                         let status = tonic::Status::unavailable("pontoon: access has changed; retry");
                         return Err(outcome::mark(status, outcome::NOT_EXECUTED));
                     }
-                    self.keys.answer_small(call, keyspace, &head.request, message_bytes).await
+                    self.keys.answer_small(call, keyspace, &decision.request, message_bytes).await
                 });
                 match limit {
                     Some(limit) => tokio::time::timeout(limit, answered)

@@ -2,12 +2,13 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
 use pontoon_http2::{Answer, Budget, Call, Handler, Rules};
 use pontoon_kv::StreamAbort;
+use pontoon_raft_core::types::GroupId;
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
@@ -98,18 +99,27 @@ impl Budget for SharedBudget {
 impl Client {
     /// Takes the admission slots for a request on the fast path. On `None`, the caller sends the request
     /// through the layer stack, which rejects it if no slots are available.
-    fn take_slots(&self, fast_path: &FastPath, head: &Head) -> Option<(Arc<Account>, Charge)> {
+    fn take_slots(
+        &self,
+        fast_path: &FastPath,
+        head: &Head,
+        keyspace: GroupId,
+    ) -> Option<(Arc<Account>, Charge)> {
         let (account, slots) = match head.fast_path.get() {
             Some(known) => known,
             None => {
                 let account = self.account.for_request();
-                account.assign(fast_path.forward.find(&head.parsed.request)?.group().into());
+                account.assign(keyspace.into());
                 if !account.claim_connection() {
                     return None;
                 }
                 head.fast_path.get_or_init(|| (account, slots_of(&head.parsed.request)))
             }
         };
+        // The name may have been given to another keyspace since the account was created.
+        if account.keyspace() != Some(keyspace) {
+            return None;
+        }
         Some((Arc::clone(account), fast_path.admission.try_take(account, *slots)?))
     }
 }
@@ -138,7 +148,7 @@ impl Handler for Client {
         self.account.mark_active();
         let method = methods::at(request.uri().path());
         Head {
-            parsed: Arc::new(fast_path::Head { request, eligible_call, method }),
+            parsed: Arc::new(fast_path::Head { request, eligible_call, method, decision: Mutex::default() }),
             fast_path: OnceLock::new(),
         }
     }
@@ -152,7 +162,7 @@ impl Handler for Client {
         if let Some(fast_path) = &self.state.fast_path
             && own.timeout.as_ref().is_none_or(|timeout| time_left(timeout).is_some())
             && let Some(admitted) = fast_path.admit(&head.parsed)
-            && let Some((account, slots)) = self.take_slots(fast_path, head)
+            && let Some((account, slots)) = self.take_slots(fast_path, head, admitted.keyspace.group())
         {
             let call = Arc::clone(fast_path).answer(Arc::clone(&head.parsed), admitted, own, answer);
             return Call::Here(Box::pin(admission::scope(account, async move {
@@ -205,7 +215,7 @@ mod tests {
             "a new client can be routed"
         );
         let routed = Account::for_connection();
-        routed.assign(pontoon_raft_core::types::GroupId(1).into());
+        routed.assign(GroupId(1).into());
         assert!(budget(routed).resize(2 << 20));
     }
 }

@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use axum::body::Body as FullBody;
 use futures_util::future::{BoxFuture, Either};
@@ -19,6 +20,8 @@ use tower::{Service, ServiceExt as _};
 use crate::admission::{Account, Pool};
 use crate::health::KeyspaceEndpoint;
 use crate::protocol::is_scrape;
+use crate::telemetry::causes;
+use crate::telemetry::outcomes::Outcome;
 use crate::tenancy::{Call, FairQueue};
 
 /// The services of a listener: KV, and all others.
@@ -46,9 +49,15 @@ impl InnerRouter {
     /// tenant's share.
     fn watcher_share(&self) -> WatcherShare {
         let (pool, account) = (Arc::clone(&self.watchers), Account::current());
-        WatcherShare::new(move |weight| {
+        let (outcomes, keyspace) = (Arc::clone(&self.metrics.calls.outcomes), account.keyspace());
+        let share = WatcherShare::new(move |weight| {
             let mut charge = pool.charge(Arc::clone(&account));
             charge.resize(weight).then_some(charge)
+        });
+        share.reporting_to(move |reason| {
+            if let Some(cause) = causes::of_message(reason) {
+                outcomes.record(keyspace, Outcome::Failed(cause), Instant::now());
+            }
         })
     }
 

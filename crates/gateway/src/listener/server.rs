@@ -36,7 +36,7 @@ use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::AdmissionLayer;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::SendingLayer;
-use crate::admission::{Pool, connection_pool, watcher_pool};
+use crate::admission::{Pool, REQUEST_BYTES, RESPONSE_BYTES, connection_pool, watcher_pool};
 use crate::forward::ForwardLayer;
 use crate::forward::channels::Channels;
 use crate::forward::leases::LeaderLeases;
@@ -54,13 +54,16 @@ use crate::telemetry::latency::{RequestTimes, TimesLayer};
 use crate::telemetry::traces::{LogSpan, Traces};
 use crate::tenancy::legacy_throttle::Turns;
 use crate::tenancy::work_class::WorkClassLayer;
-use crate::tls::{CertificateLayer, Tls};
+use crate::tls::Tls;
 
-/// The maximum number of concurrent requests and streams on one store, over all listeners. Further ones get
+/// The default limit on concurrent requests and streams on one store, over all listeners. Further ones get
 /// RESOURCE_EXHAUSTED.
 const REQUESTS_MAX: usize = 50_000;
 /// The polling interval of the gRPC health service.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The header with which `pontoon console` marks the requests that it passes on to a listener of the admin API.
+pub const CONSOLE_PROXY_HEADER: &str = "pontoon-console-proxy";
 
 /// The services and state behind a store's client listeners.
 #[derive(Debug)]
@@ -125,7 +128,7 @@ pub struct ClientServer {
     etcd: EtcdServices<NodeConsensus>,
     services: Routes,
     pages: axum::Router,
-    certificates: CertificateLayer,
+    console: axum::Router,
     guard: GuardLayer,
     forward: ForwardLayer,
     admission: AdmissionLayer,
@@ -147,7 +150,6 @@ impl ClientServer {
     pub fn new(served: ClientServices, tls: &Tls) -> Self {
         let ClientServices { node, registry, directory, stages, etcd, services, pages, places } = served;
         let signer = IdentitySigner::new(registry.clone());
-        let certificates = CertificateLayer(signer.clone());
         let guard = GuardLayer::new(node.clone(), registry.clone(), signer.clone());
         let guard = guard.trusting_keyspaces(tls.clients.as_ref());
         let channels = Channels::new(registry.clone(), tls.stores.clone());
@@ -164,7 +166,7 @@ impl ClientServer {
             etcd,
             services,
             pages,
-            certificates,
+            console: axum::Router::new(),
             guard,
             forward,
             admission: AdmissionLayer::new(REQUESTS_MAX),
@@ -180,7 +182,41 @@ impl ClientServer {
     /// Records latencies and call counts in `times`.
     #[must_use]
     pub fn timed_by(self, times: RequestTimes) -> Self {
+        self.guard.count_in(&times.calls.outcomes);
         Self { times, ..self }
+    }
+
+    /// Limits the number of concurrent requests and streams, and sets the capacity in bytes of the two memory pools for requests
+    /// and responses. All servers of the process share those pools.
+    #[must_use]
+    pub fn admitting(self, requests_max: usize, pool_bytes: usize) -> Self {
+        REQUEST_BYTES.set_capacity(pool_bytes);
+        RESPONSE_BYTES.set_capacity(pool_bytes);
+        Self { admission: AdmissionLayer::new(requests_max), ..self }
+    }
+
+    /// With a name, holds back changes and calls to keyspaces until [`AuditLog::add_first_admin`](crate::AuditLog) has added that
+    /// admin on any store.
+    #[must_use]
+    pub fn awaiting_first_admin(self, name: Option<&str>) -> Self {
+        if let Some(name) = name {
+            self.guard.await_first_admin(name);
+        }
+        self
+    }
+
+    /// Serves the web console's `routes` below `/console/` on the listeners of the admin API, to requests that have the header
+    /// [`CONSOLE_PROXY_HEADER`]. A browser does not send it, so these listeners need no defence against other sites' pages.
+    #[must_use]
+    pub fn with_console(self, routes: axum::Router) -> Self {
+        let console = tower::service_fn(move |request: Request<axum::body::Body>| {
+            let is_proxied = request.headers().contains_key(CONSOLE_PROXY_HEADER);
+            tower::ServiceExt::oneshot(if is_proxied { routes.clone() } else { axum::Router::new() }, request)
+        });
+        let console = axum::Router::new()
+            .route_service("/console/", console.clone())
+            .route_service("/console/{*path}", console);
+        Self { console, ..self }
     }
 
     /// Reports calls that change the cluster to `auditor`.
@@ -234,7 +270,6 @@ impl ClientServer {
         let service = ServiceBuilder::new()
             .layer(DeadlineLayer)
             .layer(WorkClassLayer)
-            .layer(self.certificates.clone())
             .layer(self.guard.clone().at(true))
             .layer(self.forward.clone())
             .layer(self.receiving.clone())
@@ -280,32 +315,35 @@ impl ClientServer {
             .add_service(etcd.lease())
             .add_service(TurnsServer::new(Turns::default()))
             .add_service(health_service);
-        let routes = Routes::from(services.into_axum_router().merge(self.pages));
+        let pages = if has_admin { self.pages.merge(self.console) } else { self.pages };
+        let routes = Routes::from(services.into_axum_router().merge(pages));
+        let guard = self.guard.at(has_admin);
         let times = TimesLayer { times: self.times, traces: self.traces };
         let fast_path = FastPath {
             admission: self.admission.clone(),
             times: times.clone(),
             bound: bound.clone(),
-            certificates: self.certificates.clone(),
-            guard: self.guard.clone(),
+            guard: guard.clone(),
             forward: self.forward.clone(),
             receiving: self.receiving.clone(),
             keys: etcd.kv_fast_path(),
         };
         let service = ServiceBuilder::new()
             .layer(SendingLayer)
-            .layer(JsonLayer::new(self.receiving.clone(), json_bytes_max).allowing(self.browsers))
+            .layer(
+                JsonLayer::new(self.receiving.clone(), json_bytes_max, etcd.txn_ops_max())
+                    .allowing(self.browsers),
+            )
             .layer(TraceLayer::new_for_grpc().make_span_with(LogSpan).on_failure(()))
             .layer(CallsLayer(calls))
             .layer(ProtocolLayer(self.receiving.clone()))
-            .layer(self.admission)
+            .layer(self.admission.identifying(guard.clone()))
             .layer(times)
             .layer(DeadlineLayer)
             .layer(WorkClassLayer)
             .layer(AuthorityLayer)
             .layer(option_layer(bound.map(BoundKeyspaceLayer)))
-            .layer(self.certificates)
-            .layer(self.guard.at(has_admin))
+            .layer(guard)
             .layer(self.forward)
             .layer(self.receiving)
             .service(InnerRouter {

@@ -1,15 +1,16 @@
-//! Counts gRPC calls by method and status code, and logs those that failed because of a server-side error.
+//! Counts gRPC calls by method and status code, and by keyspace and outcome. Logs those that failed because of a server-side error.
 
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body::{Body, Frame, SizeHint};
+use pontoon_cluster::diagnosis::FailureCause;
 use pontoon_measure::Histogram;
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_raft_core::types::GroupId;
@@ -18,6 +19,8 @@ use tower::{Layer, Service};
 
 use crate::admission::Account;
 use crate::protocol::methods::{self, GrpcMethod};
+use crate::telemetry::causes::{self, is_fault_of_store};
+use crate::telemetry::outcomes::{Outcome, Outcomes};
 
 /// The number of gRPC status codes.
 pub(crate) const CODES: usize = 17;
@@ -25,25 +28,36 @@ pub(crate) const CODES: usize = 17;
 /// The call counters of a keyspace are dropped when its metrics have not been scraped for this long.
 const UNSCRAPED_MAX: Duration = Duration::from_secs(3600);
 
-/// gRPC reports a malformed request as INTERNAL. These are the beginnings of such messages from prost, tonic and `protocol.rs`.
-const MALFORMED: [&str; 6] = [
-    "failed to decode Protobuf message",
-    "protocol error: received message with",
-    "Unexpected EOF decoding stream",
-    "Missing request message",
-    "pontoon: a gRPC call needs",
-    "pontoon: malformed grpc-timeout",
-];
+/// A unary call that its client cancels after this long counts as timed out. Clients cancel at their own deadline.
+const CANCELLED_AS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether a status belongs in the error log. Statuses that a client can cause do not, or the client could fill the log: its
-/// own mistakes and deadlines, and rejections by limits. Neither does UNAVAILABLE, whose cause (an election, a disk, a lost store)
-/// is logged where it occurs.
-fn is_fault_of_store(status: &Status) -> bool {
-    match status.code() {
-        Code::Internal => !MALFORMED.iter().any(|start| status.message().starts_with(start)),
-        Code::Unknown | Code::Aborted | Code::DataLoss => true,
-        _ => false,
-    }
+/// The way in which a method counts in its keyspace's [`Outcomes`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Read,
+    Write,
+    Other,
+    /// A stream, or a call that waits for another client. Its deadline and its cancellation are not failures.
+    Unbounded,
+    /// The method is not one of etcd's.
+    Uncounted,
+}
+
+/// The kind of each method, by its index.
+static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
+    let kind = |method: &GrpcMethod| match (method.service.as_str(), method.name.as_str()) {
+        (service, _) if service.starts_with("pontoon.") || service.starts_with("grpc.") => Kind::Uncounted,
+        _ if is_stream(method) => Kind::Unbounded,
+        (_, "Lock" | "Campaign") => Kind::Unbounded,
+        (_, "Range") => Kind::Read,
+        (_, "Put" | "Txn" | "DeleteRange") => Kind::Write,
+        _ => Kind::Other,
+    };
+    methods::all().iter().map(kind).collect()
+});
+
+fn is_stream(method: &GrpcMethod) -> bool {
+    method.streams_requests || method.streams_responses
 }
 
 #[derive(Debug, Default)]
@@ -87,20 +101,54 @@ pub(crate) struct Calls {
     keyspaces: RwLock<HashMap<GroupId, (Arc<Counters>, Instant)>>,
     /// Whether any keyspace has been scraped. Until then, calls skip the lock on `keyspaces`.
     is_scraped: AtomicBool,
+    /// The number of open streams by keyspace and method index, so that a keyspace's first scrape can count them as started.
+    /// Locked before `keyspaces`.
+    streams: Mutex<HashMap<(GroupId, usize), u64>>,
+    pub(crate) outcomes: Arc<Outcomes>,
 }
 
 impl Calls {
-    /// Returns the counters of a keyspace. They start at its first scrape.
+    /// Returns the counters of a keyspace. They start at its first scrape, with the streams that are open then.
     pub(crate) fn scrape(&self, keyspace: GroupId) -> Arc<Counters> {
+        let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         self.is_scraped.store(true, Relaxed);
         let now = Instant::now();
         let mut keyspaces = self.keyspaces.write().unwrap_or_else(PoisonError::into_inner);
         if !keyspaces.contains_key(&keyspace) {
             keyspaces.retain(|_, (_, scraped)| now.saturating_duration_since(*scraped) < UNSCRAPED_MAX);
         }
-        let (counters, scraped) = keyspaces.entry(keyspace).or_insert_with(|| (Arc::default(), now));
+        let (counters, scraped) = keyspaces.entry(keyspace).or_insert_with(|| {
+            let counters = Counters::default();
+            for method in methods::all() {
+                if let Some(open) = streams.get(&(keyspace, method.index)) {
+                    counters.of(method).started.store(*open, Relaxed);
+                }
+            }
+            (Arc::new(counters), now)
+        });
         *scraped = now;
         Arc::clone(counters)
+    }
+
+    /// Returns the counters of a keyspace whose metrics are being scraped.
+    fn scraped(&self, keyspace: GroupId) -> Option<Arc<Counters>> {
+        if !self.is_scraped.load(Relaxed) {
+            return None;
+        }
+        let keyspaces = self.keyspaces.read().unwrap_or_else(PoisonError::into_inner);
+        keyspaces.get(&keyspace).map(|(counters, _)| Arc::clone(counters))
+    }
+
+    /// Counts a stream as opened or closed, and returns its keyspace's counters.
+    fn count_stream(&self, keyspace: GroupId, method: &GrpcMethod, opens: bool) -> Option<Arc<Counters>> {
+        let (mut streams, key) =
+            (self.streams.lock().unwrap_or_else(PoisonError::into_inner), (keyspace, method.index));
+        let open = streams.entry(key).or_default();
+        *open = if opens { *open + 1 } else { open.saturating_sub(1) };
+        if *open == 0 {
+            streams.remove(&key);
+        }
+        self.scraped(keyspace)
     }
 
     pub(crate) fn begin(self: &Arc<Self>, method: &'static GrpcMethod, is_forwarded: bool) -> Call {
@@ -114,7 +162,10 @@ impl Calls {
             began: Instant::now(),
             account: None,
             keyspace: None,
+            counters: None,
+            subject: None,
             code: Code::Cancelled,
+            cause: None,
         }
     }
 }
@@ -128,27 +179,53 @@ pub(crate) struct Call {
     began: Instant,
     /// The request's admission account, which identifies the keyspace once the call is routed.
     account: Option<Arc<Account>>,
-    keyspace: Option<Arc<Counters>>,
+    keyspace: Option<GroupId>,
+    counters: Option<Arc<Counters>>,
+    /// The keyspace for which the outcome counts. Unlike `keyspace`, it is also known for most refused calls.
+    subject: Option<GroupId>,
     code: Code,
+    cause: Option<FailureCause>,
 }
 
 impl Call {
-    /// Also counts the call for `keyspace`, if that keyspace's metrics are being scraped.
+    /// Also counts the call for `keyspace`.
     pub(crate) fn assign(&mut self, keyspace: GroupId) {
-        if !self.calls.is_scraped.load(Relaxed) {
-            return;
-        }
-        if let Some((counters, _)) =
-            self.calls.keyspaces.read().unwrap_or_else(PoisonError::into_inner).get(&keyspace)
-        {
+        (self.keyspace, self.subject) = (Some(keyspace), Some(keyspace));
+        self.counters = match is_stream(self.method) {
+            true => self.calls.count_stream(keyspace, self.method, true),
+            false => self.calls.scraped(keyspace),
+        };
+        if let Some(counters) = &self.counters {
             counters.of(self.method).started.fetch_add(1, Relaxed);
-            self.keyspace = Some(Arc::clone(counters));
         }
     }
 
     fn assign_by_account(&mut self) {
-        if let Some(keyspace) = self.account.take().and_then(|account| account.keyspace()) {
+        let Some(account) = self.account.take() else { return };
+        if let Some(keyspace) = account.keyspace() {
             self.assign(keyspace);
+        }
+        self.subject = account.subject();
+    }
+
+    /// Counts an outcome of the call, unless the store that has forwarded the call counts it.
+    fn record(&self, outcome: Outcome, at: Instant) {
+        if !self.is_forwarded && KINDS[self.method.index] != Kind::Uncounted {
+            self.calls.outcomes.record(self.subject, outcome, at);
+        }
+    }
+
+    /// Returns the outcome of a call that has ended; `None` if the end says nothing about the keyspace's health.
+    fn outcome(&self, took: Duration) -> Option<Outcome> {
+        match (self.cause, KINDS[self.method.index]) {
+            (None | Some(FailureCause::Timeout), Kind::Unbounded) => None,
+            (Some(cause), _) => Some(Outcome::Failed(cause)),
+            (None, _) if self.code == Code::Cancelled => {
+                (took >= CANCELLED_AS_TIMEOUT).then_some(Outcome::Failed(FailureCause::Timeout))
+            }
+            (None, Kind::Read) => Some(Outcome::Read(took)),
+            (None, Kind::Write) => Some(Outcome::Write(took)),
+            (None, _) => Some(Outcome::Other),
         }
     }
 
@@ -157,7 +234,7 @@ impl Call {
     }
 
     fn end(mut self, status: &Status) {
-        self.code = status.code();
+        (self.code, self.cause) = (status.code(), causes::of_status(status));
         if is_fault_of_store(status) {
             let GrpcMethod { service, name, .. } = self.method;
             tracing::error!(code = ?self.code, latency = ?self.began.elapsed(), "{service}/{name} failed: {}", status.message());
@@ -180,10 +257,18 @@ impl Drop for Call {
         if !self.is_forwarded {
             self.calls.store.of(self.method).handled[self.code as usize].fetch_add(1, Relaxed);
         }
-        if let Some(counters) = self.keyspace.as_ref().map(|counters| counters.of(self.method)) {
+        let now = Instant::now();
+        let took = now.saturating_duration_since(self.began);
+        if let Some(outcome) = self.outcome(took) {
+            self.record(outcome, now);
+        }
+        if let Some(keyspace) = self.keyspace.filter(|_| is_stream(self.method)) {
+            self.counters = self.calls.count_stream(keyspace, self.method, false);
+        }
+        if let Some(counters) = self.counters.as_ref().map(|counters| counters.of(self.method)) {
             counters.handled[self.code as usize].fetch_add(1, Relaxed);
-            if !self.method.streams_requests && !self.method.streams_responses {
-                counters.latency.get_or_init(Box::default).record(self.began.elapsed());
+            if !is_stream(self.method) {
+                counters.latency.get_or_init(Box::default).record(took);
             }
         }
     }
@@ -195,6 +280,9 @@ pub(crate) fn observe<B>(mut call: Option<Call>, response: Response<B>) -> Respo
         call.assign_by_account();
     }
     Call::end_by(&mut call, response.headers());
+    if let Some(call) = call.as_ref().filter(|call| KINDS[call.method.index] == Kind::Unbounded) {
+        call.record(Outcome::Other, Instant::now());
+    }
     response.map(|body| Observed { body, call })
 }
 
@@ -218,7 +306,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Observed<B> {
             // logged the cause.
             Some(Err(status)) => {
                 if let Some(mut call) = call.take() {
-                    call.code = status.code();
+                    (call.code, call.cause) = (status.code(), causes::of_status(status));
                 }
             }
             Some(Ok(None)) | None => {}

@@ -6,18 +6,21 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use pontoon_cluster::KeyspaceDirectory;
 use pontoon_cluster::diagnosis::Explanation;
 use pontoon_measure::Times;
+use pontoon_node::meta::Registry;
 use pontoon_node::{ChangedGroups, Node};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::telemetry::latency::{Effect, RequestTimes};
+use crate::telemetry::outcomes::SLOT_INTERVAL;
 use crate::tenancy::Snapshot;
 
 /// The interval between two samples of the latency histograms.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = SLOT_INTERVAL;
 /// The number of histogram samples kept: 12 intervals of five seconds span one minute.
 const SAMPLES_MAX: usize = 13;
 /// A store has many groups, so their commit indexes are sampled only once per this many samples of the
@@ -26,6 +29,9 @@ const SAMPLES_PER_GROUP_SAMPLE: usize = 6;
 
 /// The most keyspaces whose queueing time is reported separately.
 const QUEUED_KEYSPACES_MAX: usize = 20;
+
+/// The most keyspaces with failed requests in one health report.
+const FAILING_KEYSPACES_MAX: usize = 100;
 
 /// A sample of the cumulative histograms.
 #[derive(Clone, Debug)]
@@ -72,8 +78,18 @@ impl RecentStats {
 
     /// Samples the latency histograms and the groups' commit indexes periodically. Runs forever.
     pub async fn watch(self: Arc<Self>) {
+        self.watch_with(Arc::default()).await;
+    }
+
+    /// Like [`Self::watch`], and also samples the watchers and sizes of the active keyspaces in `directory`.
+    pub async fn watch_with(self: Arc<Self>, directory: Arc<KeyspaceDirectory>) {
         for n in 1_usize.. {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.requests.calls.outcomes.advance(|group| {
+                directory
+                    .keyspace(group)
+                    .map_or((0, 0), |keyspace| (keyspace.watch_count(), keyspace.size_bytes()))
+            });
             self.sample();
             if n.is_multiple_of(SAMPLES_PER_GROUP_SAMPLE) {
                 self.sample_groups();
@@ -145,6 +161,19 @@ impl RecentStats {
             latency(Explanation::queue_latency_name(group.0), &now.waits.by_keyspace[&group], recent)
         });
         totals.chain(queued).collect()
+    }
+
+    /// Returns the recent requests of this store's clients to the keyspace `named`, with its history, and to the keyspaces with
+    /// the most failures.
+    pub fn traffic(&self, registry: &Registry, named: Option<GroupId>) -> Vec<api::KeyspaceTraffic> {
+        let outcomes = &self.requests.calls.outcomes;
+        let failing =
+            outcomes.failing(FAILING_KEYSPACES_MAX).into_iter().filter(|group| Some(*group) != named);
+        let traffic = |group| {
+            let record = registry.group(group).filter(|record| record.retired.is_none())?;
+            outcomes.traffic(group, &record.name, Some(group) == named)
+        };
+        named.into_iter().chain(failing).filter_map(traffic).collect()
     }
 
     /// Returns the `most` groups with the most recent writes among those led by this store, busiest first.

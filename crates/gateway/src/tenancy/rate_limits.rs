@@ -19,7 +19,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use crate::access::callers::Caller;
-use crate::protocol::is_scrape;
+use crate::protocol::{is_diagnosis, is_scrape};
 use crate::tenancy::distributed_limits::DistributedLimiter;
 
 /// The lease calls that a store forwards to the leader. They are exempt from rate limits there, because the
@@ -35,11 +35,11 @@ pub(crate) fn limited(found: Option<&FoundKeyspace>) -> Option<(FoundKeyspace, A
     Some((found.clone(), limited))
 }
 
-/// Returns whether the request is an operator's restore or import. The tenant's limits do not apply to such
-/// administrative work.
-fn is_restore(request: &Request<Body>) -> bool {
-    let caller = request.extensions().get::<Caller>();
-    request.uri().path().starts_with("/pontoon.v1.Restore/")
+/// Returns whether the request is an operator's restore, import or diagnosis. The tenant's limits do not apply
+/// to such administrative work.
+fn is_administrative(request: &Request<Body>) -> bool {
+    let (caller, path) = (request.extensions().get::<Caller>(), request.uri().path());
+    (path.starts_with("/pontoon.v1.Restore/") || is_diagnosis(path))
         && caller.is_some_and(|caller| matches!(caller.role, OperatorRole::Operator | OperatorRole::Admin))
 }
 
@@ -67,9 +67,8 @@ pub(crate) async fn serve<S>(
 where
     S: Service<Request<Body>, Response = Response<Body>>,
 {
-    // Restores and metric scrapes are exempt from the limits, so that monitoring continues while the keyspace
-    // is at a limit.
-    if is_restore(&request) || is_scrape(&request) {
+    // Metric scrapes are exempt from the limits, so that monitoring continues while the keyspace is at a limit.
+    if is_administrative(&request) || is_scrape(&request) {
         request.extensions_mut().insert(found);
         return inner.call(request).await;
     }

@@ -30,7 +30,12 @@ pub fn on_connection<F: Future>(connection: u64, request: F) -> TaskLocalFuture<
 
 /// A request extension that limits the watchers of a watch stream, in addition to [`Limits::watchers_max`](crate::Limits).
 #[derive(Clone)]
-pub struct WatcherShare(Arc<TakeWatchers>);
+pub struct WatcherShare {
+    take: Arc<TakeWatchers>,
+    refused: Option<Arc<ReportRefusal>>,
+}
+
+type ReportRefusal = dyn Fn(&str) + Send + Sync;
 
 type TakeWatchers = dyn Fn(usize) -> Option<WatcherPermit> + Send + Sync;
 
@@ -41,11 +46,24 @@ impl WatcherShare {
     /// that the watcher holds, or `None` to refuse the watcher.
     #[must_use]
     pub fn new<P: Send + Sync + 'static>(take: impl Fn(usize) -> Option<P> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(move |weight| Some(Box::new(take(weight)?) as WatcherPermit)))
+        Self { take: Arc::new(move |weight| Some(Box::new(take(weight)?) as WatcherPermit)), refused: None }
+    }
+
+    /// Calls `refused` with the reason whenever the stream refuses a watcher. The stream itself stays open, so its status
+    /// does not show that.
+    #[must_use]
+    pub fn reporting_to(self, refused: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { refused: Some(Arc::new(refused)), ..self }
+    }
+
+    pub(crate) fn report_refusal(&self, reason: &str) {
+        if let Some(refused) = &self.refused {
+            refused(reason);
+        }
     }
 
     pub(crate) fn take(&self, weight: usize) -> Option<WatcherPermit> {
-        (self.0)(weight)
+        (self.take)(weight)
     }
 }
 

@@ -165,10 +165,14 @@ impl<C: Consensus> FastPathKv<C> {
         received: Bytes,
     ) -> Result<FastPathResponse, Status> {
         let services = &self.services;
+        let has_too_many_ops = |txn: &[u8]| nesting::has_too_many_ops(txn, services.txn_ops_max());
         let asked = match call {
             SmallCall::Put => message(&received).map(SmallRequest::Put),
             SmallCall::Range => {
                 message(&received).filter(|range| !list::is_streamable(range)).map(SmallRequest::Range)
+            }
+            SmallCall::Txn if payload(&received).is_some_and(|txn| has_too_many_ops(&txn)) => {
+                return Err(EtcdError::TooManyOps.status());
             }
             SmallCall::Txn => match payload(&received).map(nesting::decode_request) {
                 Some(Err(Undecodable::TooDeep)) => return Err(EtcdError::TooManyOps.status()),

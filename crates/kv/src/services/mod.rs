@@ -137,6 +137,12 @@ impl<C: Consensus> EtcdServices<C> {
         self.0.limits.request_bytes_max + MESSAGE_OVERHEAD_BYTES
     }
 
+    /// Returns the limit on the operations of one transaction.
+    #[must_use]
+    pub fn txn_ops_max(&self) -> usize {
+        self.0.limits.txn_ops_max
+    }
+
     /// Returns the limit on the watchers of all streams.
     #[must_use]
     pub fn watchers_max(&self) -> usize {

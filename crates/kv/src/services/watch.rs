@@ -214,6 +214,9 @@ impl<C: Consensus> Stream<C> {
         let place = match self.admit(&r, &key, &range_end) {
             Ok(place) => place,
             Err(cancel_reason) => {
+                if let Some(share) = &self.share {
+                    share.report_refusal(&cancel_reason);
+                }
                 let response = WatchResponse {
                     watch_id: NO_WATCHER,
                     created: true,

@@ -128,6 +128,11 @@ impl Credentials {
         })
     }
 
+    /// Returns all join tokens with their ids.
+    pub fn join_tokens(&self) -> impl Iterator<Item = (u64, &JoinTokenRecord)> {
+        self.join_tokens.iter().map(|(id, record)| (*id, record))
+    }
+
     /// Inserts or replaces a certificate's record. A record without a valid public key digest is ignored.
     pub(super) fn insert(&mut self, record: CertificateRecord) {
         let Some(key) = record.key() else { return };

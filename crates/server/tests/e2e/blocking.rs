@@ -1,6 +1,8 @@
 //! One client must not block others. In each test a client holds all it can get, and a second client must still be served.
 
 pub(crate) mod cap;
+mod container;
+mod early_responses;
 mod memory;
 pub(crate) mod raw;
 

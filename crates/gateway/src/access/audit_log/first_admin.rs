@@ -9,28 +9,18 @@ use std::time::Duration;
 use anyhow::ensure;
 use pontoon_cluster::{change_registry, now_ms};
 use pontoon_node::meta::meta_command::{Change, CloseGroup, PutOperator};
-use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole, Registry};
+use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
 use pontoon_proto::v1::{self as api, AddOperatorRequest};
 use pontoon_transport::FEATURE_OPERATORS;
 use prost::Message as _;
 
 use super::AuditLog;
 use crate::access::audit::{self, Audited};
+use crate::access::policy::lacks_first_admin;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A warning is logged once per this many failed attempts to create the first admin.
 const WARNING_INTERVAL: u64 = 40;
-
-fn is_needed(registry: &Registry, name: &str) -> bool {
-    let operators = &registry.operators;
-    // Setup is unfinished if the admin exists but the keyspace `default` is still public: another store is
-    // between those two steps, or this store stopped between them.
-    let is_unfinished = operators.by_name.len() == 1
-        && operators.by_name.contains_key(name)
-        && !registry.is_closed(DEFAULT_GROUP);
-    let has_audit_log = registry.group_named(AUDIT_NAME).is_some_and(|group| registry.is_closed(group.id()));
-    !has_audit_log && (!operators.ask_for_login() || is_unfinished)
-}
 
 impl AuditLog {
     /// Adds an admin that logs in with client certificates of common name `name`, and makes the keyspace
@@ -49,11 +39,11 @@ impl AuditLog {
     async fn try_first_admin(&self, name: &str) -> anyhow::Result<()> {
         let (node, registry) = (&self.log.node, &self.log.registry);
         // Check the local registry first, so that a restart does not need a quorum.
-        if !is_needed(&registry.borrow(), name) {
+        if !lacks_first_admin(&registry.borrow(), name) {
             return Ok(());
         }
         node.read_barrier(META_GROUP).await?;
-        if !is_needed(&registry.borrow(), name) {
+        if !lacks_first_admin(&registry.borrow(), name) {
             return Ok(());
         }
         node.all_know(&registry.borrow(), FEATURE_OPERATORS)?;

@@ -5,6 +5,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use pontoon_cluster::escape_unprintable;
+use pontoon_node::meta::OperatorRole;
+use pontoon_proto::v1::KeyspaceOutcome;
+use prost::Message as _;
 use serde_json::json;
 
 use crate::access::audit::Record;
@@ -23,9 +27,9 @@ pub(super) enum Class {
     Change,
     /// An operator's access to a tenant's keyspace.
     Access,
-    /// A rejected change from an authenticated caller.
+    /// A rejected call from an operator.
     Refused,
-    /// A rejected change from an unauthenticated caller.
+    /// A rejected call from a caller without an operator's login, such as the holder of a tenant's certificate.
     Unauthenticated,
 }
 
@@ -74,6 +78,22 @@ fn parts(mut text: &str) -> Vec<&str> {
     parts
 }
 
+/// The field that the responses of all bulk calls share.
+#[derive(Clone, PartialEq, prost::Message)]
+struct BulkResponse {
+    #[prost(message, repeated, tag = "1")]
+    outcomes: Vec<KeyspaceOutcome>,
+}
+
+/// Returns the outcome and the reason to record for a bulk call that failed for some or all of its keyspaces.
+fn bulk_failure(record: &Record) -> Option<(&'static str, String)> {
+    let BulkResponse { outcomes } = BulkResponse::decode(record.response.clone()?).ok()?;
+    let failed: Vec<_> = outcomes.iter().filter(|outcome| !outcome.error.is_empty()).collect();
+    let KeyspaceOutcome { name, error, .. } = failed.first()?;
+    let why = format!("{} of {} keyspaces failed, first {name}: {error}", failed.len(), outcomes.len());
+    Some((if failed.len() == outcomes.len() { "Failed" } else { "PartlyFailed" }, why))
+}
+
 /// The JSON lines of a record, one per part. `lost` is the number of records that were dropped before it.
 pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Vec<String> {
     let audited = &record.audited;
@@ -81,7 +101,10 @@ pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Ve
     let (outcome, why) = match (stage, &audited.outcome) {
         (Stage::Pending, _) => ("Pending".to_owned(), None),
         (Stage::Done, Ok(())) if record.keyspace.is_some() => ("Allowed".to_owned(), None),
-        (Stage::Done, Ok(())) => ("Ok".to_owned(), None),
+        (Stage::Done, Ok(())) => match bulk_failure(record) {
+            Some((outcome, why)) => (outcome.to_owned(), Some(bounded(&why))),
+            None => ("Ok".to_owned(), None),
+        },
         (Stage::Done, Err((code, why))) => (format!("{code:?}"), Some(bounded(why))),
     };
     let request = match &record.keyspace {
@@ -93,12 +116,14 @@ pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Ve
         [&request, &response].map(|text| text.as_deref().map(parts).unwrap_or_default());
     let count = requests.len().max(responses.len()).max(1);
     let caller = audited.caller.as_ref();
+    let role =
+        caller.map(|caller| if caller.role == OperatorRole::Unknown { "tenant" } else { caller.role.name() });
     let line = |part: usize| {
         let mut line = json!({
             "at": humantime::format_rfc3339_millis(audited.at).to_string(),
             "store": store,
             "operator": caller.map(|caller| &*caller.name),
-            "role": caller.map(|caller| caller.role.name()),
+            "role": role,
             "from": audited.from.map_or_else(|| "unix".to_owned(), |from| from.to_string()),
             "call": bounded(audited.call.trim_start_matches('/')),
             "request": requests.get(part),
@@ -112,7 +137,7 @@ pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Ve
         if count > 1 {
             line["part"] = json!(format!("{}/{count}", part + 1));
         }
-        line.to_string()
+        escape_unprintable(&line.to_string()).into_owned()
     };
     (0..count).map(line).collect()
 }
@@ -120,7 +145,6 @@ pub(super) fn lines(record: &Record, stage: Stage, store: &str, lost: u64) -> Ve
 #[cfg(test)]
 mod tests {
     use pontoon_proto::v1::RetireManyRequest;
-    use prost::Message as _;
 
     use super::*;
     use crate::access::audit::Audited;

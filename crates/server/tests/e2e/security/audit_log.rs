@@ -55,7 +55,7 @@ async fn a_bulk_change_is_recorded_with_every_name_and_outcome() {
     for name in [&names[0], &names[5000], &names[9999]] {
         admin.record("RetireMany", name, "Ok").await;
     }
-    let record = admin.record("RetireMany", "real", "Ok").await;
+    let record = admin.record("RetireMany", "real", "PartlyFailed").await;
     assert!(record["response"].as_str().is_some_and(|text| text.contains("cannot be deleted")), "{record}");
     admin.run(&["keyspace", "create", "after"]);
     admin.record("CreateKeyspace", "after", "Ok").await;

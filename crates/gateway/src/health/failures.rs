@@ -1,0 +1,50 @@
+//! Metrics of the requests that fail, by cause.
+
+use std::fmt::Error;
+use std::sync::Arc;
+
+use pontoon_node::meta::Registry;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use tokio::sync::watch;
+
+use crate::telemetry::outcomes::Outcomes;
+
+/// Only this many keyspaces, those with the most failures, get series of their own.
+const KEYSPACES_MAX: usize = 20;
+
+#[derive(Debug)]
+pub(super) struct FailureMetrics {
+    pub(super) outcomes: Arc<Outcomes>,
+    /// The source of the keyspaces' names.
+    pub(super) registry: watch::Receiver<Arc<Registry>>,
+}
+
+impl Collector for FailureMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        let help = "Requests and TLS handshakes of this store's clients that failed";
+        let mut family = encoder.encode_descriptor("request_failures", help, None, MetricType::Counter)?;
+        for (cause, count) in self.outcomes.failures() {
+            ConstCounter::new(count).encode(family.encode_family(&[("cause", cause.name())])?)?;
+        }
+        let registry = Arc::clone(&self.registry.borrow());
+        let help = "The share of a keyspace's requests that failed in the last 20 s, for the 20 keyspaces with the most failures";
+        let mut family =
+            encoder.encode_descriptor("keyspace_failure_ratio", help, None, MetricType::Gauge)?;
+        for keyspace in self.outcomes.failing(KEYSPACES_MAX) {
+            let name = registry.group(keyspace).map(|group| &group.name);
+            let Some(traffic) = name.and_then(|name| self.outcomes.traffic(keyspace, name, false)) else {
+                continue;
+            };
+            for failure in &traffic.failures {
+                let labels = [("keyspace", traffic.keyspace.as_str()), ("cause", failure.cause.as_str())];
+                ConstGauge::new(failure.count as f64 / traffic.requests as f64)
+                    .encode(family.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+}

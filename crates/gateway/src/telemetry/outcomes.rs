@@ -1,0 +1,345 @@
+//! Counts each keyspace's requests, their latency, and their failures by cause. Health reports, the console and the metrics all
+//! read these counts.
+//!
+//! A keyspace has counters only while it is in use. They have a fixed size below 2 kB: a sliding window of four slots, and a
+//! history with one point per window.
+
+use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use pontoon_cluster::diagnosis::FailureCause;
+use pontoon_proto::v1::{FailureCount, KeyspaceTraffic, TrafficPoint};
+use pontoon_raft_core::GroupMap;
+use pontoon_raft_core::types::GroupId;
+
+/// The time that one slot of the window covers. [`Outcomes::advance`] must be called at this interval.
+pub(crate) const SLOT_INTERVAL: Duration = Duration::from_secs(5);
+const SLOT_MS: u32 = SLOT_INTERVAL.as_millis() as u32;
+const SLOTS: usize = 4;
+/// The length of a keyspace's history: ten minutes. Its counters are dropped once the whole history has no request.
+const POINTS: usize = 30;
+const CAUSES: usize = FailureCause::ALL.len();
+/// The latency histogram has two buckets for each power of two, from 2^`FIRST_DOUBLING` microseconds to 33 seconds.
+const BUCKETS: usize = 40;
+const FIRST_DOUBLING: u32 = 5;
+/// The number of locks over which the keyspaces are spread.
+const SHARDS: usize = 64;
+
+/// The result of one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// A read was served, with this latency.
+    Read(Duration),
+    /// A write was served, with this latency.
+    Write(Duration),
+    /// Another call was served, or a stream was opened.
+    Other,
+    Failed(FailureCause),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    reads: u32,
+    writes: u32,
+    others: u32,
+    failures: [u32; CAUSES],
+    latencies: [u32; BUCKETS],
+}
+
+impl Slot {
+    const EMPTY: Self =
+        Self { reads: 0, writes: 0, others: 0, failures: [0; CAUSES], latencies: [0; BUCKETS] };
+
+    fn add(mut self, other: &Self) -> Self {
+        let sums = [&mut self.reads, &mut self.writes, &mut self.others].into_iter();
+        let sums = sums.chain(&mut self.failures).chain(&mut self.latencies);
+        let more = [other.reads, other.writes, other.others]
+            .into_iter()
+            .chain(other.failures)
+            .chain(other.latencies);
+        sums.zip(more).for_each(|(sum, more)| *sum = sum.saturating_add(more));
+        self
+    }
+
+    fn failed(&self) -> u64 {
+        self.failures.iter().copied().map(u64::from).sum()
+    }
+
+    fn requests(&self) -> u64 {
+        u64::from(self.reads) + u64::from(self.writes) + u64::from(self.others) + self.failed()
+    }
+
+    /// Returns the upper bound of the bucket that holds the p99 latency, in microseconds; 0 without samples.
+    fn p99_us(&self) -> u32 {
+        let mut above = self.latencies.iter().copied().map(u64::from).sum::<u64>() / 100;
+        for (bucket, count) in self.latencies.iter().enumerate().rev() {
+            let Some(left) = above.checked_sub(u64::from(*count)) else {
+                return (3 + bucket as u32 % 2) << (bucket as u32 / 2 + FIRST_DOUBLING - 1);
+            };
+            above = left;
+        }
+        0
+    }
+}
+
+fn bucket_of(latency: Duration) -> usize {
+    let micros = u32::try_from(latency.as_micros()).unwrap_or(u32::MAX).max(1 << FIRST_DOUBLING);
+    let doubling = micros.ilog2();
+    ((2 * (doubling - FIRST_DOUBLING) + (micros >> (doubling - 1) & 1)) as usize).min(BUCKETS - 1)
+}
+
+/// A compact form of [`TrafficPoint`].
+#[derive(Clone, Copy, Debug, Default)]
+struct Point {
+    reads: u32,
+    writes: u32,
+    failures: u32,
+    p99_us: u32,
+    watchers: u32,
+    size_bytes: f32,
+    cause: Option<FailureCause>,
+}
+
+/// The counters of one keyspace. Times are readings of [`Outcomes::clock_ms`].
+#[derive(Debug)]
+struct Counters {
+    /// The window, newest slot first.
+    slots: [Slot; SLOTS],
+    /// The history, oldest point first. Only the last `points` are valid.
+    history: [Point; POINTS],
+    points: u8,
+    idle_points: u8,
+    created_ms: u32,
+    served_ms: Option<u32>,
+    failed_ms: [u32; CAUSES],
+}
+
+impl Counters {
+    fn new(now_ms: u32) -> Box<Self> {
+        Box::new(Self {
+            slots: [Slot::EMPTY; SLOTS],
+            history: [Point::default(); POINTS],
+            points: 0,
+            idle_points: 0,
+            created_ms: now_ms,
+            served_ms: None,
+            failed_ms: [0; CAUSES],
+        })
+    }
+
+    fn window(&self) -> Slot {
+        self.slots.iter().fold(Slot::EMPTY, Slot::add)
+    }
+
+    fn add_point(&mut self, (watchers, size_bytes): (usize, u64)) {
+        let window = self.window();
+        let causes = FailureCause::ALL.iter().zip(window.failures).filter(|(_, count)| *count > 0);
+        self.history.rotate_left(1);
+        self.history[POINTS - 1] = Point {
+            reads: window.reads,
+            writes: window.writes,
+            failures: u32::try_from(window.failed()).unwrap_or(u32::MAX),
+            p99_us: window.p99_us(),
+            watchers: u32::try_from(watchers).unwrap_or(u32::MAX),
+            size_bytes: size_bytes as f32,
+            cause: causes.max_by_key(|(_, count)| *count).map(|(cause, _)| *cause),
+        };
+        self.points = (self.points + 1).min(POINTS as u8);
+        self.idle_points = if window.requests() == 0 && watchers == 0 { self.idle_points + 1 } else { 0 };
+    }
+
+    fn history(&self) -> Vec<TrafficPoint> {
+        let point = |point: &Point| TrafficPoint {
+            reads: point.reads,
+            writes: point.writes,
+            failures: point.failures,
+            cause: point.cause.map(FailureCause::name).unwrap_or_default().to_owned(),
+            p99_us: point.p99_us,
+            watchers: point.watchers,
+            size_bytes: point.size_bytes as u64,
+        };
+        self.history[POINTS - usize::from(self.points)..].iter().map(point).collect()
+    }
+}
+
+/// The outcomes of the requests of one store's clients.
+#[derive(Debug)]
+pub(crate) struct Outcomes {
+    started: Instant,
+    shards: [Mutex<GroupMap<Box<Counters>>>; SHARDS],
+    /// The number of failed requests for each cause since the store started, including those without a known keyspace.
+    failures: [AtomicU64; CAUSES],
+    /// The number of calls of [`Self::advance`], and the time of the last one.
+    advances: AtomicU32,
+    advanced_ms: AtomicU32,
+}
+
+impl Default for Outcomes {
+    fn default() -> Self {
+        Self {
+            started: Instant::now(),
+            shards: std::array::from_fn(|_| Mutex::default()),
+            failures: Default::default(),
+            advances: AtomicU32::new(0),
+            advanced_ms: AtomicU32::new(0),
+        }
+    }
+}
+
+fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
+    shard.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Outcomes {
+    /// Returns a time in milliseconds that wraps after 49 days, so only differences are meaningful.
+    fn clock_ms(&self, at: Instant) -> u32 {
+        at.saturating_duration_since(self.started).as_millis() as u32
+    }
+
+    fn shard(&self, keyspace: GroupId) -> MutexGuard<'_, GroupMap<Box<Counters>>> {
+        lock(&self.shards[keyspace.0 as usize % SHARDS])
+    }
+
+    /// Counts a request that ended at `at`.
+    pub(crate) fn record(&self, keyspace: Option<GroupId>, outcome: Outcome, at: Instant) {
+        if let Outcome::Failed(cause) = outcome {
+            self.failures[cause as usize].fetch_add(1, Relaxed);
+        }
+        let Some(keyspace) = keyspace else { return };
+        let (now_ms, mut shard) = (self.clock_ms(at), self.shard(keyspace));
+        let counters = shard.entry(keyspace).or_insert_with(|| Counters::new(now_ms));
+        let slot = &mut counters.slots[0];
+        let (count, latency) = match outcome {
+            Outcome::Read(latency) => (&mut slot.reads, Some(latency)),
+            Outcome::Write(latency) => (&mut slot.writes, Some(latency)),
+            Outcome::Other => (&mut slot.others, None),
+            Outcome::Failed(cause) => (&mut slot.failures[cause as usize], None),
+        };
+        *count = count.saturating_add(1);
+        if let Some(bucket) = latency.map(|latency| &mut slot.latencies[bucket_of(latency)]) {
+            *bucket = bucket.saturating_add(1);
+        }
+        match outcome {
+            Outcome::Failed(cause) => counters.failed_ms[cause as usize] = now_ms,
+            _ => counters.served_ms = Some(now_ms),
+        }
+    }
+
+    /// Slides the windows by one slot. Once per window it also extends the histories, with each keyspace's watchers and size
+    /// from `gauges`, and drops the counters of idle keyspaces.
+    pub(crate) fn advance(&self, gauges: impl Fn(GroupId) -> (usize, u64)) {
+        let ends_window = self.advances.fetch_add(1, Relaxed) as usize % SLOTS == SLOTS - 1;
+        self.advanced_ms.store(self.clock_ms(Instant::now()), Relaxed);
+        for shard in &self.shards {
+            // Read the gauges without the lock, which requests need.
+            let keyspaces: Vec<_> =
+                if ends_window { lock(shard).keys().copied().collect() } else { Vec::new() };
+            let readings: Vec<_> =
+                keyspaces.into_iter().map(|keyspace| (keyspace, gauges(keyspace))).collect();
+            let mut shard = lock(shard);
+            for (keyspace, reading) in readings {
+                shard.entry(keyspace).and_modify(|counters| counters.add_point(reading));
+            }
+            shard.retain(|_, counters| {
+                counters.slots.rotate_right(1);
+                counters.slots[0] = Slot::EMPTY;
+                usize::from(counters.idle_points) < POINTS
+            });
+        }
+    }
+
+    /// Returns the number of failed requests for each cause since the store started.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (FailureCause, u64)> {
+        FailureCause::ALL.iter().zip(&self.failures).map(|(cause, count)| (*cause, count.load(Relaxed)))
+    }
+
+    /// Returns up to `most` keyspaces with the most failures in their windows.
+    pub(crate) fn failing(&self, most: usize) -> Vec<GroupId> {
+        let mut failing = Vec::new();
+        for shard in &self.shards {
+            let failed = |counters: &Counters| counters.slots.iter().map(Slot::failed).sum::<u64>();
+            let shard = lock(shard);
+            let all = shard.iter().map(|(keyspace, counters)| (Reverse(failed(counters)), *keyspace));
+            failing.extend(all.filter(|(Reverse(failed), _)| *failed > 0));
+        }
+        failing.sort_unstable();
+        failing.into_iter().take(most).map(|(_, keyspace)| keyspace).collect()
+    }
+
+    /// Reports the window of the keyspace `name`; `None` if the keyspace is idle.
+    pub(crate) fn traffic(
+        &self,
+        keyspace: GroupId,
+        name: &str,
+        with_history: bool,
+    ) -> Option<KeyspaceTraffic> {
+        let shard = self.shard(keyspace);
+        let (counters, now_ms) = (shard.get(&keyspace)?, self.clock_ms(Instant::now()));
+        let (window, ago) = (counters.window(), |then_ms: u32| u64::from(now_ms.wrapping_sub(then_ms)));
+        let mut failures: Vec<_> = FailureCause::ALL
+            .iter()
+            .filter(|cause| window.failures[**cause as usize] > 0)
+            .map(|cause| FailureCount {
+                cause: cause.name().to_owned(),
+                count: window.failures[*cause as usize].into(),
+                last_ms_ago: ago(counters.failed_ms[*cause as usize]),
+            })
+            .collect();
+        failures.sort_by_key(|failure| Reverse(failure.count));
+        let whole_window_ms = ago(self.advanced_ms.load(Relaxed)) + (SLOTS as u64 - 1) * u64::from(SLOT_MS);
+        Some(KeyspaceTraffic {
+            keyspace: name.to_owned(),
+            keyspace_id: keyspace.0,
+            window_ms: whole_window_ms.min(ago(counters.created_ms)),
+            requests: window.requests(),
+            p99_us: window.p99_us().into(),
+            failures,
+            served_ms_ago: counters.served_ms.map(ago),
+            history: if with_history { counters.history() } else { Vec::new() },
+            history_interval_ms: SLOTS as u64 * u64::from(SLOT_MS),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEYSPACE: GroupId = GroupId(7);
+
+    #[test]
+    fn an_active_keyspace_takes_less_than_2_kb() {
+        assert!(size_of::<Counters>() + 4 * size_of::<(GroupId, Box<Counters>)>() <= 2000);
+        assert!(FailureCause::ALL.iter().enumerate().all(|(at, cause)| *cause as usize == at));
+    }
+
+    #[test]
+    fn counts_move_from_the_window_to_the_history_and_are_then_dropped() {
+        let outcomes = Outcomes::default();
+        let record = |outcome, times| {
+            (0..times).for_each(|_| outcomes.record(Some(KEYSPACE), outcome, Instant::now()))
+        };
+        record(Outcome::Read(Duration::from_micros(100)), 97);
+        record(Outcome::Write(Duration::from_millis(20)), 3);
+        record(Outcome::Failed(FailureCause::RateLimit), 5);
+        let traffic = outcomes.traffic(KEYSPACE, "a", false).unwrap();
+        assert_eq!((traffic.requests, traffic.p99_us), (105, 24_576));
+        assert_eq!((&*traffic.failures[0].cause, traffic.failures[0].count), ("rate-limit", 5));
+        assert_eq!(outcomes.failing(9), [KEYSPACE]);
+
+        (0..SLOTS).for_each(|_| outcomes.advance(|_| (2, 4096)));
+        let traffic = outcomes.traffic(KEYSPACE, "a", true).unwrap();
+        assert_eq!((traffic.requests, outcomes.failing(9).len()), (0, 0));
+        let [point] = &traffic.history[..] else { panic!("{traffic:?}") };
+        assert_eq!(
+            (point.reads, point.writes, point.failures, point.watchers, point.size_bytes),
+            (97, 3, 5, 2, 4096)
+        );
+
+        (0..SLOTS * POINTS).for_each(|_| outcomes.advance(|_| (0, 4096)));
+        assert_eq!(outcomes.traffic(KEYSPACE, "a", true), None);
+        assert_eq!(outcomes.failures().map(|(_, count)| count).sum::<u64>(), 5);
+    }
+}
