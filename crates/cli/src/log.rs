@@ -288,7 +288,7 @@ fn print_followed(row: &EntryRow, output: OutputFormat) -> anyhow::Result<bool> 
         OutputFormat::Json => serde_json::to_string(row)?,
     };
     let mut out = std::io::stdout().lock();
-    match writeln!(out, "{line}").and_then(|()| out.flush()) {
+    match writeln!(out, "{}", pontoon_cluster::escape_unprintable(&line)).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(error.into()),

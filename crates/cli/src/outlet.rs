@@ -12,6 +12,8 @@ use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use pontoon_cluster::escape_unprintable;
+
 /// The capacity, in bytes, of the queue of lines that wait to be written to one output stream. Further lines
 /// are dropped.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
@@ -19,6 +21,12 @@ const QUEUED_BYTES_MAX: usize = 1 << 20;
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
 /// The longest time that process exit waits for queued lines.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
+
+/// The most bytes of log output that are kept for debug bundles.
+const RECENT_BYTES_MAX: usize = 256 << 10;
+
+/// The end of the log output.
+static RECENT_LOG: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
 static STDOUT: LazyLock<Outlet> =
     LazyLock::new(|| Outlet::new("stdout", |bytes| Ok(rustix::io::write(io::stdout(), bytes)?)));
@@ -38,6 +46,21 @@ pub fn stderr() -> &'static Outlet {
 /// The number of lines dropped on both streams since the process started.
 pub fn lost() -> u64 {
     [&STDOUT, &STDERR].iter().map(|outlet| outlet.shared.lost.load(Relaxed)).sum()
+}
+
+/// Returns the last 256 KiB of this process's log output, in whole lines.
+pub fn recent_log() -> String {
+    String::from_utf8_lossy(RECENT_LOG.lock().unwrap_or_else(PoisonError::into_inner).make_contiguous())
+        .into_owned()
+}
+
+fn remember(event: &[u8]) {
+    let mut recent = RECENT_LOG.lock().unwrap_or_else(PoisonError::into_inner);
+    while !recent.is_empty() && recent.len() + event.len() > RECENT_BYTES_MAX {
+        let line = recent.iter().position(|byte| *byte == b'\n').map_or(recent.len(), |end| end + 1);
+        recent.drain(..line);
+    }
+    recent.extend(&event[..event.len().min(RECENT_BYTES_MAX)]);
 }
 
 /// Waits briefly for queued lines to be written. Call this before the process exits.
@@ -224,10 +247,12 @@ impl Shared {
     }
 }
 
-/// For log writers, which pass one complete event per call.
+/// For log writers, which pass one complete event per call. An event may quote a client, so it is escaped.
 impl io::Write for &Outlet {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        self.push(event.to_vec());
+        let line = escape_unprintable(&String::from_utf8_lossy(event)).into_owned().into_bytes();
+        remember(&line);
+        self.push(line);
         Ok(event.len())
     }
 

@@ -19,6 +19,7 @@ mod error;
 mod jobs;
 mod origin;
 mod pages;
+mod process;
 mod query;
 mod reports;
 mod ring;

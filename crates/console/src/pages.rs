@@ -45,6 +45,7 @@ mod restore;
 mod session;
 mod settings;
 mod tenants;
+mod traffic;
 mod trends;
 
 /// The timeout of one request, just below the timeout that the browser page applies.
@@ -328,8 +329,8 @@ impl FromRequestParts<Site> for ApiRequest {
         let origin = origin::classify(parts, site.reach, &store_parts.names)?;
         if site.reach == ListenerExposure::Wider && store_parts.asks_for_certificates {
             return Err(ApiError::forbidden(
-                "this cluster requires client certificates, which the metrics listener cannot check; give the console its own \
-                 listener with --listen-console",
+                "this cluster requires client certificates, which the metrics listener cannot check; run `pontoon console` \
+                 with an operator's credentials, or give the console its own listener with --listen-console",
             ));
         }
         let caller = Caller::of(parts);

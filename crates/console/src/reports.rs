@@ -20,6 +20,7 @@ use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 use tonic::{Extensions, Request, Response, Status};
 
+use crate::process::Usage;
 use crate::ring::{INTERVAL, Point, Ring};
 
 /// The gRPC service through which one store reports its metrics and keyspaces to the consoles.
@@ -114,14 +115,14 @@ impl ReportService {
 }
 
 async fn take_points(own: ReportService, requests: RequestTimes, log_dir: PathBuf) {
-    let now = || (Instant::now(), requests.of(Effect::Write), requests.of(Effect::Read));
+    let now = || (Instant::now(), requests.of(Effect::Write), requests.of(Effect::Read), Usage::read());
     let mut before = now();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let after = now();
         let passed = (after.0 - before.0).max(Duration::from_millis(1)).as_secs_f32();
         let (writes, reads) = (after.1.since(&before.1), after.2.since(&before.2));
-        own.ring.push(Point {
+        let point = Point {
             writes_per_second: writes.count() as f32 / passed,
             reads_per_second: reads.count() as f32 / passed,
             write_p99: writes.quantile(0.99),
@@ -129,7 +130,8 @@ async fn take_points(own: ReportService, requests: RequestTimes, log_dir: PathBu
             resident_bytes: resident_bytes(),
             disk_free_bytes: rustix::fs::statvfs(&log_dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize),
             leaders: own.node.groups_led() as u64,
-        });
+        };
+        own.ring.push_with(point, after.3.rates_since(&before.3, passed));
         before = after;
     }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use pontoon_proto::v1::TrendsResponse;
 
+use crate::process::Usage;
+
 /// The sampling interval.
 pub const INTERVAL: Duration = Duration::from_secs(10);
 /// One hour of samples.
@@ -32,7 +34,7 @@ pub struct Point {
 
 /// The samples of the last hour.
 #[derive(Debug)]
-pub struct Ring(Mutex<VecDeque<Point>>);
+pub struct Ring(Mutex<VecDeque<(Point, Usage<f32>)>>);
 
 impl Default for Ring {
     fn default() -> Self {
@@ -43,11 +45,16 @@ impl Default for Ring {
 impl Ring {
     /// Adds the latest sample and drops the oldest. Call it every [`INTERVAL`].
     pub fn push(&self, point: Point) {
+        self.push_with(point, Usage::default());
+    }
+
+    /// Like [`Self::push`], with the process's use of resources per second.
+    pub(crate) fn push_with(&self, point: Point, usage: Usage<f32>) {
         let mut points = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if points.len() == POINTS {
             points.pop_front();
         }
-        points.push_back(point);
+        points.push_back((point, usage));
     }
 
     /// The latest `points_max` samples; 0 returns all.
@@ -55,7 +62,8 @@ impl Ring {
     pub fn trends(&self, points_max: u32) -> TrendsResponse {
         let points = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let wanted = if points_max == 0 { POINTS } else { points_max as usize };
-        let some = points.range(points.len().saturating_sub(wanted)..);
+        let samples = points.range(points.len().saturating_sub(wanted)..);
+        let (some, usage) = (samples.clone().map(|(point, _)| point), samples.map(|(_, usage)| usage));
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         TrendsResponse {
             interval_ms: INTERVAL.as_secs() * 1000,
@@ -66,6 +74,10 @@ impl Ring {
             resident_bytes: some.clone().map(|p| p.resident_bytes).collect(),
             disk_free_bytes: some.clone().map(|p| p.disk_free_bytes).collect(),
             leaders: some.map(|p| p.leaders).collect(),
+            cpu_cores: usage.clone().map(|u| u.cpu_seconds).collect(),
+            disk_write_bytes_per_second: usage.clone().map(|u| u.disk_write_bytes).collect(),
+            network_in_bytes_per_second: usage.clone().map(|u| u.network_in_bytes).collect(),
+            network_out_bytes_per_second: usage.map(|u| u.network_out_bytes).collect(),
         }
     }
 }

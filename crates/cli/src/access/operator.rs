@@ -13,7 +13,7 @@ use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::{
     AddJoinTokenRequest, AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, ListOperatorsResponse,
-    NewToken, Operator, OperatorRole, RemoveOperatorRequest, RevokeTokenRequest,
+    NewToken, Operator, OperatorRole, RemoveOperatorRequest, RevokeTokenRequest, Token,
 };
 use serde::Serialize;
 
@@ -81,9 +81,19 @@ pub(crate) struct AddArgs {
     open_to_all: bool,
 }
 
+/// The subcommands of `store token`.
+#[derive(Debug, Subcommand)]
+enum JoinTokenCommand {
+    /// List the join tokens; `pontoon operator token revoke` revokes one
+    #[command(visible_alias = "ls")]
+    List,
+}
+
 /// Arguments of `store token`.
 #[derive(Args, Debug)]
 pub(crate) struct JoinTokenArgs {
+    #[command(subcommand)]
+    command: Option<JoinTokenCommand>,
     /// The token expires after this time; at most 24h
     #[arg(long, value_name = "D", default_value = "15m", value_parser = join_token_lifetime)]
     expires_in: Duration,
@@ -122,7 +132,7 @@ pub(crate) enum TokenCommand {
         #[command(flatten)]
         token: TokenArgs,
     },
-    /// List all tokens by id
+    /// List all tokens by id, including join tokens
     List,
     /// Revoke a token immediately and permanently
     Revoke {
@@ -283,15 +293,39 @@ struct TokenRow {
     is_over: bool,
 }
 
-impl From<Operator> for OperatorRow {
-    fn from(operator: Operator) -> Self {
-        let now = now_ms();
-        let token = |token: &pontoon_proto::v1::Token| TokenRow {
+impl From<&Token> for TokenRow {
+    fn from(token: &Token) -> Self {
+        Self {
             id: Hex(token.id),
             made: time(token.made_ms),
             ends: (token.ends_ms != 0).then(|| time(token.ends_ms)),
-            is_over: token.ends_ms != 0 && token.ends_ms <= now,
+            is_over: token.ends_ms != 0 && token.ends_ms <= now_ms(),
+        }
+    }
+}
+
+impl TokenRow {
+    fn cells(&self, operator: &str) -> [String; 4] {
+        let ends = match &self.ends {
+            Some(ends) if self.is_over => format!("{ends} (expired)"),
+            Some(ends) => ends.clone(),
+            None => "-".to_owned(),
         };
+        [self.id.to_string(), operator.to_owned(), self.made.clone(), ends]
+    }
+}
+
+#[derive(Serialize)]
+struct JoinTokenRow {
+    #[serde(flatten)]
+    token: TokenRow,
+    /// The admin that created the token.
+    operator: String,
+    is_used: bool,
+}
+
+impl From<Operator> for OperatorRow {
+    fn from(operator: Operator) -> Self {
         Self {
             role: match operator.role() {
                 OperatorRole::Unspecified => "unknown",
@@ -300,7 +334,7 @@ impl From<Operator> for OperatorRow {
                 OperatorRole::Admin => "admin",
                 OperatorRole::Owner => "owner",
             },
-            tokens: operator.tokens.iter().map(token).collect(),
+            tokens: operator.tokens.iter().map(TokenRow::from).collect(),
             name: operator.name,
             owns: operator.groups,
             certificates: operator.certificates,
@@ -312,6 +346,7 @@ impl From<Operator> for OperatorRow {
 struct Operators {
     login_needed: bool,
     operators: Vec<OperatorRow>,
+    join_tokens: Vec<JoinTokenRow>,
 }
 
 /// Runs a subcommand.
@@ -390,7 +425,12 @@ async fn list(global: &Global) -> anyhow::Result<Operators> {
     })
     .await?;
     let operators = answer.operators.into_iter().map(OperatorRow::from).collect();
-    Ok(Operators { login_needed: answer.login_needed, operators })
+    let join_tokens = answer.join_tokens.into_iter().map(|join| JoinTokenRow {
+        token: TokenRow::from(&join.token.unwrap_or_default()),
+        operator: join.operator,
+        is_used: join.is_used,
+    });
+    Ok(Operators { login_needed: answer.login_needed, operators, join_tokens: join_tokens.collect() })
 }
 
 fn operators_table(all: &Operators) -> String {
@@ -412,17 +452,26 @@ fn operators_table(all: &Operators) -> String {
 }
 
 fn tokens_table(all: &Operators) -> String {
-    let rows = all.operators.iter().flat_map(|operator| {
-        operator.tokens.iter().map(|token| {
-            let ends = match &token.ends {
-                Some(ends) if token.is_over => format!("{ends} (expired)"),
-                Some(ends) => ends.clone(),
-                None => "-".to_owned(),
-            };
-            [token.id.to_string(), operator.name.clone(), token.made.clone(), ends]
-        })
+    let rows = all
+        .operators
+        .iter()
+        .flat_map(|operator| operator.tokens.iter().map(|token| token.cells(&operator.name)));
+    let text = table(&["id", "operator", "created", "expires"], rows);
+    if all.join_tokens.is_empty() {
+        text
+    } else {
+        format!("{text}\n\n{}", join_tokens_table(&all.join_tokens))
+    }
+}
+
+fn join_tokens_table(tokens: &[JoinTokenRow]) -> String {
+    let rows = tokens.iter().map(|join| {
+        join.token
+            .cells(&join.operator)
+            .into_iter()
+            .chain([if join.is_used { "yes" } else { "no" }.to_owned()])
     });
-    table(&["id", "operator", "created", "expires"], rows)
+    table(&["join token", "created by", "created", "expires", "used"], rows)
 }
 
 async fn remove(name: String, open_to_all: bool, global: &Global) -> anyhow::Result<()> {
@@ -463,6 +512,9 @@ async fn new_token(name: String, args: &TokenArgs, global: &Global) -> anyhow::R
 
 /// Runs `pontoon store token`.
 pub(crate) async fn join_token(args: JoinTokenArgs, global: &Global) -> anyhow::Result<()> {
+    if let Some(JoinTokenCommand::List) = args.command {
+        return global.output.print(&list(global).await?.join_tokens, |tokens| join_tokens_table(tokens));
+    }
     let args = TokenArgs { expires_in: Some(args.expires_in), save_token: args.save_token };
     let pending = PendingToken::make(&args)?;
     let request = AddJoinTokenRequest { token: Some(pending.request()) };

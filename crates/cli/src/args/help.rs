@@ -9,7 +9,7 @@ use crate::paint::Paint;
 /// The sections of `--help` and their commands, everyday ones first. A command that is not named here is
 /// listed under [`OTHER`].
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Everyday commands", &["status", "top", "keyspace", "explain", "dev"]),
+    ("Everyday commands", &["status", "top", "keyspace", "explain", "console", "dev"]),
     ("Keys", &["get", "put", "del", "watch", "history"]),
     ("Setup", &["init", "serve", "create-cluster", "join-cluster", "probe"]),
     ("Stores", &["store", "leave", "kick", "moves"]),
@@ -18,6 +18,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Tuning and debugging",
         &[
+            "debug",
             "bench",
             "memory",
             "log-level",

@@ -19,7 +19,7 @@ use crate::output::{Hex, OutputFormat};
 /// # Errors
 /// No store responds, or there is no such group.
 pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<HealthResponse> {
-    let request = HealthRequest { alone: false, group: group.to_owned() };
+    let request = HealthRequest { group: group.to_owned(), ..HealthRequest::default() };
     let answer = ask(global, Retry::Always, async |client| match client.health(request.clone()).await {
         Ok(answer) => Ok(Response::new(Some(answer.into_inner()))),
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),

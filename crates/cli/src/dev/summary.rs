@@ -98,7 +98,10 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
         summary.data_dir.display()
     ));
     match &summary.admin_config {
-        Some(config) => line(format_args!("  export PONTOON_CONFIG={}", config.display())),
+        Some(config) => line(format_args!(
+            "  export PONTOON_CONFIG={}\n  {pontoon} console    # opens the web console",
+            config.display()
+        )),
         None => line(format_args!("  open http://{}/ in a browser", first.metrics)),
     }
     line(format_args!("  {pontoon} put greeting hello{endpoints}"));

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::UsageError;
+use pontoon_cluster::{UsageError, is_unprintable};
 use pontoon_proto::mvccpb::KeyValue;
 use serde::Serialize;
 
@@ -44,14 +44,14 @@ fn unhex(text: &str) -> anyhow::Result<Vec<u8>> {
     })
 }
 
-/// Escapes control characters and invalid UTF-8 as `\xNN`. With `lines`, newlines and tabs are kept.
+/// Escapes unprintable characters and invalid UTF-8 as `\xNN`. With `lines`, newlines and tabs are kept.
 pub(super) fn printable(bytes: &[u8], lines: bool) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
                 '\n' | '\t' if lines => text.push(c),
-                c if c.is_control() => {
+                c if is_unprintable(c) => {
                     let mut buffer = [0; 4];
                     c.encode_utf8(&mut buffer).bytes().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
                 }
@@ -68,7 +68,7 @@ pub(super) fn pretty_json(value: &[u8]) -> Option<String> {
     serde_json::from_slice::<serde::de::IgnoredAny>(value).ok()?;
     let json = std::str::from_utf8(value).ok()?;
     let (mut out, mut depth, mut in_text, mut escaped) = (String::new(), 0_usize, false, false);
-    let mut chars = json.chars().filter(|c| !c.is_control()).peekable();
+    let mut chars = json.chars().filter(|c| *c >= ' ').peekable();
     let line = |out: &mut String, depth: usize| {
         out.push('\n');
         out.push_str(&"  ".repeat(depth));

@@ -1,16 +1,17 @@
-//! `pontoon explain`: diagnoses why a keyspace or another group is unavailable or slow.
+//! `pontoon explain`: diagnoses why a keyspace or another group is unavailable or slow, or fails requests.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
-use pontoon_cluster::diagnosis::{Explanation, Severity, explain};
+use pontoon_cluster::diagnosis::{Explanation, Severity, Traffic, explain, is_about_requests};
+use serde::Serialize;
 
 use crate::Global;
 use crate::health::health;
 use crate::paint::{Paint, Tone};
-use crate::status::overview::problem_text;
+use crate::status::overview::{micros, problem_text};
 
 /// The maximum number of secondary problems that `explain` lists. It prints only the first sentence of each.
 const ALSO_MAX: usize = 5;
@@ -23,6 +24,13 @@ pub(crate) struct ExplainArgs {
     group: String,
 }
 
+#[derive(Serialize)]
+struct Document {
+    #[serde(flatten)]
+    explanation: Explanation,
+    requests: Traffic,
+}
+
 /// Prints the diagnosis.
 pub(crate) async fn run(args: ExplainArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let health = health(global, &args.group).await?;
@@ -30,13 +38,28 @@ pub(crate) async fn run(args: ExplainArgs, global: &Global) -> anyhow::Result<Ex
         "the contacted store is too old for `explain`; contact a newer one, or see `pontoon status --group`",
     )?;
     let paint = Paint::of_stdout();
-    global.output.print(&explanation, |explanation| text(explanation, paint))?;
+    let requests = Traffic::of(&health, health.group.as_ref().map_or(0, |group| group.group_id));
+    global.output.print(&Document { explanation, requests }, |document| text(document, paint))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn text(explanation: &Explanation, paint: Paint) -> String {
-    let name = &explanation.group;
+/// Summarizes the outcomes of the recent requests.
+fn requests_text(Traffic { window_ms, requests, p99_us, failures, .. }: &Traffic) -> String {
+    let causes: Vec<_> = failures.iter().map(|(cause, count)| format!("{count} {cause}")).collect();
+    let failed =
+        if causes.is_empty() { "none failed".to_owned() } else { format!("failed: {}", causes.join(", ")) };
+    let p99 = if *p99_us == 0 { String::new() } else { format!(", p99 {}", micros(*p99_us)) };
+    format!("Requests in the last {} s: {requests}{p99}; {failed}", window_ms.div_ceil(1000))
+}
+
+fn text(Document { explanation, requests }: &Document, paint: Paint) -> String {
+    let (name, cause) = (&explanation.group, explanation.cause.as_ref());
     let (tone, state) = match explanation.state {
+        Some(Severity::Down) if cause.is_some_and(is_about_requests) => (Tone::Bad, "fails its requests"),
+        _ if cause.is_some_and(is_about_requests) => (Tone::Warning, "takes writes, but some requests fail"),
+        _ if cause.is_some_and(|cause| cause.name == "keyspace-nearly-full") => {
+            (Tone::Warning, "takes writes, but is nearly full")
+        }
         Some(Severity::Down) => (Tone::Bad, "takes no writes"),
         Some(Severity::Risk) => (Tone::Warning, "takes writes, and may be slow"),
         Some(Severity::Note) | None => (Tone::Good, "takes writes; nothing is wrong with it"),
@@ -44,6 +67,9 @@ fn text(explanation: &Explanation, paint: Paint) -> String {
     let mut out = paint.text(tone, &format!("{name} {state}"));
     if let Some(cause) = &explanation.cause {
         let _ = write!(out, "\n\n{}", problem_text(cause, usize::MAX, paint));
+    }
+    if requests.requests > 0 {
+        let _ = write!(out, "\n\n{}", paint.wrapped("", &requests_text(requests), 2));
     }
     if !explanation.also.is_empty() {
         out.push_str("\n\nIts stores have other problems, which do not explain this:");

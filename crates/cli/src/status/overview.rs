@@ -22,7 +22,7 @@ const OTHERS_MAX: usize = 4;
 const BUSIEST_MAX: usize = 3;
 
 /// Formats the overview.
-pub(super) fn page(health: &HealthResponse, problems: &[Problem], paint: Paint) -> String {
+pub(crate) fn page(health: &HealthResponse, problems: &[Problem], paint: Paint) -> String {
     let (verdict, groups) = (verdict(problems, paint), groups(health, paint));
     // Count the screen lines that are not available for stores: the summary, the groups and five more (two
     // blank lines, the store table's header and last line, and the shell prompt).

@@ -4,9 +4,10 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, TableStyle};
+use pontoon_cluster::escape_unprintable;
 use serde::{Serialize, Serializer};
 
-use crate::outlet;
+use crate::{outlet, screen};
 
 /// The format of standard output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -37,10 +38,10 @@ impl OutputFormat {
     }
 }
 
-/// Writes a line to standard output. A closed pipe (`| head`) is not an error.
+/// Writes a line to standard output, with unprintable characters escaped. A closed pipe (`| head`) is not an error.
 pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
+    match writeln!(out, "{}", screen::escape_output(text)).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         other => Ok(other?),
     }
@@ -48,12 +49,12 @@ pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {
 
 /// Writes the one line of an error to standard error.
 pub fn report_error(line: &str) {
-    outlet::stderr().line(&format!("pontoon: error: {line}"));
+    outlet::stderr().line(&format!("pontoon: error: {}", escape_unprintable(line)));
 }
 
 /// Writes a line of progress or advice to standard error.
 pub fn note(line: &str) {
-    outlet::stderr().line(&format!("pontoon: {line}"));
+    outlet::stderr().line(&format!("pontoon: {}", escape_unprintable(line)));
 }
 
 /// An id, formatted as 16 hex digits in tables and in JSON.
@@ -82,7 +83,7 @@ where
     table.load_style(TableStyle::new());
     table.set_header(header.iter().map(|name| name.trim_end_matches('>').to_uppercase()));
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.into_iter().map(|cell| escape_unprintable(&cell).into_owned()));
     }
     for (column, name) in table.column_iter_mut().zip(header) {
         column.set_padding((0, 2));

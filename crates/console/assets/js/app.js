@@ -209,6 +209,11 @@ document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault();
   main.focus();
 });
+// `pontoon console` passes its session secret in the fragment, which must not stay in the address bar or the history.
+if (location.hash.startsWith("#login=")) {
+  setLogin(location.hash.slice("#login=".length));
+  history.replaceState(null, "", location.pathname);
+}
 window.addEventListener("hashchange", go);
 document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : load()));
 go();

@@ -13,6 +13,7 @@ use super::certificates::Certificate;
 use super::keys::{self, Changes, Users};
 use super::limits::{Class, Configured};
 use super::settings::Settings;
+use super::traffic::Activity;
 use super::{ApiRequest, ApiResult, Json, Site, Sizes, id, name_of};
 use crate::rpc::{self, Caller, Service};
 
@@ -42,6 +43,7 @@ pub(super) struct Keyspace {
     queued: (u64, u64),
     /// The highest write p99 among the stores with a replica, over all their keyspaces, in microseconds.
     write_p99: u64,
+    activity: Activity,
     quota: u64,
     revision: Option<i64>,
     compacted: Option<i64>,
@@ -210,7 +212,7 @@ fn write_p99(health: &api::HealthResponse, stores: &[u64]) -> u64 {
 
 pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiResult<Keyspace> {
     let (caller, name) = (&req.caller, req.query.text("keyspace"));
-    let request = api::HealthRequest { alone: false, group: name.to_owned() };
+    let request = api::HealthRequest { group: name.to_owned(), ..Default::default() };
     let mut health = rpc::admin(site.service()).health(caller.admin(request)).await?.into_inner();
     let explained = diagnosis::explain(&health);
     let group = health.group.take().unwrap_or_default();
@@ -244,6 +246,7 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
         closed,
         managed: name == AUDIT_NAME && closed == Some(true),
         write_p99: write_p99(&health, &group.stores),
+        activity: Activity::of(&health, group.group_id),
         name: group.group.clone(),
         id: id(group.group_id),
         severity: explained.as_ref().and_then(|explained| explained.state),

@@ -29,6 +29,10 @@ struct Store {
     memory: Vec<u64>,
     disk_free: Vec<u64>,
     leaders: Vec<u64>,
+    cpu: Vec<f32>,
+    disk_write: Vec<f32>,
+    network_in: Vec<f32>,
+    network_out: Vec<f32>,
 }
 
 async fn of_store(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<TrendsResponse, Status> {
@@ -58,6 +62,10 @@ pub(super) async fn trends(State(site): State<Site>, req: ApiRequest) -> ApiResu
                 memory: reported.resident_bytes,
                 disk_free: reported.disk_free_bytes,
                 leaders: reported.leaders,
+                cpu: reported.cpu_cores,
+                disk_write: reported.disk_write_bytes_per_second,
+                network_in: reported.network_in_bytes_per_second,
+                network_out: reported.network_out_bytes_per_second,
             }),
             Err(_) => all.silent.push(store.name),
         }

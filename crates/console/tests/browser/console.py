@@ -1,6 +1,7 @@
 """Tests of the console in a real browser, against a mock store (mock_store.py) and against real stores."""
 
 import argparse
+import contextlib
 import json
 import os
 import pathlib
@@ -11,6 +12,7 @@ import sys
 import tempfile
 import time
 import traceback
+import urllib.error
 import urllib.parse
 import urllib.request
 
@@ -372,6 +374,32 @@ def real_operators_log_in_until_their_token_is_revoked(browser, shots, pontoon):
         cluster.stop()
 
 
+@test
+def real_link_of_the_command_logs_in_and_shows_failures(browser, shots, pontoon):
+    cluster = Cluster(pontoon, 0)
+    try:
+        token = cluster.run("operator", "add", "ann", "--role", "admin").split()[-1]
+        cluster.run("keyspace", "limit", "default", "--requests", "2/s", token=token)
+        command = [pontoon, "--endpoints", cluster.stores[0]["client"], "console", "--no-browser", "--session", "5m"]
+        with subprocess.Popen(command, env={**os.environ, "PONTOON_TOKEN": token}, stdout=subprocess.PIPE, text=True) as console:
+            try:
+                with Visit(browser) as page:
+                    page.goto(console.stdout.readline().strip())
+                    is_up(page)
+                    assert "login=" not in page.url
+                    for n in range(100):
+                        with contextlib.suppress(urllib.error.HTTPError):
+                            cluster.put(f"k{n}", "v")
+                    page.goto(page.url.split("#")[0] + "#/keyspace?name=default")
+                    expect(page.locator("main")).to_contain_text("over its rate limit")
+                    if shots:
+                        page.screenshot(path=shots / "real-rate-limited.png", full_page=True)
+            finally:
+                console.terminate()
+    finally:
+        cluster.stop()
+
+
 def kubernetes_pod(name, namespace):
     """A Pod as the API server stores it."""
 
@@ -435,7 +463,7 @@ def real_admins_manage_a_closed_keyspace(browser, shots, pontoon):
             expect(page.locator(".detail pre")).to_have_text("hello")
             assert cluster.run("get", "/app/greeting", "--keyspace", "shop", token=admin) == "hello\n"
             page.get_by_role("link", name="shop", exact=True).click()
-            expect(page.locator("[data-key='Write rate'] .now")).to_contain_text("/s")
+            expect(page.locator("[data-key='Requests'] .now").first).to_contain_text("/s")
             check_layout("keyspace")
 
             press("Delete…")

@@ -109,6 +109,7 @@ class World:
                 "id": i, "name": name, "writes": [quiet * round(v, 1) for v in wave(n, 410, 160, k)], "reads": [quiet * round(v, 1) for v in wave(n, 2800, 900, k + 3)],
                 "write_p99": [quiet * round(v) for v in wave(n, 4000, 900, k + 5)], "read_p99": [quiet * round(v) for v in wave(n, 900, 250, k + 9)],
                 "leaders": [71] * n, "memory": [round(v) << 20 for v in wave(n, 420, 20, k)], "disk_free": [61 * GIB] * n,
+                "cpu": wave(n, 0.6, 0.2, k), "disk_write": wave(n, 9e6, 2e6, k), "network_in": wave(n, 4e6, 1e6, k), "network_out": wave(n, 6e6, 1e6, k),
             })
         return {"interval_ms": 10_000, "stores": stores, "silent": ["n3"] if self.scene == "ill" else []}
 
@@ -166,6 +167,9 @@ class World:
         return {**row, "severity": "down" if stuck else None, "problems": [cause] if stuck else [], "last": last, "replicas": replicas, "revision": 48_201, "compacted": 40_000, "replicas_wanted": 3,
                 "settings": {"replicas": 3, "leader_zone": "", "aliases": [], "retention": "default"}, "zones": [],
                 "certificates": [{"id": "5e0c9d1e5a7b2468", "is_ca": False, "common_name": HOSTILE[0], "ends_ms": NOW_MS, "revoked": False}],
+                "activity": {"now": {"window_ms": 18_000, "requests": 2140, "p99_us": 6144, "failures": {"rate-limit": 12}}, "interval_ms": 20_000,
+                             "reads": wave(30, 80, 20, 0), "writes": wave(30, 40, 10, 1), "failures": {"rate-limit": wave(30, 1, 0.5, 2), "timeout": [0.1] * 30},
+                             "p99": [6144] * 30, "watchers": [312] * 30, "size": [row["size"] or 0] * 30},
                 "timer_ms": 1000, "write_p99": 4100, "queued": [3, 900], "managed": False, "limits": {"configured": {"requests_per_second": 500, "list_bytes": 16 << 20, "watches": 1000, "class": "gold"}, "requests": 500, "bytes": None, "list_bytes": 16 << 20, "watches": [312, 1000], "leases": [4, None], "connections": None, "class": "gold", "refused": 12}, "users": {"closed": None, "enabled": True, "users": [{"name": "root", "roles": ["root"]}, {"name": HOSTILE[0], "roles": []}]},
                 "recent": {"closed": None, "changes": [{"key": b64(f"/app/{n}"), "revision": 48_201 - n, "version": 1 + n % 3, "deleted": n == 2, "size": 120 + n} for n in range(5)]}}
 

@@ -5,7 +5,7 @@ import { el, said } from "../dom.js";
 import { timestamp } from "../format.js";
 import { prose, state, table } from "../parts.js";
 
-const CLASSES = [["", "changes"], ["tenant-data", "access to tenants' keys"], ["refused", "denied changes"], ["unauthenticated", "unauthenticated attempts"]];
+const CLASSES = [["", "changes"], ["tenant-data", "access to tenants' keys"], ["refused", "operators' denied calls"], ["unauthenticated", "tenants' and anonymous attempts"]];
 
 function outcome(record) {
   if (record.outcome === "Ok" || record.outcome === "Allowed") return state("well", record.outcome);
@@ -19,6 +19,59 @@ function shortenDigests(request) {
   const byte = ([text, octal, escaped]) => (octal ? parseInt(octal, 8) : ESCAPES[escaped] ?? (escaped ?? text).charCodeAt(0));
   const hex = (escaped) => [...escaped.matchAll(/\\([0-7]{3})|\\(.)|./g)].slice(0, 8).map((match) => byte(match).toString(16).padStart(2, "0")).join("");
   return request.replace(/sha256:"((?:\\.|[^"\\])*)"/g, (_, escaped) => `sha256:${hex(escaped)}…`);
+}
+
+/**
+ * For each call: its verb in the past tense and in the infinitive, and the rest of the sentence. The request's first name follows.
+ * @type {Record<string, string[]>}
+ */
+const ACTIONS = {
+  AddCertificates: ["added", "add", "a certificate to"],
+  AddJoinToken: ["created", "create", "a join token"],
+  AddOperator: ["set up", "set up", "the operator"],
+  AddToken: ["created", "create", "a token for"],
+  CloseKeyspace: ["changed", "change", "the access to"],
+  CreateClosedKeyspace: ["created", "create", "the closed keyspace"],
+  CreateKeyspace: ["created", "create", "the keyspace"],
+  CreateLog: ["created", "create", "the log"],
+  CreateMany: ["created", "create", "keyspaces, first"],
+  CreateWithin: ["created", "create", "the keyspace"],
+  DeleteKeyspace: ["deleted", "delete", "the keyspace"],
+  DeleteLog: ["deleted", "delete", "the log"],
+  DeleteRange: ["deleted", "delete", "keys of"],
+  DrainStore: ["changed", "change", "the drain of the store"],
+  History: ["read", "read", "a key's history in"],
+  Join: ["joined", "join", "as the store"],
+  KickStore: ["removed", "remove", "the store"],
+  MemberAdd: ["announced", "announce", "a store at"],
+  Move: ["moved", "move", "a replica of"],
+  Put: ["wrote", "write", "to"],
+  Range: ["read", "read", "keys of"],
+  RemoveOperator: ["removed", "remove", "the operator"],
+  Retire: ["deleted", "delete", "the keyspace"],
+  RetireMany: ["deleted", "delete", "keyspaces, first"],
+  RevokeCertificate: ["revoked", "revoke", "a certificate of"],
+  RevokeToken: ["revoked", "revoke", "a token"],
+  Save: ["saved", "save", "the keyspace"],
+  SetKeyspace: ["changed", "change", "the settings of"],
+  SetLimits: ["changed", "change", "the limits of"],
+  TransferLeadership: ["moved", "move", "the leadership of"],
+  Txn: ["ran", "run", "a transaction in"],
+  Undelete: ["brought back", "bring back", "the keyspace"],
+  Usage: ["measured", "measure", "the usage of"],
+  Watch: ["watched", "watch", "keys of"],
+};
+
+/** Describes a record as a sentence, such as "ann deleted the keyspace orders". */
+function describe(record) {
+  const method = record.call.split("/").at(-1);
+  const [did, to, rest] = Object.hasOwn(ACTIONS, method) ? ACTIONS[method] : ["called", "call", method];
+  const name = record.request.match(/\b(?:names?|keyspace|operator|store|group|peerURLs):\[?"((?:\\.|[^"\\])*)"/)?.[1];
+  const isDone = ["Ok", "Allowed", "PartlyFailed"].includes(record.outcome);
+  return [
+    record.operator ? said(record.operator) : "An unnamed caller", ` ${isDone ? did : `tried to ${to}`} `, said(rest, { name: "span" }), name && [" ", said(name)], ".",
+    el("br"), el("code", { class: "request" }, said(`${method} ${shortenDigests(record.request)}`)),
+  ];
 }
 
 export const audit = {
@@ -45,9 +98,8 @@ export const audit = {
         empty: page.older ? "No match so far. Older records have not been searched yet." : "No records.",
         columns: [
           { name: "Time (UTC)", of: (row) => el("span", { class: "used" }, timestamp(row.at)) },
-          { name: "Operator", wide: true, of: (row) => [said(row.operator || "–"), " ", el("small", { class: "used" }, row.from)] },
-          { name: "Call", wide: true, of: (row) => said(row.call.split("/").at(-1), { name: "span" }) },
-          { name: "Request", wide: true, of: (row) => el("code", { class: "request" }, said(shortenDigests(row.request))) },
+          { name: "Event", wide: true, of: describe },
+          { name: "From", of: (row) => el("small", { class: "used" }, row.from) },
           { name: "Outcome", wide: true, of: outcome },
         ],
       }),

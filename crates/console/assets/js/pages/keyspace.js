@@ -2,10 +2,10 @@
 
 import { changeAccess, changeLimits, deleteKeyspace } from "../actions.js";
 import { fromBase64, get } from "../api.js";
-import { chart } from "../chart.js";
+import { chart, sum } from "../chart.js";
 import { certificateTable, issueCredentials } from "../credentials.js";
 import { el, said } from "../dom.js";
-import { ago, bytes, count, latency, perSecond, plural, span } from "../format.js";
+import { ago, bytes, count, latency, listed, perSecond, plural, span } from "../format.js";
 import { cause, facts, gauge, link, problems, prose, section, sentence, state, table } from "../parts.js";
 import { restoreKeyspace, rewindKeyspace } from "../restore.js";
 import { changeSettings, formatRetention } from "../settings.js";
@@ -78,35 +78,31 @@ function limits(found) {
 }
 
 const INTERVAL_MS = 3000;
-const SPANS_MS = [180_000, 600_000, 3_600_000];
-const SLOTS_MAX = SPANS_MS.at(-1) / INTERVAL_MS;
+const SPANS_MS = [600_000];
+/** The interval of the stores' history, for a keyspace that has none yet. */
+const HISTORY_INTERVAL_MS = 20_000;
 
-/** Samples of the keyspace that was opened last. Stores keep no time series per keyspace, so the page collects them. */
-let series = { id: null, samples: [] };
-
-function addSample(it) {
-  if (series.id !== it.id) series = { id: it.id, samples: [] };
-  const now = performance.now();
-  const previous = series.samples.at(-1);
-  const elapsed = previous ? now - previous.at : Infinity;
-  // A reload after an action is not a new interval.
-  if (elapsed < INTERVAL_MS / 2) return;
-  const rate = previous?.revision && it.revision ? Math.max(0, it.revision - previous.revision) / (elapsed / 1000) : null;
-  const sample = { at: now, revision: it.revision, rate, size: it.size, write: it.write_p99 || null, queue: it.queued?.[1] || null };
-  // Polling pauses in a hidden tab, which leaves a gap. One slow response does not.
-  const missed = previous ? Math.min(SLOTS_MAX, Math.round(elapsed / INTERVAL_MS) - 1) : 0;
-  series.samples = [...series.samples, ...Array(missed).fill(missed > 2 ? {} : sample), sample].slice(-SLOTS_MAX);
-}
-
-function activity({ redraw }) {
-  const line = (name, field) => ({ name, values: series.samples.map((sample) => sample[field] ?? null) });
-  const common = { interval: INTERVAL_MS, spans: SPANS_MS, redraw };
+/** The outcomes of the keyspace's requests: the current window in words, and the last ten minutes as charts. */
+function activity({ activity: found, size }, { redraw }) {
+  const common = { interval: found.interval_ms || HISTORY_INTERVAL_MS, spans: SPANS_MS, redraw };
+  const line = (name, values, none = 0) => ({ name, values: values.length ? values : [none] });
+  const total = (values) => values.reduce((a, b) => a + b, 0);
+  // A chart has two line styles, so the less frequent causes share the second.
+  const [worst, ...others] = Object.entries(found.failures).sort(([, a], [, b]) => total(b) - total(a));
+  const failures = [line(worst?.[0] ?? "failures", worst?.[1] ?? found.reads.map(() => 0))];
+  if (others.length) failures.push(line(others.length > 1 ? "other causes" : others[0][0], sum(others.map(([, values]) => values))));
+  const { requests, window_ms: window, p99_us: p99, failures: failed } = found.now;
+  const causes = Object.entries(failed).map(([name, number]) => `${count(number)} (${name})`);
   return [
+    el("p", null, requests
+      ? `${plural(requests, "request")} in the last ${span(window)}${p99 ? `, with a p99 of ${latency(p99)}` : ""}. ${causes.length ? `Failed: ${listed(causes)}.` : "None failed."}`
+      : "No requests in the last 20 seconds."),
     el("div", { class: "charts" },
-      chart({ ...common, title: "Write rate", lines: [line("revisions", "rate")], show: perSecond, least: 10 }),
-      chart({ ...common, title: "p99 latency", lines: [line("write", "write"), line("queue", "queue")], show: latency, least: 10_000 }),
-      chart({ ...common, title: "Size", lines: [line("size", "size")], show: bytes, least: 1024 })),
-    el("p", { class: "note" }, "Sampled while this page is open. Write latency is that of the slowest store with a replica, over all its keyspaces; queue is this keyspace's wait in the fair queue."),
+      chart({ ...common, title: "Requests", lines: [line("writes", found.writes), line("reads", found.reads)], show: perSecond, least: 10 }),
+      chart({ ...common, title: failures.length === 1 && worst ? `Failures: ${worst[0]}` : "Failures", lines: failures, show: perSecond }),
+      chart({ ...common, title: "p99 latency", lines: [line("p99", found.p99.map((value) => value || null), null)], show: latency, least: 10_000 }),
+      chart({ ...common, title: "Watchers", lines: [line("watchers", found.watchers)], show: count, least: 4 }),
+      chart({ ...common, title: "Size", lines: [line("size", found.size, size)], show: bytes, least: 1024 })),
   ];
 }
 
@@ -130,11 +126,7 @@ function buttons(it, context) {
 export const keyspace = {
   title: ({ name }) => name ?? "Keyspace",
   every: INTERVAL_MS,
-  async load({ name }, signal) {
-    const it = await get("keyspace", { keyspace: name }, signal);
-    addSample(it);
-    return it;
-  },
+  load: ({ name }, signal) => get("keyspace", { keyspace: name }, signal),
   view(it, query, context) {
     const { session } = context;
     const whole = it.quota ? gauge(it.size, it.quota) : [bytes(it.size), el("small", null, " without a quota")];
@@ -146,7 +138,7 @@ export const keyspace = {
         el("h1", null, said(it.name)), el("p", { class: "answer" }, verdict), it.severity && cause(worst)),
       problems(it.severity ? it.problems.slice(1) : it.problems),
       buttons(it, context),
-      section("Activity", activity(context)),
+      section("Activity", activity(it, context)),
       section("Replicas", table({
         title: "Replicas", hideTitle: true, rows: it.replicas, key: (row) => row.store, empty: "No store has a replica.",
         columns: [
