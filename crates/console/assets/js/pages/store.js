@@ -84,8 +84,8 @@ export const store = {
           of("Writes", "writes", perSecond, 10), of("Reads", "reads", perSecond, 10),
           chart({ title: "p99", lines: [{ name: "write", values: line.write_p99.map((value) => value || null) }, { name: "read", values: line.read_p99.map((value) => value || null) }], show: latency, interval, least: 10_000, redraw }),
           of("Leads", "leaders", count, 4), of("CPU", "cpu", (cores) => `${count(Math.round(cores * 100))} %`, 1), of("Memory", "memory", bytes, 1 << 27),
-          of("Disk writes per second", "disk_write", bytes, 1 << 20), of("Free disk space", "disk_free", bytes, 1 << 30),
-          chart({ title: "Network per second", lines: [{ name: "in", values: line.network_in }, { name: "out", values: line.network_out }], show: bytes, interval, least: 1 << 20, redraw }))
+          of("Disk writes/s", "disk_write", bytes, 1 << 20), of("Free disk space", "disk_free", bytes, 1 << 30),
+          chart({ title: "Network/s", lines: [{ name: "in", values: line.network_in }, { name: "out", values: line.network_out }], show: bytes, interval, least: 1 << 20, redraw }))
         : el("p", { class: "empty" }, "No data: the store does not respond, or its version keeps no history.")),
       el("p", null, link("links", { store: id }, "Links and flow control")),
     ];
