@@ -10,7 +10,7 @@
 //! | `terminal` | tables, JSON output, colours, progress bars and prompts |
 //! | `keys`, `log` | reading and writing keys and log entries |
 //! | `keyspace`, `store`, `access` | managing keyspaces, stores and operators |
-//! | `status`, `top`, `tuning` | monitoring, and changing a running store's settings |
+//! | `status`, `top`, `console`, `debug`, `tuning` | monitoring, and changing a running store's settings |
 //! | `setup`, `dev` | preparing a new cluster; running a local one |
 //! | `backup`, `import`, `export` | backups, and migration from and to etcd |
 //! | `offline`, `recover` | commands for the data directories of stopped stores |
@@ -33,6 +33,8 @@ mod access;
 mod args;
 mod backup;
 mod client;
+mod console;
+mod debug;
 mod dev;
 mod etcd;
 mod export;
@@ -256,6 +258,11 @@ enum Tool {
     Status(status::StatusArgs),
     /// Diagnose a keyspace that is unavailable or slow
     Explain(status::explain::ExplainArgs),
+    /// Open the web console in a browser, with your credentials
+    Console(console::ConsoleArgs),
+    /// Collect data for troubleshooting
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
     /// Check the local store without a login, for container probes
     Probe(setup::probe::ProbeArgs),
     /// List, add and remove stores
@@ -524,6 +531,8 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::Recover(command) => recover::run(command, global),
         Tool::Status(args) => answering(status::run(args, global)),
         Tool::Explain(args) => answering(status::explain::run(args, global)),
+        Tool::Console(args) => online(console::run(args, global)),
+        Tool::Debug(command) => online(debug::run(command, global)),
         Tool::Probe(args) => online(setup::probe::run(args, global)),
         Tool::Store(command) => online(store::run(command, global)),
         Tool::Leave(args) => online(store::removal::leave(args, global)),

@@ -21,11 +21,13 @@
 //! | `operator_token.rs` | operators' login tokens |
 //! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
 //! | `error.rs` | maps errors to exit codes |
+//! | `escape.rs` | escapes client-supplied text for terminals and logs |
 
 mod consensus;
 mod deprecated;
 pub mod diagnosis;
 mod error;
+mod escape;
 mod ids;
 mod membership;
 mod net;
@@ -41,6 +43,7 @@ mod supervision;
 pub use consensus::{NodeConsensus, Schemes};
 pub use deprecated::*;
 pub use error::{UsageError, exit_code, one_line};
+pub use escape::{escape_unprintable, is_unprintable};
 pub use ids::is_id;
 pub use membership::driver::{Members, is_settled, now_ms, observed};
 pub use membership::join::request_join_with_token;

@@ -22,7 +22,7 @@ use pontoon_cluster::{
 };
 use pontoon_console::{Console, ListenerExposure, Options, Parts, ReportService};
 use pontoon_gateway::files::Files;
-use pontoon_gateway::health::Measured;
+use pontoon_gateway::health::{Measured, MetricsPage};
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
     AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
@@ -260,7 +260,7 @@ impl Store {
         let upkeep = Arc::new(MaintenanceStats::default());
         let times = RequestTimes::with_fair_queue(FairQueue::new(config.fair_queueing));
         let lately = RecentStats::new(node.clone(), times.clone());
-        self.background(Arc::clone(&lately).watch());
+        self.background(Arc::clone(&lately).watch_with(Arc::clone(&directory)));
         let measured = Measured {
             node: node.clone(),
             engine: engine.clone(),
@@ -293,6 +293,7 @@ impl Store {
             config.retention,
             upkeep,
         ));
+        let facts = HealthFacts::new(config.data_dir.clone(), config.limits, tls.clone(), lately);
         let admin = AdminService {
             node: node.clone(),
             engine: engine.clone(),
@@ -306,7 +307,11 @@ impl Store {
             sees_certificates: config.tls.client_auth,
             exposure: self.exposure.clone(),
             files: files.clone(),
-            health: Arc::new(HealthFacts::new(config.data_dir.clone(), config.limits, tls.clone(), lately)),
+            health: Arc::new(facts.describing(
+                config.settings(),
+                MetricsPage::of(pages.clone()),
+                outlet::recent_log,
+            )),
             set_log_filter: telemetry::set_filter,
         };
         if let Some(archive) = &config.archive {
@@ -335,11 +340,18 @@ impl Store {
             places: files.clients,
         };
         let server = ClientServer::new(served, &tls).timed_by(times);
+        let server = server.admitting(config.memory.requests, config.memory.client_bytes);
+        let server = server.awaiting_first_admin(config.access.initial_admin.as_deref());
         let server = server.allowing(config.access.cors.clone(), config.access.host_whitelist.clone());
         let server = server.with_keyspace_metrics(config.keyspace_metrics.then_some(config.limits));
         let server = server.traced_by(self.traces()?).audited_by(Arc::<AuditLog>::clone(&self.audit_log));
         self.background(writer.run(server.inside(AUDIT_NAME)));
         let page = self.console(&server, &tls);
+        let server = if config.no_console {
+            server
+        } else {
+            server.with_console(page.routes(ListenerExposure::AsClients))
+        };
         let serve = |listener, tls, pages| {
             let places = Arc::clone(&files.metrics);
             self.spawn(health::serve(listener, tls, places, pages, self.stop.clone()));
@@ -588,6 +600,7 @@ fn start_node(
     node_config.election_timer_ms = timer_ms;
     node_config.propose_timeout = Duration::from_secs(5) + 2 * config.election_timeout;
     node_config.read_timeout = node_config.propose_timeout;
+    node_config.proposal_bytes_max = config.memory.proposal_bytes;
     node_config.flow = config.flow_control;
     node_config.failures = Arc::clone(&config.failures);
     if config.failures.allowed() {
@@ -598,6 +611,7 @@ fn start_node(
     let mut links = TransportConfig::new(header.cluster, header.store, header.name.clone());
     links.advertise = config.advertise_peer.to_string();
     links.election_timer_ms = timer_ms;
+    links.limits.receive_bytes_max = config.memory.peer_bytes;
     links.tls = tls.links.clone();
     match Node::start(node_config, random_u64()?, log.clone(), links) {
         Err(StartError::Lineage(LineageError::Fenced { reason, removed })) => {

@@ -19,6 +19,7 @@ mod archive;
 pub(crate) mod etcd;
 mod memory;
 mod placement;
+mod settings;
 mod tls;
 
 /// The default name of a store that starts alone, as in etcd.
@@ -127,8 +128,9 @@ pub(crate) struct ServeArgs {
     pub(crate) otlp: Option<String>,
 
     /// Memory for large responses in flight, and so the largest response; transaction responses have a second budget of this size
-    #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = units::answers_bytes)]
-    pub(crate) answers_bytes_max: u64,
+    /// [default: an eighth of the cgroup's limit or of the machine's memory, at most 512MiB]
+    #[arg(long, value_name = "SIZE", value_parser = units::answers_bytes)]
+    pub(crate) answers_bytes_max: Option<u64>,
 
     #[command(flatten)]
     pub(crate) placement: placement::PlacementArgs,
@@ -249,9 +251,8 @@ pub(crate) struct Config {
     pub(crate) limits: Limits,
     /// The history that each keyspace retains; `None` disables automatic compaction.
     pub(crate) retention: Option<Retention>,
-    /// The memory budget for large responses.
-    pub(crate) answers_bytes_max: u64,
-    pub(crate) memory_budget: u64,
+    /// The capacities of the memory pools.
+    pub(crate) memory: memory::MemoryPools,
     pub(crate) fair_queueing: bool,
     /// The rate limit of each outgoing snapshot in bytes per second; 0 means no limit.
     pub(crate) snapshot_rate: u64,
@@ -365,6 +366,7 @@ impl Config {
             .filter(|_| args.initial_cluster_state == "auto")
             .map(|entry| entry.address.to_string())
             .collect();
+        let memory = args.memory.pools(args.answers_bytes_max, args.etcd.max_request_bytes);
         let config = Self {
             rejoin,
             placement: args.placement,
@@ -394,13 +396,13 @@ impl Config {
                 auth_token_ttl: args.auth_token_ttl,
                 request_bytes_max: args.etcd.max_request_bytes,
                 txn_ops_max: args.etcd.max_txn_ops,
+                watchers_max: memory.watchers,
                 ..Limits::default()
             },
-            answers_bytes_max: args.answers_bytes_max,
             fair_queueing: args.fair_queueing,
             snapshot_rate: args.snapshot_rate,
             keyspace_metrics: args.etcd.keyspace_metrics,
-            memory_budget: args.memory.budget(),
+            memory,
             dormant_above: args.dormant_above,
             lease_reads: args.lease_reads,
             otlp: args.otlp,
@@ -612,7 +614,8 @@ mod tests {
     #[test]
     fn quota_and_retention_flags_are_parsed() {
         let default = config("").expect("valid");
-        assert_eq!((default.limits, default.retention), (Limits::default(), None));
+        let limits = Limits { watchers_max: default.memory.watchers, ..Limits::default() };
+        assert_eq!((default.limits, default.retention), (limits, None));
         let keeps = |flags: &str| config(flags).expect("valid").retention;
         let hours = |n: u64| Some(Retention::Period(Duration::from_secs(3600 * n)));
         assert_eq!(keeps("--auto-compaction-retention 8"), hours(8));

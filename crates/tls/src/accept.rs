@@ -412,6 +412,7 @@ impl AsyncRead for ClientStream {
 
 impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_certificate(cx)?;
         self.check_evicted(cx)?;
         match &mut self.io {
             Io::Plain(io) => Pin::new(io).poll_write(cx, buf),
@@ -425,6 +426,7 @@ impl AsyncWrite for ClientStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_certificate(cx)?;
         self.check_evicted(cx)?;
         match &mut self.io {
             Io::Plain(io) => Pin::new(io).poll_write_vectored(cx, bufs),
@@ -442,6 +444,7 @@ impl AsyncWrite for ClientStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_certificate(cx)?;
         self.check_evicted(cx)?;
         match &mut self.io {
             Io::Plain(io) => Pin::new(io).poll_flush(cx),

@@ -53,6 +53,9 @@ pub trait KeyspaceTrust: Debug + Send + Sync + 'static {
 
     /// Returns a channel that is notified whenever a certificate or CA may have been revoked.
     fn changes(&self) -> watch::Receiver<()>;
+
+    /// Reports a client certificate that a handshake has refused. None of its fields is verified.
+    fn refused(&self, _certificate: &Summary) {}
 }
 
 /// The verified client certificate of a connection, if it is restricted to certain keyspaces.
@@ -195,7 +198,13 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.identify(leaf, intermediates, now).map(|_| ClientCertVerified::assertion())
+        let identified = self.identify(leaf, intermediates, now);
+        if identified.is_err()
+            && let Some((trust, summary)) = self.trust.get().zip(Summary::read(leaf))
+        {
+            trust.refused(&summary);
+        }
+        identified.map(|_| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

@@ -263,8 +263,8 @@ impl Opened {
             Self::check_known(config, &header, &registry.borrow())?;
         }
         let options =
-            EngineOptions { answers_bytes_max: config.answers_bytes_max, ..EngineOptions::default() }
-                .with_memory_budget(config.memory_budget);
+            EngineOptions { answers_bytes_max: config.memory.answers_bytes, ..EngineOptions::default() }
+                .with_memory_budget(config.memory.budget);
         let engine = states::open(&dir.join("kv"), &options, &log)?;
         let own = StoreRecord {
             store: header.store.0,

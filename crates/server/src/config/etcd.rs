@@ -69,7 +69,7 @@ fn txn_ops(text: &str) -> Result<usize, String> {
 pub(super) fn check(args: &ServeArgs) -> Result<(), UsageError> {
     // The response budget must fit two values of the maximum size, which a put or a watch event with
     // `prev_kv` returns.
-    if args.answers_bytes_max < 2 * args.etcd.max_request_bytes as u64 {
+    if args.answers_bytes_max.is_some_and(|bytes| bytes < 2 * args.etcd.max_request_bytes as u64) {
         return Err(UsageError::new(
             "--answers-bytes-max is less than twice --max-request-bytes; large values could be written but not read; raise the first",
         ));

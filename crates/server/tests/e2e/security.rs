@@ -13,8 +13,10 @@ use crate::cluster::{Cluster, Open, retry};
 
 mod audit_log;
 mod certificates;
+mod diagnosis;
 pub(crate) mod init;
 mod inspect;
+mod isolation;
 mod joins;
 mod kamaji;
 mod revocation;

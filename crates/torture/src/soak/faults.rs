@@ -64,7 +64,10 @@ fn names_problem(status: &Value, names: &[&str], store: Option<usize>) -> bool {
     })
 }
 
-/// Whether `status --problems` shows nothing worse than a note. Two problems also depend on the test
+/// Problems that the soak's operator causes on purpose, with tight rate limits and by revoking credentials that are in use.
+const PROVOKED: [&str; 3] = ["rate-limited", "logins-refused", "certificates-refused"];
+
+/// Whether `status --problems` shows nothing worse than a note or one of [`PROVOKED`]. Two problems also depend on the test
 /// machine's speed:
 ///
 /// - `disk-slow` is ignored.
@@ -75,7 +78,7 @@ fn is_healthy(status: &Value, backup_may_lag: bool, silent: &mut Vec<usize>) -> 
     let Some(problems) = status["problems"].as_array() else { return false };
     let is_harmless = |problem: &Value| {
         problem["severity"] == "note"
-            || ["disk-slow", "store-silent"].iter().any(|name| problem["name"] == *name)
+            || ["disk-slow", "store-silent"].iter().chain(&PROVOKED).any(|name| problem["name"] == *name)
             || (backup_may_lag && problem["name"] == "backup-behind")
     };
     if !problems.iter().all(is_harmless) {
