@@ -286,7 +286,13 @@ impl AdminService {
             took_ms: millis(pass.took),
             bytes: pass.bytes,
         });
-        api::DamageHealth { found: damage.found(), files: Vec::new(), scrub }
+        let files =
+            self.node.log_damage().into_iter().map(|damage| format!("{}: {}", damage.file, damage.what));
+        api::DamageHealth {
+            found: damage.found() + self.node.log_damage_found(),
+            files: files.collect(),
+            scrub,
+        }
     }
 
     fn disk(&self) -> api::DiskHealth {

@@ -11,8 +11,10 @@ use prost::Message as _;
 /// As for [`change_registry`].
 pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<MetaReply, ProposeError> {
     // Decoding should not fail, because the reply comes from this process's own registry state machine.
-    Ok(MetaReply::decode(node.propose(META_GROUP, command.to_bytes()).await?).unwrap_or_else(|error| MetaReply {
-        error: format!("the registry's reply cannot be decoded: {error}"),
-        ..MetaReply::default()
+    Ok(MetaReply::decode(node.propose(META_GROUP, command.to_bytes()).await?).unwrap_or_else(|error| {
+        MetaReply {
+            error: format!("the registry's reply cannot be decoded: {error}"),
+            ..MetaReply::default()
+        }
     }))
 }

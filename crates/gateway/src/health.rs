@@ -88,7 +88,7 @@ pub fn routes(
     ours.register_collector(Box::new(KeyspaceMetrics { engine: engine.clone(), upkeep }));
     ours.register_collector(Box::new(LimitMetrics { engine: engine.clone(), registry: exposure.registry() }));
     ours.register_collector(Box::new(SpaceMetrics { engine: engine.clone(), registry: exposure.registry() }));
-    ours.register_collector(Box::new(damage::DamageMetrics { engine: engine.clone() }));
+    ours.register_collector(Box::new(damage::DamageMetrics { node: node.clone(), engine: engine.clone() }));
     ours.register_collector(Box::new(ReplicationMetrics {
         node: node.clone(),
         registry: exposure.registry(),

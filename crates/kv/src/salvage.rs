@@ -185,7 +185,11 @@ impl StoppedEngine {
         }
         for record in snapshot.range(Table::Control, keys_of(slot)) {
             let (key, value) = record?;
-            file.put(TAG_CONTROL, keys::after_slot(&key), &value)?;
+            if key == slot::unfinished_key(slot) {
+                salvaged.lost_other.push("the last command, a large deletion that a crash has interrupted");
+            } else {
+                file.put(TAG_CONTROL, keys::after_slot(&key), &value)?;
+            }
         }
         file.end()?;
         Ok(salvaged)

@@ -65,10 +65,9 @@ fn damage_file(cluster: &Cluster, store: StoreId) -> io::Result<()> {
     );
     match kind {
         Kind::Flip => flip(&*directory, &name, &bytes, at, world.random(|rng| rng.below(8))),
-        Kind::Truncation => directory
-            .create(&name)
-            .and_then(|file| file.write_some_at(0, &bytes[..at]).and_then(|_| file.sync()))
-            .and_then(|()| directory.sync_names()),
+        Kind::Truncation => {
+            directory.open(&name).and_then(|file| file.set_len(at as u64).and_then(|()| file.sync()))
+        }
         Kind::Removal => directory.remove(&name).and_then(|()| directory.sync_names()),
         Kind::ReadError => {
             cluster.site.files.make_unreadable(store, &format!("{path}/{name}"), at as u64);

@@ -47,6 +47,9 @@ pub(super) fn of_store(facts: &Facts<'_>, report: &StoreHealth) -> Option<Proble
     if replicas.any(|replica| replica.store == report.store && !replica.damage.is_empty()) {
         return None;
     }
-    let what = format!("{name} has repaired {} since it started", counted(damage.found, "damaged page"));
+    let what = format!(
+        "{name} has found and repaired damage in {} since it started",
+        counted(damage.found, "place")
+    );
     Some(Problem::new("damage-repaired", Severity::Note, what, next).at([name]))
 }

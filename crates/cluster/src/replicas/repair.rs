@@ -8,6 +8,8 @@
 //!    the log is complete, or a peer has confirmed that it holds an intact state.
 //! 3. Otherwise the replica keeps serving all that it can read, and a state that was set aside is taken back.
 //!
+//! The log and the registry's files repair themselves (`pontoon_node`); this task drives and reports that too.
+//!
 //! A round never waits for a repair, so one that is stuck does not delay the others.
 
 mod peers;
@@ -22,7 +24,7 @@ use futures_util::future::{BoxFuture, join_all};
 use pontoon_kv::repair::{Damage, DamagedState};
 use pontoon_kv::{Engine, StoreError};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry};
-use pontoon_node::{LogDigest, Node};
+use pontoon_node::{LogDamage, LogDigest, Node};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex};
@@ -43,6 +45,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const TAKE_BACK_DELAY: Duration = Duration::from_secs(5);
 /// The most states that are mended or verified at once. Each takes a thread and reads the whole state.
 const SCANS_MAX: usize = 4;
+
+const NAMES_LOGGED_MAX: usize = 20;
 
 static DAMAGED: LogDigest = LogDigest::new("more states on this store are damaged");
 static REPAIRED: LogDigest = LogDigest::new("more damaged states are repaired");
@@ -93,12 +97,28 @@ impl Repairer {
     #[must_use]
     pub fn run(self) -> BoxFuture<'static, ()> {
         async move {
-            futures_util::future::join(self.handle(), self.scrub()).await;
+            futures_util::future::join3(self.handle_states(), self.handle_log(), self.scrub()).await;
         }
         .boxed()
     }
 
-    async fn handle(&self) {
+    /// Drives the repair of the log and of the registry's files, and logs the keyspaces that it concerns.
+    async fn handle_log(&self) {
+        let mut known = Vec::new();
+        loop {
+            tokio::time::sleep(PAUSE_MAX).await;
+            let (damage, registry) = (self.node.log_damage(), Arc::clone(&self.registry.borrow()));
+            for LogDamage { file, what, groups } in damage.iter().filter(|damage| !known.contains(*damage)) {
+                let names = groups.iter().filter_map(|group| Some(registry.group(*group)?.name.as_str()));
+                let names: Vec<_> = names.take(NAMES_LOGGED_MAX).collect();
+                tracing::error!(file, what, groups = groups.len(), ?names, "repairing a damaged file");
+            }
+            known = damage;
+            self.node.repair_log().await;
+        }
+    }
+
+    async fn handle_states(&self) {
         let damage = self.engine.damage();
         let mut rounds = Rounds {
             repairs: BTreeMap::new(),

@@ -16,8 +16,7 @@ use crate::mvcc::compare::{StateHash, hash_slowly};
 use crate::mvcc::control::Control;
 use crate::mvcc::mark::OwnedSnapshot;
 use crate::mvcc::read_snapshot::ReadSnapshot;
-use crate::mvcc::slot::{Cursor, SlotState};
-use crate::mvcc::writer::steps;
+use crate::mvcc::slot::{Cursor, SlotState, is_unfinished};
 
 impl Engine {
     /// Selects the keyspaces and logs that stay dormant (unopened until first use). Calls `stays_closed` with
@@ -40,7 +39,7 @@ impl Engine {
             if meta.state != SlotState::Live
                 || leased.contains(&slot)
                 || keep.is_some_and(|keep| !keep.is_settled(meta.revision, compacted))
-                || (controlled.contains(&slot) && steps::is_unfinished(&snapshot, slot)?)
+                || (controlled.contains(&slot) && is_unfinished(&snapshot, slot)?)
                 || (controlled.contains(&slot) && !Control::open(&snapshot, slot)?.is_idle())
             {
                 continue;

@@ -110,8 +110,12 @@ fn of_slots(snapshot: &Snapshot, table: Table, range: &KeyRange) -> Result<Vec<K
         if meta.state == SlotState::Dead || intersection(&own, range).is_none() {
             continue;
         }
-        // The metadata of a snapshot that is being received lags behind its records.
-        if table == Table::History && meta.state != SlotState::Staging {
+        // The metadata lags behind the records while a snapshot is received, or a command is written in steps.
+        let is_finished = || {
+            snapshot.holes(Table::Control, &only(&slot::unfinished_key(slot))).is_empty()
+                && slot::is_unfinished(snapshot, slot).is_ok_and(|is_unfinished| !is_unfinished)
+        };
+        if table == Table::History && meta.state != SlotState::Staging && is_finished() {
             if has_whole_history(snapshot, slot, &meta).unwrap_or(false) {
                 continue;
             }

@@ -47,7 +47,9 @@ pub(crate) fn mend(snapshot: &Snapshot, slot: u64) -> Result<Option<Mended>, Sto
     let damaged = records_of(slot).filter(|(table, range)| !snapshot.holes(*table, range).is_empty());
     let damaged: Vec<_> = damaged.map(|(table, _)| table).collect();
     match damaged[..] {
-        [Table::History] => drop_lost_versions(&snapshot.unchecked(), slot),
+        [Table::History] if !slot::is_unfinished(snapshot, slot)? => {
+            drop_lost_versions(&snapshot.unchecked(), slot)
+        }
         [Table::Current | Table::Index] | [Table::Current, Table::Index] => derive(snapshot, slot),
         _ => Ok(None),
     }

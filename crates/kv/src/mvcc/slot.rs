@@ -7,7 +7,9 @@
 
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
+use crate::db::{Snapshot, Table};
 use crate::error::StoreError;
+use crate::mvcc::keys;
 use crate::mvcc::records::Revision;
 
 /// First byte of the keys of [`SlotMeta`] records.
@@ -170,6 +172,16 @@ pub(crate) fn cursor_key(slot: u64) -> [u8; 9] {
 /// The key of the empty record that marks a slot as set aside (`engine/damage.rs`).
 pub(crate) fn aside_key(slot: u64) -> [u8; 9] {
     key(ASIDE_PREFIX, slot)
+}
+
+/// The key of the record in the table `control` that marks a command as partly written (`writer/steps.rs`).
+pub(crate) fn unfinished_key(slot: u64) -> Vec<u8> {
+    [&keys::slot_prefix(slot)[..], b"p"].concat()
+}
+
+/// Whether the state with the key prefix `slot` includes a part of a command.
+pub(crate) fn is_unfinished(snapshot: &Snapshot, slot: u64) -> Result<bool, StoreError> {
+    Ok(snapshot.get(Table::Control, unfinished_key(slot))?.is_some())
 }
 
 /// The key of the record that says which slot (key prefix) holds a group's live state.

@@ -505,7 +505,7 @@ impl Writer {
         self.add_overlay_to_batch();
         let batch = &mut self.pending.get_or_insert_default().batch;
         if self.is_stepping {
-            batch.remove(Table::Control, steps::marker_key(self.slot));
+            batch.remove(Table::Control, slot::unfinished_key(self.slot));
         }
         self.once.finish(batch);
         batch.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pontoon_kv::repair::{ScrubCursor, ScrubPass};
+use pontoon_node::LogScrub;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::Instant;
 
@@ -13,6 +14,8 @@ use super::Repairer;
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The bytes that one step reads.
 const STEP_BYTES: u64 = 256 << 10;
+/// The usual size of the log, for planning the rate.
+const LOG_BYTES: u64 = 256 << 20;
 /// A pass takes this share of the interval, unless that needs a rate outside the bounds below.
 const INTERVAL_DIVISOR: f64 = 4.0;
 const BYTES_PER_SECOND_MIN: f64 = (2 << 20) as f64;
@@ -48,7 +51,7 @@ impl Repairer {
     }
 
     fn damage_found(&self) -> u64 {
-        self.engine.damage().found()
+        self.engine.damage().found() + self.node.log_damage_found()
     }
 
     /// Reads all live data once, and returns its size. `found` is the count of damage at the end of the previous pass.
@@ -58,14 +61,24 @@ impl Repairer {
             let damage = self.engine.damage();
             let step =
                 spawn_blocking(move || damage.scrub(&mut cursor, STEP_BYTES).map(|bytes| (cursor, bytes)));
-            let (next, Some(bytes)) = step.await?? else { return Ok(total) };
+            let (next, Some(bytes)) = step.await?? else { break };
+            (cursor, total) = (next, total + bytes);
+            self.pace(bytes, interval, found).await;
+        }
+        let mut cursor = LogScrub::default();
+        loop {
+            let node = self.node.clone();
+            let step =
+                spawn_blocking(move || node.scrub_log(&mut cursor, STEP_BYTES).map(|bytes| (cursor, bytes)));
+            let Some((next, bytes)) = step.await? else { return Ok(total) };
             (cursor, total) = (next, total + bytes);
             self.pace(bytes, interval, found).await;
         }
     }
 
     async fn pace(&self, bytes: u64, interval: Duration, found: u64) {
-        let routine = self.engine.disk_usage().live_bytes as f64 * INTERVAL_DIVISOR / interval.as_secs_f64();
+        let routine = (self.engine.disk_usage().live_bytes + LOG_BYTES) as f64 * INTERVAL_DIVISOR
+            / interval.as_secs_f64();
         let rate = if self.damage_found() > found { BYTES_PER_SECOND_MAX } else { routine };
         let rate = rate.clamp(BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX);
         tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate)).await;

@@ -20,6 +20,7 @@ use crate::engine::tables::Tables;
 use crate::error::StoreError;
 use crate::mvcc::keys;
 use crate::mvcc::records::{Current, KeyRange, Revision, Version, is_milestone};
+use crate::mvcc::slot::{is_unfinished, unfinished_key};
 use crate::mvcc::view::{self, Committed, View as _};
 
 /// The limits of one step: its versions, and the bytes of their keys. A step holds the database's write lock for about a
@@ -29,9 +30,6 @@ const STEP_BYTES_MAX: usize = 256 << 10;
 
 /// Deletions of more keys than fit into this many steps count as long-running.
 const SHORT_STEPS_MAX: u64 = 8;
-
-/// The key of the marker record, after the slot's prefix.
-const MARKER: u8 = b'p';
 
 /// The state of a keyspace that its readers may see.
 #[derive(Default)]
@@ -51,15 +49,6 @@ impl StableView {
     }
 }
 
-pub(super) fn marker_key(slot: u64) -> Vec<u8> {
-    [&keys::slot_prefix(slot)[..], &[MARKER]].concat()
-}
-
-/// Whether the state with the key prefix `slot` includes a part of a command.
-pub(crate) fn is_unfinished(snapshot: &Snapshot, slot: u64) -> Result<bool, StoreError> {
-    Ok(snapshot.get(Table::Control, marker_key(slot))?.is_some())
-}
-
 /// Undoes the steps of an unfinished command, if there is one. `revision` is the keyspace's stored revision. The versions
 /// are undone from the newest to the oldest, also in steps, so this is safe to interrupt.
 pub(crate) fn roll_back(tables: &Tables, slot: u64, revision: i64) -> Result<(), StoreError> {
@@ -72,7 +61,7 @@ pub(crate) fn roll_back(tables: &Tables, slot: u64, revision: i64) -> Result<(),
         let (snapshot, mut batch) = (tables.snapshot(), Batch::default());
         let left = snapshot.totals(Table::History, &first[..]..&end[..])?;
         let Some(average_bytes) = left.bytes.checked_div(left.records) else {
-            batch.remove(Table::Control, marker_key(slot));
+            batch.remove(Table::Control, unfinished_key(slot));
             return tables.db.commit(&batch).map(drop);
         };
         let count = (STEP_BYTES_MAX as u64 / average_bytes.max(1)).clamp(1, STEP_KEYS_MAX as u64);
@@ -188,7 +177,7 @@ impl Writer {
         }
         if !std::mem::replace(&mut self.is_stepping, true) {
             self.view.pin(Some(self.tables.snapshot()));
-            step.insert(Table::Control, marker_key(self.slot), b"");
+            step.insert(Table::Control, unfinished_key(self.slot), b"");
         }
         self.commit_soon = true;
         self.tables.db.commit_step(&step)?;
