@@ -69,7 +69,7 @@ impl StandbyTask {
         let run = move || {
             runtime.block_on(async {
                 tokio::select! { () = stop => {}, () = self.while_leading() => {} }
-            })
+            });
         };
         if let Err(error) = tokio::task::spawn_blocking(run).await
             && error.is_panic()

@@ -208,10 +208,10 @@ impl StoppedEngine {
             match salvaged.lost_keys.last_mut() {
                 _ if !is_lost => _ = readable.insert(revision),
                 Some(range) if follows_loss => {
-                    (range.last, range.count) = (Some(key), range.count.map(|n| n + 1))
+                    (range.last, range.count) = (Some(key), range.count.map(|n| n + 1));
                 }
                 _ => {
-                    salvaged.lost_keys.push(LostKeys { first: key.clone(), last: Some(key), count: Some(1) })
+                    salvaged.lost_keys.push(LostKeys { first: key.clone(), last: Some(key), count: Some(1) });
                 }
             }
             follows_loss = is_lost;

@@ -255,7 +255,7 @@ fn exercise(pair: &mut Pair, random: &mut TestRng) -> BTreeSet<usize> {
     for at in 0..KEYSPACES {
         match pair.victim.machines[at].as_ref().map(read_all) {
             Some(Ok(found)) => {
-                assert!(found == read_all(pair.twin.machine(at)).unwrap(), "wrong data in keyspace {at}")
+                assert!(found == read_all(pair.twin.machine(at)).unwrap(), "wrong data in keyspace {at}");
             }
             _ => _ = failed.insert(at),
         }

@@ -42,9 +42,9 @@ fn partition(setup: &Setup, stores: &[Store], is_cut: bool) {
     for store in stores.iter().map(Store::node) {
         for (peer, address) in setup.members().filter(|(peer, _)| (peer.0 <= 2) != (store.store().0 <= 2)) {
             if is_cut {
-                store.transport().remove_peer(peer)
+                store.transport().remove_peer(peer);
             } else {
-                store.transport().set_peer(peer, address)
+                store.transport().set_peer(peer, address);
             }
         }
     }

@@ -21,7 +21,7 @@ fn builder(setup: &Setup, id: u64, known: &[u64]) -> StoreBuilder {
     let members = setup.members().filter(|(store, _)| known.contains(&store.0));
     let builder = setup.builder_with(id, &setup.dir(id), members).manage::<Text>();
     builder.configure(|node| {
-        (node.propose_timeout, node.read_timeout) = (Duration::from_secs(15), Duration::from_secs(15))
+        (node.propose_timeout, node.read_timeout) = (Duration::from_secs(15), Duration::from_secs(15));
     })
 }
 

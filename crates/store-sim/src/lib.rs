@@ -41,6 +41,7 @@ mod damage;
 mod files;
 mod history;
 mod host;
+mod impairments;
 mod ledger;
 mod liveness;
 mod nemesis;

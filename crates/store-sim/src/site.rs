@@ -9,9 +9,9 @@ use pontoon_node_sim::disk::Drive;
 use pontoon_node_sim::network::Network;
 use pontoon_node_sim::world::World;
 
-use crate::availability::Impairments;
 use crate::bucket::ObjectService;
 use crate::files::Files;
+use crate::impairments::Impairments;
 use crate::profile::{Profile, SPARE_STORES};
 
 pub(crate) const CLUSTER_ID: u64 = 1;

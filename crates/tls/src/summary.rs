@@ -82,7 +82,7 @@ impl Summary {
                     issuer_key = id.key_identifier.as_ref().map(|id| id.0);
                 }
                 ParsedExtension::SubjectAlternativeName(names) => {
-                    hosts.extend(names.general_names.iter().filter_map(host))
+                    hosts.extend(names.general_names.iter().filter_map(host));
                 }
                 _ => {}
             }

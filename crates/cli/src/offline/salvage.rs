@@ -275,7 +275,7 @@ fn read_state(
         }
         // One state that is unusable must not stop the export of the others.
         Err(error) if error.is_damage() => {
-            described.lost_other.push(format!("the rest of the state ({error})"))
+            described.lost_other.push(format!("the rest of the state ({error})"));
         }
         Err(error) => return Err(error.into()),
     }

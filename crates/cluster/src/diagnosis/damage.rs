@@ -2,8 +2,7 @@
 
 use pontoon_proto::v1::{GroupHealth, ReplicaHealth, StoreHealth};
 
-use super::facts::{Facts, counted, listed};
-use super::quorum::titled;
+use super::facts::{Facts, counted, listed, titled};
 use super::{Problem, Severity};
 
 /// Reports a group whose state is damaged on some store.

@@ -10,8 +10,8 @@ use pontoon_proto::v1::{
 };
 use serde::Serialize;
 
-use super::facts::{Facts, counted, entries, listed, time};
-use super::quorum::{hung_disks_advice, silence, stuck_stores, titled};
+use super::facts::{Facts, counted, entries, listed, time, titled};
+use super::quorum::{hung_disks_advice, silence, stuck_stores};
 use super::stores::{hangs, latency, pending};
 use super::{Problem, Severity, groups, problems, traffic};
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use pontoon_proto::v1::{HealthResponse, StoreHealth, StoreState, StoreSummary};
+use pontoon_proto::v1::{GroupHealth, GroupKind, HealthResponse, StoreHealth, StoreState, StoreSummary};
 
 /// The most names listed in one sentence.
 const NAMES_MAX: usize = 5;
@@ -121,6 +121,16 @@ pub(super) fn time(ms: u64) -> String {
         }
     }
     format!("{ms} ms")
+}
+
+/// Formats a group's kind and name for a message, such as "the keyspace orders".
+pub(super) fn titled(group: &GroupHealth) -> String {
+    match group.kind() {
+        GroupKind::Kv => format!("the keyspace {}", group.group),
+        GroupKind::Log => format!("the log {}", group.group),
+        GroupKind::Meta => "the registry of stores and keyspaces (meta)".to_owned(),
+        GroupKind::Unspecified => format!("the group {}", group.group),
+    }
 }
 
 #[cfg(test)]

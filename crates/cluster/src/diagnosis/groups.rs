@@ -2,8 +2,8 @@
 
 use pontoon_proto::v1::{GroupHealth, MemberStatus, ReplicaHealth};
 
-use super::facts::{Facts, counted, size};
-use super::quorum::{some_of, titled};
+use super::facts::{Facts, counted, size, titled};
+use super::quorum::some_of;
 use super::{Problem, Severity, damage};
 
 /// A keyspace is reported as nearly full from this percentage of its quota.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_proto::v1::{GroupHealth, GroupKind, MemberStatus, StoreState};
+use pontoon_proto::v1::{GroupHealth, MemberStatus, StoreState};
 
-use super::facts::{Facts, counted, listed};
+use super::facts::{Facts, counted, listed, titled};
 use super::stores::pending;
 use super::{Problem, Severity};
 
@@ -169,16 +169,6 @@ pub(super) fn hung_disks_advice(stores: &[String]) -> String {
         "check the disks and the kernel logs of {}: a leader is elected when a majority can write",
         listed(stores)
     )
-}
-
-/// Formats a group's kind and name for a message, such as "the keyspace orders".
-pub(super) fn titled(group: &GroupHealth) -> String {
-    match group.kind() {
-        GroupKind::Kv => format!("the keyspace {}", group.group),
-        GroupKind::Log => format!("the log {}", group.group),
-        GroupKind::Meta => "the registry of stores and keyspaces (meta)".to_owned(),
-        GroupKind::Unspecified => format!("the group {}", group.group),
-    }
 }
 
 /// Formats a list of `total` items of which only `names` are known.

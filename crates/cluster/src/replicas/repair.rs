@@ -217,12 +217,14 @@ impl Repairer {
     fn follow_states(&self, rounds: &mut Rounds, registry: &Registry) -> bool {
         let (states, now, mut has_changed) = (self.engine.damage().states(), Instant::now(), false);
         let name = |group| registry.group(group).map_or("", |record| record.name.as_str());
-        for (group, _) in rounds.repairs.extract_if(.., |group, _| !states.contains_key(group)) {
-            has_changed = true;
-            if REPAIRED.should_log() {
+        rounds.repairs.retain(|&group, _| {
+            let is_repaired = !states.contains_key(&group);
+            has_changed |= is_repaired;
+            if is_repaired && REPAIRED.should_log() {
                 tracing::info!(%group, name = name(group), "the damaged state is repaired");
             }
-        }
+            !is_repaired
+        });
         for (group, state) in states {
             let before = rounds.repairs.get(&group).map(|repair| &repair.state);
             if before == Some(&state) {

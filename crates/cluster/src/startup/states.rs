@@ -121,7 +121,7 @@ pub async fn monitor_engine(engine: Engine, node: Node) {
                         "all groups have recovered their states: removed the quarantined files"
                     ),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot remove the files of the damaged key-value engine")
+                        tracing::warn!(%error, "cannot remove the files of the damaged key-value engine");
                     }
                 }
             }

@@ -319,7 +319,7 @@ mod tests {
     fn counts_move_from_the_window_to_the_history_and_are_then_dropped() {
         let outcomes = Outcomes::default();
         let record = |outcome, times| {
-            (0..times).for_each(|_| outcomes.record(Some(KEYSPACE), outcome, Instant::now()))
+            (0..times).for_each(|_| outcomes.record(Some(KEYSPACE), outcome, Instant::now()));
         };
         record(Outcome::Read(Duration::from_micros(100)), 97);
         record(Outcome::Write(Duration::from_millis(20)), 3);

@@ -208,7 +208,8 @@ impl Removal {
 
     /// Continues a removal that has paused because the keyspace was damaged.
     pub(crate) fn resume(physical: &Arc<CompactionProgress>) -> Self {
-        Self { physical: Arc::clone(physical), revision: physical.wanted.load(Ordering::Acquire) }
+        let revision = physical.wanted.load(Ordering::Acquire);
+        Self { physical: Arc::clone(physical), revision, is_urgent: false }
     }
 }
 

@@ -13,6 +13,7 @@ use crate::mvcc::control::{Control, Restore, auth_records, is_restored};
 use crate::mvcc::frames::{self, Frame, TAG_CONTROL, TAG_LEASE, TAG_REMOVED, TAG_VERSION};
 use crate::mvcc::keys;
 use crate::mvcc::records::{KeyRange, Revision, Version};
+use crate::mvcc::view::View as _;
 use crate::mvcc::writer::{Writer, lease_of_record, lease_record};
 
 /// The length of an entry of [`Replay::retained`].
@@ -145,13 +146,18 @@ fn delete_all_but(w: &mut Writer, retained: &[u8], now: &mut Restore) -> Result<
         key: &[],
         value: &[],
     };
-    for (key, current) in w.keys_in(KeyRange::From(&[0]))? {
-        if !retained.contains(&current.revision) {
-            // The deletions join the last revision. The full copy is compacted beyond it, so no client reads them.
-            now.last = Revision { main: w.meta.revision, sub: now.last.sub.saturating_add(1) };
-            now.revision = now.revision.min(w.meta.revision - 1);
-            w.follow(now.last, &key, Version { key: &key, ..deletion })?;
+    let mut outdated = Vec::new();
+    w.working().walk(KeyRange::From(&[0]), &mut |key, found| {
+        if found.current.is_some_and(|current| !retained.contains(&current.revision)) {
+            outdated.push(Bytes::copy_from_slice(key));
         }
+        Ok(true)
+    })?;
+    for key in outdated {
+        // The deletions join the last revision. The full copy is compacted beyond it, so no client reads them.
+        now.last = Revision { main: w.meta.revision, sub: now.last.sub.saturating_add(1) };
+        now.revision = now.revision.min(w.meta.revision - 1);
+        w.follow(now.last, &key, Version { key: &key, ..deletion })?;
     }
     Ok(())
 }

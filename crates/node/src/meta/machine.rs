@@ -290,10 +290,10 @@ fn restore_files(directory: &Path, applied: LogIndex, registry: &Registry) {
         if load(&path).map_or_else(|error| is_damage(&error), |found| found.is_none()) {
             match write_atomically(&path, &encode(applied, registry)) {
                 Ok(()) => {
-                    tracing::warn!(file = %path.display(), "restored a checkpoint of the registry from the other one")
+                    tracing::warn!(file = %path.display(), "restored a checkpoint of the registry from the other one");
                 }
                 Err(error) => {
-                    tracing::warn!(file = %path.display(), %error, "cannot restore a checkpoint of the registry")
+                    tracing::warn!(file = %path.display(), %error, "cannot restore a checkpoint of the registry");
                 }
             }
         }

@@ -98,7 +98,7 @@ impl ReplicaChecks {
                 self.publish(host);
             }
             Body::PreVote(_) | Body::RequestVote(_) | Body::ReadIndex { .. } => {
-                self.notify_if_removed(host, from)
+                self.notify_if_removed(host, from);
             }
             _ => {}
         }
@@ -116,7 +116,7 @@ impl ReplicaChecks {
             let is_new_conflict = filter.record(check.from, check.initial_voters, check.has_entries);
             match filter.conflict(check.from) {
                 Some(conflict) if is_new_conflict && CONFLICTS.should_log() => {
-                    tracing::error!(%group, "{conflict}")
+                    tracing::error!(%group, "{conflict}");
                 }
                 Some(_) => {}
                 // A replica that is about to be added has no entries and no configuration.

@@ -69,7 +69,7 @@ pub(super) async fn join(
                 }
                 Err(ClusterError::Refused { reason }) => return Err(StoreError::Join { reason }),
                 Err(error) if limit.allow().is_some() => {
-                    tracing::warn!(%seed, %error, "waiting to join the cluster")
+                    tracing::warn!(%seed, %error, "waiting to join the cluster");
                 }
                 Err(_) => {}
             }

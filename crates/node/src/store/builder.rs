@@ -246,7 +246,7 @@ impl StoreBuilder {
                 }
             }
             None => {
-                store.members.iter().for_each(|(id, address)| store.node.transport().set_peer(*id, address))
+                store.members.iter().for_each(|(id, address)| store.node.transport().set_peer(*id, address));
             }
         }
 

@@ -236,7 +236,7 @@ impl Peers {
                 while !self.announce(&registry).await {
                     tokio::time::sleep(IDLE_INTERVAL / 10).await;
                 }
-                std::future::pending().await
+                std::future::pending::<()>().await;
             };
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },

@@ -242,7 +242,7 @@ impl StateMachine for Deduplicated {
         self.prepare_sync();
         let durable = Arc::clone(&self.durable);
         self.inner.start_sync(Box::new(move |synced| {
-            done(synced.and_then(|synced| lock(&durable).advance(synced)))
+            done(synced.and_then(|synced| lock(&durable).advance(synced)));
         }));
     }
 

@@ -1,5 +1,6 @@
 //! Connects a standby's follower to its own store.
 
+use axum::http::Request;
 use pontoon_archive::{Event, Session};
 use pontoon_gateway::ClientServer;
 use pontoon_tls::ConnectionInfo;
@@ -11,7 +12,7 @@ const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// Returns a session with the rights of the store's own user on its Unix socket. Its changes are audited.
 pub(super) fn session(server: &ClientServer) -> Session {
-    let as_own_user = |mut request: axum::http::Request<Body>| {
+    let as_own_user = |mut request: Request<Body>| {
         request.extensions_mut().insert(ConnectionInfo { is_own_user: true, ..ConnectionInfo::default() });
         request
     };

@@ -183,7 +183,7 @@ impl MemoryDisk {
         for op in &record[..at.min(record.len())] {
             match op {
                 Op::Write { file, .. } | Op::SetLen { file, .. } => {
-                    unsynced.entry(*file).or_default().push(op)
+                    unsynced.entry(*file).or_default().push(op);
                 }
                 Op::Sync { file } => {
                     for op in unsynced.remove(file).unwrap_or_default() {

@@ -44,7 +44,7 @@ impl Repairer {
                     (began, found) = (Some(start), self.damage_found());
                 }
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "the scrub has failed, and starts again")
+                    tracing::warn!(error = format!("{error:#}"), "the scrub has failed, and starts again");
                 }
             }
         }

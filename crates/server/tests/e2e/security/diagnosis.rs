@@ -86,7 +86,7 @@ async fn each_cause_of_failed_requests_is_named() {
     let untrusted = super::Ca::new("other");
     let untrusted = untrusted.issue("api", &["pontoon://keyspace/tenant-b"]);
     is_diagnosed(admin, "tenant-b", "certificates-refused", async || {
-        drop(put(&scene.channel(&untrusted)).await)
+        drop(put(&scene.channel(&untrusted)).await);
     })
     .await;
 }
