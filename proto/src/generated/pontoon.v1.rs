@@ -587,13 +587,19 @@ pub mod restore_server {
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
-        ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("not implemented"))
+        }
         /// Writes the changes of a rewind as one revision. The keyspace's rate limits and the limits on
         /// the size of a transaction do not apply, and it may fill twice the keyspace's quota.
         async fn rewrite(
             &self,
             request: tonic::Request<super::RewriteRequest>,
-        ) -> std::result::Result<tonic::Response<super::RewriteResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::RewriteResponse>, tonic::Status> {
+            let _ = request;
+            Err(tonic::Status::unimplemented("not implemented"))
+        }
     }
     /// Like etcd's services, it is addressed to a keyspace (by host, metadata `pontoon-keyspace`, or
     /// listener), and every store serves it.

@@ -62,11 +62,14 @@ impl History {
     }
 
     /// Derives the identity of a history that has lost its `IDENTITY`, which is the first object that a lifecycle rule expires.
-    /// Returns `None` if the directory has no catalogue.
+    /// Returns `None` if the directory has no catalogue, or nothing else: a late upload into an emptied bucket leaves that.
     async fn derive(root: &Bucket, name: String) -> Result<Option<Self>, BucketError> {
         let bucket = root.below(&name);
         let times = Catalogue::times(&bucket).await?;
         let (Some(first_ms), Some(last_ms)) = (times.first(), times.last()) else { return Ok(None) };
+        if bucket.directories("").await?.len() < 2 {
+            return Ok(None);
+        }
         let key = bucket.key_of(&Catalogue::object(*last_ms)).await?;
         let lineages =
             segment::list(&bucket).await?.keys().map(|segment| format!("{:016x}", segment.writer)).collect();
