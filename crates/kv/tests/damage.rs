@@ -439,8 +439,15 @@ fn a_state_that_is_set_aside_survives_a_restart_and_can_be_taken_back() {
 #[test]
 fn a_damaged_list_of_keys_is_rebuilt_from_the_history() {
     let mut pair = Pair::new();
-    (0..200).for_each(|n| pair.apply(2, &put(&format!("key-{n:03}"), b"v")));
-    pair.apply(2, &delete("key-101"));
+    // The random suffixes keep the pages from being compressed.
+    let (mut random, letter) = (rng(1), |byte: u8| char::from(byte & 0x7f));
+    let mut key =
+        |n| format!("key-{n:03}{}", noise(&mut random, 200).into_iter().map(letter).collect::<String>());
+    let keys: Vec<_> = (0..200).map(&mut key).collect();
+    for key in &keys {
+        pair.apply(2, &put(key, b"v"));
+    }
+    pair.apply(2, &delete(&keys[101]));
     // Only the table of current keys has the slot's prefix directly before a key.
     pair = pair.restart(|dir| flip_in(dir, b"\x01\x03key-100"));
     assert!(pair.victim.scrub().contains(&2));

@@ -111,6 +111,9 @@ impl Data {
         match self {
             Self::Pieces(bucket, point) => match assemble(bucket, group, point, out).await {
                 Err(AssemblyError::Output(error)) => Err(Scratch::write_error(error)),
+                Err(AssemblyError::Bucket(error)) if error.is_unusable() && bucket.is_directory() => {
+                    Err(UsageError::new(error.to_string()).into())
+                }
                 other => Ok(other?),
             },
             Self::File(bucket, entry, _) => entry.copy_to(bucket, out).await,

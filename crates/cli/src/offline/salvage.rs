@@ -14,6 +14,7 @@ use pontoon_cluster::recovery::Stopped;
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_kv::repair::{LostKeys, StoppedEngine, StoppedState};
 use pontoon_node::meta::{Registry, RegistryMachine};
+use ring::digest;
 use serde::Serialize;
 
 use super::damage::{Names, file_list, name_of, open};
@@ -252,6 +253,36 @@ fn write_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> anyhow::Result<
     written().with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// Frames a keyspace as `keyspace save` does: padded to whole blocks, and followed by its SHA-256.
+struct SnapshotFile<'a> {
+    out: &'a mut dyn Write,
+    bytes: usize,
+    sum: digest::Context,
+}
+
+impl SnapshotFile<'_> {
+    const BLOCK_BYTES: usize = 512;
+
+    fn finish(mut self) -> io::Result<()> {
+        let padding = self.bytes.next_multiple_of(Self::BLOCK_BYTES) - self.bytes;
+        self.write_all(&vec![0; padding])?;
+        self.out.write_all(self.sum.finish().as_ref())
+    }
+}
+
+impl Write for SnapshotFile<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.out.write(bytes)?;
+        self.sum.update(&bytes[..written]);
+        self.bytes += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
 /// Writes the readable part of a state to `out`, and describes what it lacks.
 fn read_state(
     engine: &StoppedEngine,
@@ -267,8 +298,10 @@ fn read_state(
         })?;
         return Ok(());
     }
-    match engine.export_keyspace(state, out) {
+    let mut file = SnapshotFile { out, bytes: 0, sum: digest::Context::new(&digest::SHA256) };
+    match engine.export_keyspace(state, &mut file) {
         Ok(salvaged) => {
+            file.finish()?;
             described.revision = Some(salvaged.revision);
             described.lost_keys = salvaged.lost_keys.into_iter().map(RangeDocument::from).collect();
             described.lost_other = salvaged.lost_other.into_iter().map(str::to_owned).collect();

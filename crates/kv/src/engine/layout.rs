@@ -198,7 +198,9 @@ mod tests {
             let bound = &key[..cut.min(key.len())];
             let near = slot_near(bound);
             prop_assert!(near <= slot);
-            prop_assert!(near == 0 || &keys_of(near - 1).end[..] <= bound);
+            if let Some(before) = near.checked_sub(1).map(keys::slot_prefix) {
+                prop_assert!(&before[..] < bound && !bound.starts_with(&before));
+            }
             prop_assert!(near == u64::MAX || &keys_of(near + 1).start[..] >= bound);
         }
     }

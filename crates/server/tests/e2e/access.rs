@@ -111,6 +111,10 @@ fn request(method: &MethodDescriptor) -> DynamicMessage {
             }
         }
     }
+    // Without an id, these calls would delete the target of the other calls.
+    if ["DeleteKeyspace", "DeleteLog", "Retire"].contains(&method.name()) {
+        message.set_field_by_name("id", Value::U64(u64::MAX));
+    }
     message
 }
 

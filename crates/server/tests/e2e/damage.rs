@@ -137,6 +137,7 @@ fn offline(cluster: &Cluster, command: &str, more: &[&str]) -> (Option<i32>, Str
 async fn a_flipped_bit_on_every_store_stops_no_keyspace() {
     let mut cluster = Cluster::start(3, &[KEEP_HISTORY, NO_SCRUB]);
     fill(&cluster, 4, 3).await;
+    cluster.verify_backup(0, &[&name(0), &name(1), &name(2)]);
     flip_stopped(&mut cluster, 3, |store| vec![store]).await;
     for store in 0..3 {
         retry("the undamaged keyspace", || get(&cluster, store, 3, "other")).await;

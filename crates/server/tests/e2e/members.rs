@@ -355,6 +355,7 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
         cluster.restart(leader);
     }
     assert_eq!(cluster.wait_exit(3), Some(0), "{}", cluster.log(3));
+    until("store 1 has applied the removal", || states(&cluster, 1).len() == 4).await;
     until("nothing moves", || json(&cluster, 1, &["moves"])["moves"].as_array().is_some_and(Vec::is_empty))
         .await;
     let list = json(&cluster, 1, &["store", "list"]);

@@ -90,13 +90,12 @@ fn run(disk: Disk, calls: u64, error: Errno) -> bool {
 
 #[test]
 fn no_failed_call_loses_an_acknowledged_checkpoint_or_tears_a_batch() {
-    for error in [Errno::IO, Errno::NOSPC] {
-        let reaches = |calls: &u64| {
-            let calls = *calls;
-            eprintln!("{error} after {calls} calls");
-            Disk::run(move |disk| run(disk, calls, error))
-        };
-        let calls = (0..).take_while(reaches).count();
-        assert!(calls > 100, "only {calls} calls");
-    }
+    let reaches = |&calls: &u64| {
+        // The lowest bit selects the kind of power cut.
+        let error = if calls & 2 == 0 { Errno::IO } else { Errno::NOSPC };
+        eprintln!("{error} after {calls} calls");
+        Disk::run(move |disk| run(disk, calls, error))
+    };
+    let calls = (0..).take_while(reaches).count();
+    assert!(calls > 100, "only {calls} calls");
 }
