@@ -113,6 +113,25 @@ fn a_bit_in_a_large_command_is_not_guessed() {
 }
 
 #[test]
+fn a_damaged_term_of_a_command_is_never_accepted() {
+    let disk = MemoryDisk::new();
+    let (store, _) = open_memory(&disk, repairing()).unwrap();
+    put(&store, vec![create(1), append(1, 1, 1, 1, 100)]).unwrap();
+    put(&store, vec![append(1, 2, 1, 1, 2000)]).unwrap();
+    store.close();
+    // An entry's header has the length of its data, and then its term.
+    let head = [&2000u32.to_le_bytes()[..], &1u64.to_le_bytes()].concat();
+    let at = disk.read(SEGMENT).unwrap().windows(head.len()).position(|bytes| bytes == head).unwrap();
+    let open_with_damage_at = |offset: usize| {
+        let disk = disk.copy();
+        disk.damage(SEGMENT, |bytes| bytes[at + offset] ^= 0x1c);
+        open_memory(&disk, repairing()).map(|(store, _)| store.damaged_entries())
+    };
+    assert!(open_with_damage_at(4).is_err());
+    assert_eq!(open_with_damage_at(1000).unwrap(), [(GroupId(1), LogIndex(2))]);
+}
+
+#[test]
 fn a_lost_metadata_file_is_rebuilt() {
     for seed in 0..20 {
         let (disk, model) = stopped(seed, 10 + 15 * seed);

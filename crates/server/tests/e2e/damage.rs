@@ -256,8 +256,7 @@ async fn a_single_store_reports_its_damage_and_can_be_salvaged_or_repaired() {
     let compact = CompactionRequest { revision: deleted.header.expect("a header").revision, physical: true };
     kv.compact(addressed(compact, &name(0))).await.expect("compacts");
     until_repaired(&cluster).await;
-    let (code, out, err) =
-        pontoon(&cluster, &["backup", "--to", cluster.beside("backup").to_str().expect("UTF-8")]);
+    let (code, out, err) = pontoon(&cluster, &["backup", cluster.beside("backup").to_str().expect("UTF-8")]);
     assert_eq!(code, Some(0), "{out}{err}");
     cluster.signal(0, "TERM");
     assert_eq!(cluster.wait_exit(0), Some(0));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-use pontoon_raft_core::types::{GroupId, LogIndex};
+use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
 use super::Repair;
 use crate::codec::{self, Decoder, ENTRY_HEAD, Item, Kind};
@@ -12,6 +12,9 @@ use crate::disk::DiskFile;
 use crate::journal::record::{self, Found, HEAD_BYTES, Head};
 use crate::journal::segment::{self, RECORDS_AT};
 use crate::metadata::marker::Marker;
+
+/// The term of each group's latest intact entry in the records so far.
+type Terms = BTreeMap<GroupId, Term>;
 
 impl Repair<'_> {
     pub(super) fn journal(&mut self) -> io::Result<()> {
@@ -47,10 +50,11 @@ impl Repair<'_> {
                 needed.insert(head.segment, (name, file, bytes));
             }
         }
+        let mut terms = Terms::new();
         for (id, (name, file, bytes)) in &needed {
             let next = needed.get(&id.saturating_add(1));
             let is_sealed = next.is_some_and(|(_, next, _)| first_head(&**next).is_some());
-            let is_complete = self.records(name, &**file, *id, marker.clean || is_sealed)?;
+            let is_complete = self.records(name, &**file, *id, marker.clean || is_sealed, &mut terms)?;
             let len = file.len()?;
             if is_complete && len < *bytes && u32::try_from(*bytes).is_ok() {
                 segment::zero(&**file, len..*bytes)?;
@@ -62,7 +66,14 @@ impl Repair<'_> {
 
     /// Repairs the records of a segment in place. Returns whether they lead up to an end marker. With
     /// `is_settled`, no write to the segment was interrupted.
-    fn records(&mut self, name: &str, file: &dyn DiskFile, id: u64, is_settled: bool) -> io::Result<bool> {
+    fn records(
+        &mut self,
+        name: &str,
+        file: &dyn DiskFile,
+        id: u64,
+        is_settled: bool,
+        terms: &mut Terms,
+    ) -> io::Result<bool> {
         let mut bytes = vec![0; file.len()? as usize];
         file.read_at(0, &mut bytes)?;
         let mut at = RECORDS_AT as usize;
@@ -70,10 +81,13 @@ impl Repair<'_> {
             let (changed, how) = match record::parse_at(&bytes, at, id) {
                 Found::End => return Ok(at + HEAD_BYTES <= bytes.len()),
                 Found::Record(head) => {
+                    let body = &bytes[at + HEAD_BYTES..][..head.body_len as usize];
+                    let intact = entries(body).into_iter().flatten().filter(|entry| entry.syndrome == 0);
+                    terms.extend(intact.map(|entry| (entry.group, entry.term)));
                     at += head.stride();
                     continue;
                 }
-                Found::Bad(_) => match self.record(&mut bytes, at, id, is_settled) {
+                Found::Bad(_) => match self.record(&mut bytes, at, id, is_settled, terms) {
                     Some(repair) => repair,
                     None => return Ok(false),
                 },
@@ -91,6 +105,7 @@ impl Repair<'_> {
         at: usize,
         id: u64,
         is_settled: bool,
+        terms: &Terms,
     ) -> Option<(Range<usize>, &'static str)> {
         let body_at = at + HEAD_BYTES;
         let Some(head) = Head::decode(&bytes[at..]) else {
@@ -106,7 +121,7 @@ impl Repair<'_> {
             return Some((body_at + byte..body_at + byte + 1, "corrected a flipped bit"));
         }
         // A record that may be torn is left to recovery, which truncates it.
-        let damaged = damaged_commands(body, syndrome).filter(|_| is_settled || has_successor)?;
+        let damaged = damaged_commands(body, syndrome, terms).filter(|_| is_settled || has_successor)?;
         self.entries.extend(damaged);
         bytes[at..body_at].copy_from_slice(&Head { body_crc, ..head }.encode());
         Some((at..body_at, "kept all of a record except its damaged commands"))
@@ -123,6 +138,7 @@ fn first_head(file: &dyn DiskFile) -> Option<Head> {
 struct Located {
     group: GroupId,
     index: LogIndex,
+    term: Term,
     bytes: Range<usize>,
     is_command: bool,
     syndrome: u32,
@@ -140,6 +156,7 @@ fn entries(body: &[u8]) -> Option<Vec<Located>> {
             entries.push(Located {
                 group,
                 index,
+                term: slot.term,
                 bytes,
                 is_command: slot.shape.kind() == Kind::Command,
                 syndrome,
@@ -169,12 +186,20 @@ fn correct_body(body: &mut [u8], syndrome: u32) -> Option<usize> {
 
 /// Returns the commands that fail their own checksums, if their errors add up to the record's `syndrome`.
 /// That proves the rest of the record intact, with the strength of its checksum.
-fn damaged_commands(body: &[u8], syndrome: u32) -> Option<Vec<(GroupId, LogIndex)>> {
-    let mut damaged = entries(body)?;
-    damaged.retain(|entry| entry.syndrome != 0);
+///
+/// It does not prove the terms of those commands. A term counts as intact if an intact entry of the group has the same one, in
+/// this record or last before it, or if the damage is one bit of the command's data.
+fn damaged_commands(body: &[u8], syndrome: u32, terms: &Terms) -> Option<Vec<(GroupId, LogIndex)>> {
+    let (intact, damaged): (Vec<_>, Vec<_>) =
+        entries(body)?.into_iter().partition(|entry| entry.syndrome == 0);
     let explained = damaged
         .iter()
         .fold(0, |sum, entry| sum ^ codec::followed_by(entry.syndrome, body.len() - entry.bytes.end));
-    (explained == syndrome && damaged.iter().all(|entry| entry.is_command))
+    let has_intact_term = |entry: &Located| {
+        terms.get(&entry.group) == Some(&entry.term)
+            || intact.iter().any(|other| (other.group, other.term) == (entry.group, entry.term))
+            || codec::flipped_bit(entry.syndrome, entry.bytes.len() - ENTRY_HEAD).is_some()
+    };
+    (explained == syndrome && damaged.iter().all(|entry| entry.is_command && has_intact_term(entry)))
         .then(|| damaged.iter().map(|entry| (entry.group, entry.index)).collect())
 }
