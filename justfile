@@ -44,6 +44,10 @@ console *flags:
     cargo build --locked -p pontoon-server
     crates/console/tests/browser/run {{flags}}
 
+# Compiles the library crates with the oldest supported Rust.
+msrv:
+    .ci/check-msrv
+
 # The Helm chart and the Keyspace controller in a real kube-apiserver: all scenarios, then 200 resources. See `--help`.
 operator *flags:
     cargo build --release --locked -p pontoon-server
