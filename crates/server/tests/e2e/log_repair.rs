@@ -20,7 +20,8 @@ fn remove(data: &Path, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_with_different_damage_all_start_and_lose_nothing() {
-    let mut cluster = Cluster::start(3, &[]);
+    // A scrub rewrites sled, which the test expects to be rebuilt from the journal alone.
+    let mut cluster = Cluster::start(3, &["--scrub-interval=off"]);
     let large = "large value ".repeat(200);
     for (key, value) in [("k/1", "small value"), ("k/2", large.as_str()), ("k/3", "last")] {
         cluster.put(0, key, value).await;
