@@ -32,6 +32,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use pontoon_measure::works::Works;
 use pontoon_node::state_machine::{MachineError, SyncDone};
+use pontoon_platform::sync::Mutex as PlatformMutex;
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::SpaceReport;
 
@@ -63,7 +64,7 @@ struct Inner {
     /// The open keyspaces that have changed since the last [`Engine::take_changed`].
     changed: Mutex<BTreeMap<GroupId, Weak<Keyspace>>>,
     ledger: Mutex<damage::Ledger>,
-    repairing: pontoon_platform::sync::Mutex<()>,
+    repairing: PlatformMutex<()>,
 }
 
 /// A store's storage engine. Cheap to clone. It syncs and closes when the last clone and the last keyspace are dropped.
@@ -131,7 +132,7 @@ impl Engine {
             open: Mutex::default(),
             changed: Mutex::default(),
             ledger: Mutex::new(ledger),
-            repairing: pontoon_platform::sync::Mutex::default(),
+            repairing: PlatformMutex::default(),
         }));
         engine.damage().rebuild_metadata()?;
         Ok(engine)

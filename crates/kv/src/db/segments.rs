@@ -227,8 +227,8 @@ impl Segments {
         let Address { segment, offset, len, crc } = address;
         let file = self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
         // Only a page with a huge value is larger than a segment, so check such a length before allocating it.
-        let is_past_end = |file: fs::Metadata| file.len() < len.into();
-        if u64::from(len) > SEGMENT_BYTES && fs::metadata(self.path(segment)).is_ok_and(is_past_end) {
+        let is_past_end = || fs::metadata(self.path(segment)).is_ok_and(|file| file.len() < u64::from(len));
+        if u64::from(len) > SEGMENT_BYTES && is_past_end() {
             return Err(StoreError::at(&self.path(segment), &io::ErrorKind::UnexpectedEof.into()));
         }
         let mut stored = vec![0; len as usize];

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pontoon_platform::sync::MutexGuard as PlatformMutexGuard;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
@@ -98,7 +99,7 @@ impl Damage {
     }
 
     /// Excludes the other changes of a group's pointer that this module makes.
-    fn exclusive(&self) -> pontoon_platform::sync::MutexGuard<'_, ()> {
+    fn exclusive(&self) -> PlatformMutexGuard<'_, ()> {
         self.0.0.repairing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
