@@ -53,7 +53,7 @@ pub struct ScrubPass {
 #[derive(Debug, Default)]
 pub struct ScrubCursor(Option<Survey>);
 
-/// What the engine remembers about damage.
+/// The damage that the engine has found, kept in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The result of the last [`Damage::review`].

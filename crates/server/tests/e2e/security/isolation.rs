@@ -127,7 +127,7 @@ impl Hoarder {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_that_holds_every_kind_of_stream_locks_out_nobody() {
-    // The progress timers of so many streams would keep a slow machine busy.
+    // Turn off progress notifications, which would use much CPU with this many watch streams.
     let scene = Scene::start(&["--watch-progress-interval=1h"]);
     let (greedy, address) = (scene.certificate("tenant-a"), scene.cluster.endpoint(0));
     let mut connections = Vec::new();
