@@ -3,7 +3,6 @@
 These releases have a namespace of their own. Their pods never run: the test writes each pod's status, as a kubelet would.
 """
 
-import os
 import subprocess
 from pathlib import Path
 
@@ -86,10 +85,7 @@ def gitops(rig: Rig) -> None:
 
 def rollout(rig: Rig) -> None:
     """An upgrade from the earlier chart replaces no pod while another is unready. Then the release changes its CA."""
-    flags = [f"--kubeconfig={os.environ['KUBECONFIG']}", "--leader-elect=false", "--secure-port=0"]
-    controllers = Process(
-        rig.directory / "controllers.log", ["kube-controller-manager", *flags, "--controllers=statefulset,disruption,serviceaccount"]
-    )
+    controllers = rig.api.component("kube-controller-manager", "--leader-elect=false", "--controllers=statefulset,disruption,serviceaccount")
     release = Release(rig, "rolled")
     release.helm("install", "pontoon", earlier_chart(rig), "--set=image.tag=old")
     for ordinal in range(3):

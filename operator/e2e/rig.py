@@ -1,7 +1,7 @@
 """A real kube-apiserver, and a stand-in for the kubelet and the cluster DNS.
 
 The stand-in runs the pod specs that Helm has installed as local processes, with their arguments, variables, Secrets and service
-account. It writes Services to /etc/hosts. The caller provides private network, mount and PID namespaces.
+account. It writes Services to /etc/hosts. Call `enter_namespaces` first.
 """
 
 import base64
@@ -13,8 +13,10 @@ import re
 import signal
 import ssl
 import subprocess
+import sys
 import threading
 import time
+import traceback
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -30,6 +32,7 @@ ADMIN_TOKEN = "dummy-admin-token"
 # The namespace of the release.
 STORES = "db"
 FOUNDER_ADDRESSES = ["127.0.1.1", "127.0.2.1", "127.0.3.1"]
+S3_ENVIRONMENT = {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy-secret", "AWS_ENDPOINT_URL": "http://127.0.0.1:9000"}
 
 
 class Failed(Exception):
@@ -87,6 +90,7 @@ class Process:
 
 class ApiServer:
     def __init__(self, directory: Path, port: int, etcd_flags: list[str]) -> None:
+        self.directory = directory
         self.url = f"https://127.0.0.1:{port}"
         self.ca = directory / "ca.crt"
         self.tls = ssl.create_default_context(cafile=self.ca)
@@ -146,6 +150,11 @@ class ApiServer:
         path.chmod(0o600)
         return str(path)
 
+    def component(self, program: str, *flags: str) -> Process:
+        """Starts kube-controller-manager or kube-scheduler as a client of this server."""
+        kubeconfig = self.kubeconfig(self.directory / f"{program}.kubeconfig")
+        return Process(self.directory / f"{program}.log", [program, f"--kubeconfig={kubeconfig}", "--secure-port=0", *flags])
+
 
 def sign(directory: Path, name: str, common_name: str, ca: Path, ca_key: Path, *extensions: str) -> None:
     """Writes an RSA key and its certificate to NAME.key and NAME.crt."""
@@ -155,6 +164,40 @@ def sign(directory: Path, name: str, common_name: str, ca: Path, ca_key: Path, *
     run("openssl", "req", "-x509", *flags, "-keyout", directory / f"{name}.key", "-out", directory / f"{name}.crt")
 
 
+def make_certificates(directory: Path) -> None:
+    """Writes the CA and the serving certificate that `ApiServer` expects."""
+    ca, ca_key = directory / "ca.crt", directory / "ca.key"
+    run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-keyout", ca_key, "-out", ca)
+    sign(directory, "tls", "root", ca, ca_key, "subjectAltName=IP:127.0.0.1")
+
+
+def start_s3(directory: Path) -> Process:
+    """Starts the S3 server of `S3_ENVIRONMENT`, with the bucket `backup`."""
+    (directory / "s3" / "backup").mkdir(parents=True, exist_ok=True)
+    command = [sys.executable, "-m", "nanio", "serve", "--host=127.0.0.1", "--port=9000", f"--data-dir={directory / 's3'}"]
+    keys = {"NANIO_ACCESS_KEY": S3_ENVIRONMENT["AWS_ACCESS_KEY_ID"], "NANIO_SECRET_KEY": S3_ENVIRONMENT["AWS_SECRET_ACCESS_KEY"]}
+    return Process(directory / "s3.log", command, {**os.environ, **keys})
+
+
+def timed(name: str, action: Callable[[], None]) -> None:
+    began = time.monotonic()
+    try:
+        action()
+    except Exception:
+        print(f"{name}: FAILED\n{traceback.format_exc()}")
+        raise
+    print(f"{name}: passed in {time.monotonic() - began:.0f} s")
+
+
+def enter_namespaces() -> None:
+    """Restarts this program in private network, mount and PID namespaces, which end with it."""
+    if os.getpid() != 1:
+        user = [] if os.getuid() == 0 else ["--map-root-user"]
+        namespaces = ["--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
+        os.execvp("unshare", ["unshare", *user, *namespaces, sys.executable, "-B", "-u", *sys.argv])
+    run("ip", "link", "set", "lo", "up")
+
+
 class Rig:
     def __init__(self, directory: Path, pontoon: Path, operator: Path) -> None:
         self.directory = directory
@@ -162,11 +205,8 @@ class Rig:
         self.stores: dict[str, Process] = {}
         self.hosts = directory / "hosts"
         self.hosts.write_text("127.0.0.1 localhost\n")
-        run("ip", "link", "set", "lo", "up")
         run("mount", "--bind", self.hosts, "/etc/hosts")
-        ca, ca_key = directory / "ca.crt", directory / "ca.key"
-        run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=test", "-keyout", ca_key, "-out", ca)
-        sign(directory, "tls", "root", ca, ca_key, "subjectAltName=IP:127.0.0.1")
+        make_certificates(directory)
         self.etcd("management", "http", 12379)
         # The watch cache needs progress notifications that Debian's etcd 3.4 lacks.
         self.api = ApiServer(directory, 6443, ["--etcd-servers=http://127.0.0.1:12379", "--watch-cache=false"])

@@ -7,21 +7,29 @@ Everything runs in private network, mount and PID namespaces.
 
 import argparse
 import json
-import os
 import statistics
-import sys
 import tempfile
 import threading
 import time
-import traceback
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import chart
 import scenarios
-from rig import STORES, ApiServer, Object, Process, Rig, run, until
+from rig import (
+    S3_ENVIRONMENT,
+    STORES,
+    ApiServer,
+    Object,
+    Process,
+    Rig,
+    enter_namespaces,
+    run,
+    start_s3,
+    timed,
+    until,
+)
 from tenant import API, Client, manifest
 
 # Used unless --kamaji-crd names the real one.
@@ -46,11 +54,8 @@ DATA_STORE_CRD = {
 
 
 def install(rig: Rig, kamaji_crd: Path | None, resync: str) -> None:
-    (rig.directory / "s3" / "backup").mkdir(parents=True)
-    command = [sys.executable, "-m", "nanio", "serve", "--host=127.0.0.1", "--port=9000", f"--data-dir={rig.directory / 's3'}"]
-    Process(rig.directory / "s3.log", command, {**os.environ, "NANIO_ACCESS_KEY": "dummy", "NANIO_SECRET_KEY": "dummy-secret"})
-    credentials = {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy-secret", "AWS_ENDPOINT_URL": "http://127.0.0.1:9000"}
-    for name, data in {"s3": credentials, "backup-key": {"key": "0123456789abcdef" * 4}}.items():
+    start_s3(rig.directory)
+    for name, data in {"s3": S3_ENVIRONMENT, "backup-key": {"key": "0123456789abcdef" * 4}}.items():
         rig.api.call("POST", f"/api/v1/namespaces/{STORES}/secrets", {"metadata": {"name": name}, "stringData": data})
     run("kubectl", "create", "--filename=-", stdin=kamaji_crd.read_text() if kamaji_crd else json.dumps(DATA_STORE_CRD))
     operator = f"operator.enabled=true,operator.kamaji=true,operator.resync={resync},operator.grants.team-b={{granted}}"
@@ -112,16 +117,6 @@ def show(rig: Rig, count: int) -> None:
     second.process.kill()
 
 
-def timed(name: str, action: Callable[[], None]) -> None:
-    began = time.monotonic()
-    try:
-        action()
-    except Exception:
-        print(f"{name}: FAILED\n{traceback.format_exc()}")
-        raise
-    print(f"{name}: passed in {time.monotonic() - began:.0f} s")
-
-
 def main() -> None:
     everything = {scenario.__name__: scenario for scenario in scenarios.ALL + scenarios.EXCLUSIVE + chart.ALL}
     parser = argparse.ArgumentParser(description=__doc__)
@@ -131,10 +126,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=["show", *everything], default=["show", *everything])
     parser.add_argument("--kamaji-crd", type=Path, help="validate DataStores against this CRD from Kamaji's chart")
     args = parser.parse_args()
-    if os.getpid() != 1:
-        user = [] if os.getuid() == 0 else ["--map-root-user"]
-        namespaces = ["--net", "--mount", "--pid", "--mount-proc", "--kill-child"]
-        os.execvp("unshare", ["unshare", *user, *namespaces, sys.executable, "-B", "-u", *sys.argv])
+    enter_namespaces()
 
     with tempfile.TemporaryDirectory(prefix="operator-", ignore_cleanup_errors=True) as directory:
         try:

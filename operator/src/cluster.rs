@@ -9,9 +9,6 @@ use pontoon_client::proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_client::proto::v1::admin_client::AdminClient;
 use pontoon_client::proto::v1::credentials_client::CredentialsClient;
 use pontoon_client::proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_client::proto::v1::limits_client::LimitsClient;
-use pontoon_client::proto::v1::operators_client::OperatorsClient;
-use pontoon_client::proto::v1::placement_client::PlacementClient;
 use pontoon_client::proto::v1::restore_client::RestoreClient;
 use pontoon_client::proto::{authpb, etcdserverpb as etcd, v1 as api};
 use pontoon_client::{Admin, CallError, Client};
@@ -105,14 +102,6 @@ impl Described {
     }
 }
 
-/// A change to a keyspace's definition.
-#[derive(Debug, PartialEq)]
-pub enum Change {
-    Access { open: bool },
-    Limits(api::KeyspaceLimits),
-    Settings(api::SetKeyspaceRequest),
-}
-
 fn has_code(error: &CallError, code: Code) -> bool {
     error.status().is_some_and(|status| status.code() == code)
 }
@@ -181,24 +170,16 @@ impl Cluster {
         unless(Code::NotFound, call!(self.admin, KeyspacesClient.retire, request))
     }
 
-    pub async fn change(&self, name: &str, change: Change) -> Result<()> {
-        let name = name.to_owned();
-        match change {
-            Change::Access { open } => {
-                call!(self.admin, OperatorsClient.close_keyspace, api::CloseKeyspaceRequest { name, open })?;
-            }
-            Change::Limits(limits) => {
-                call!(
-                    self.admin,
-                    LimitsClient.set_limits,
-                    api::SetLimitsRequest { name, change: Some(limits) }
-                )?;
-            }
-            Change::Settings(request) => {
-                call!(self.admin, PlacementClient.set_keyspace, api::SetKeyspaceRequest { name, ..request })?;
-            }
+    /// Changes the definition of the keyspace `name`.
+    pub async fn update(&self, name: &str, mut request: api::UpdateKeyspaceRequest) -> Result<()> {
+        name.clone_into(&mut request.definition.get_or_insert_default().name);
+        match call!(self.admin, KeyspacesClient.update_keyspace, request) {
+            Err(error) if has_code(&error, Code::Unimplemented) => Err(Failure::new(
+                "Refused",
+                "the store is older than 0.2.0; the settings apply once the stores are upgraded",
+            )),
+            updated => Ok(updated.map(drop)?),
         }
-        Ok(())
     }
 
     pub async fn add_certificates(
@@ -265,6 +246,13 @@ impl Cluster {
             *cached = Some((Instant::now(), health.ok().map(Arc::new)));
         }
         cached.as_ref()?.1.clone()
+    }
+
+    /// The diagnosis that `pontoon explain` prints for a keyspace; `None` if the store did not respond or is older than 0.2.0.
+    pub async fn diagnosis(&self, name: &str) -> Option<api::GroupDiagnosis> {
+        let admin = self.admin.clone().with_timeout(STATISTICS_TIMEOUT);
+        let request = api::HealthRequest { group: name.to_owned(), ..Default::default() };
+        call!(admin, AdminClient.health, request).ok()?.diagnosis
     }
 
     /// A keyspace's size and revision. Only a store with a replica has them, so the call goes to one of those.

@@ -96,6 +96,7 @@ async fn clean_up(context: &Context, caches: Vec<Store<Watched>>) {
 }
 
 pub async fn run(kube: kube::Client, config: Config) -> anyhow::Result<()> {
+    config.selector().map_err(anyhow::Error::msg)?;
     let mut apis: Vec<Api<Watched>> =
         config.namespaces.iter().map(|it| Api::namespaced(kube.clone(), it)).collect();
     if apis.is_empty() {

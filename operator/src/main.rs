@@ -19,6 +19,7 @@ mod config;
 mod controller;
 mod credentials;
 mod failure;
+mod health;
 mod jobs;
 mod layout;
 mod maintain;

@@ -31,6 +31,13 @@ pub fn belongs_to(keyspace: &str, namespace: &str) -> bool {
     keyspace.rsplit('-').nth(1) == Some(&tag(namespace))
 }
 
+/// Whether the name has the form of a keyspace that was created for a resource of another namespace.
+pub fn belongs_to_another(keyspace: &str, namespace: &str) -> bool {
+    let is_tag =
+        |part: &str| part.len() == 2 * TAG_BYTES && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    keyspace.rsplit('-').nth(1).is_some_and(is_tag) && !belongs_to(keyspace, namespace)
+}
+
 /// Whether two keyspaces were created for resources of the same namespace and name, whatever their UIDs.
 pub fn differ_at_most_in_uid(one: &str, other: &str) -> bool {
     one.rsplit_once('-').zip(other.rsplit_once('-')).is_some_and(|((one, _), (other, _))| one == other)

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pontoon_client::proto::v1::HealthResponse;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::Described;
 use crate::failure::{Failure, Result};
@@ -12,7 +12,7 @@ use crate::objects::Owned;
 use crate::pass::{CLIENT_PORT, Pass, Shared};
 use crate::resource::{ACCEPT_ID, DeletionPolicy, Layout};
 use crate::source::{self, Progress};
-use crate::{credentials, layout, settings, units};
+use crate::{credentials, health, layout, settings, units};
 
 /// The delay until the next reconciliation while a resource waits for an operation to finish.
 const POLL: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ async fn apply(pass: &mut Pass<'_>) -> Result<Duration> {
     pass.annotate().await?;
     let changed = configure(pass, &described).await?;
     let config = &pass.shared.config;
-    let selector: Value = config.store_selector.iter().cloned().collect();
+    let selector = config.selector().map_err(Failure::internal)?;
     let service =
         json!({ "spec": { "selector": selector, "ports": [{ "name": "client", "port": CLIENT_PORT }] } });
     Owned::service(&pass.shared.kube, &pass.resource, &config.store_namespace).apply(service).await?;
@@ -101,8 +101,10 @@ async fn bound(pass: &Pass<'_>) -> Result<Described> {
 /// Applies the settings, and returns whether any changed. A rejected setting does not stop the pass, so renewals go on.
 async fn configure(pass: &mut Pass<'_>, described: &Described) -> Result<bool> {
     let (mut changed, mut rejected) = (false, Vec::new());
-    for change in settings::changes(&pass.resource.spec, described) {
-        match async { pass.cluster.change(&pass.keyspace, change?).await }.await {
+    let spec = &pass.resource.spec;
+    let default_retention = (spec.credentials.layout == Layout::Kamaji).then_some(settings::KAMAJI_RETENTION);
+    for update in spec.definition.updates(pass.resource.namespace(), default_retention, described) {
+        match async { pass.cluster.update(&pass.keyspace, update?).await }.await {
             Ok(()) => changed = true,
             Err(failure) if ["Refused", "InvalidSpec"].contains(&failure.reason) => {
                 rejected.push(failure.message)
@@ -152,7 +154,7 @@ fn backed_up_until(health: &HealthResponse) -> Option<i64> {
     of_stores.min().flatten()
 }
 
-/// Updates the statistics and the conditions. Returns `false` while replicas are being added or removed.
+/// Updates the statistics and the conditions. Returns `false` while replicas are being added or removed, or the keyspace is down.
 async fn report(pass: &mut Pass<'_>, described: &Described) -> bool {
     let keyspace = &described.keyspace;
     let (wanted, placed) = (keyspace.replicas_wanted, keyspace.replicas.len() as u32);
@@ -173,11 +175,9 @@ async fn report(pass: &mut Pass<'_>, described: &Described) -> bool {
     let message = format!("{live} of {wanted} replicas are live");
     let reason = if live >= wanted { "Replicated" } else { "UnderReplicated" };
     pass.resource.set_condition("Replicated", live >= wanted, reason, &message);
-    match is_available {
-        true => pass.resource.set_condition("Ready", true, "Ready", ""),
-        false => pass.resource.set_condition("Ready", false, "NoQuorum", &message),
-    }
-    placed == wanted
+    let diagnosis = pass.cluster.diagnosis(&pass.keyspace).await;
+    health::report(&mut pass.resource, diagnosis.as_ref(), (!is_available).then_some(&message));
+    placed == wanted && diagnosis.is_none_or(|diagnosis| diagnosis.state != "down")
 }
 
 /// Removes what the resource owns, applies the deletion policy, and releases the finalizer.

@@ -6,8 +6,8 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::naming;
-use crate::units::{self, Size};
+use crate::settings::Definition;
+use crate::{naming, units};
 
 pub const FINALIZER: &str = "pontoon.dev/keyspace";
 /// The annotation that rebinds a resource after its keyspace was replaced by another of the same name. Its
@@ -59,22 +59,11 @@ impl kube::Resource for Keyspace {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Spec {
-    pub replicas: Option<u32>,
-    pub access: Access,
-    pub quota: Option<Size>,
-    pub limits: Limits,
-    pub compaction: Option<String>,
-    pub leader_zone: String,
+    #[serde(flatten)]
+    pub definition: Definition,
     pub credentials: Credentials,
     pub deletion_policy: DeletionPolicy,
     pub source: Option<Source>,
-}
-
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
-pub enum Access {
-    #[default]
-    Private,
-    Public,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
@@ -82,28 +71,6 @@ pub enum DeletionPolicy {
     #[default]
     Retain,
     Delete,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Limits {
-    pub requests_per_second: Option<u64>,
-    pub requests_burst: Option<u64>,
-    pub bytes_per_second: Option<Size>,
-    pub bytes_burst: Option<Size>,
-    pub list_bytes: Option<Size>,
-    pub watches: Option<u64>,
-    pub leases: Option<u64>,
-    pub connections: Option<u64>,
-    pub class: Class,
-}
-
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-pub enum Class {
-    #[default]
-    Standard,
-    Gold,
-    Background,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -246,8 +213,15 @@ impl Keyspace {
         }
     }
 
-    pub fn set_condition(&mut self, type_: &str, holds: bool, reason: &str, message: &str) {
-        let status = if holds { "True" } else { "False" };
+    /// Sets a condition. Its status is `Unknown` if `holds` is `None`.
+    pub fn set_condition(
+        &mut self,
+        type_: &str,
+        holds: impl Into<Option<bool>>,
+        reason: &str,
+        message: &str,
+    ) {
+        let status = holds.into().map_or("Unknown", |holds| if holds { "True" } else { "False" });
         let conditions = &mut self.status.conditions;
         let index = conditions.iter().position(|old| old.type_ == type_);
         let unchanged = index.map(|index| &conditions[index]).filter(|old| old.status == status);
@@ -280,6 +254,13 @@ mod tests {
         };
         assert!(restored("team", "a").adopts() && restored("team", "a").keyspace_name() == old);
         assert!(!restored("team", "b").adopts() && !restored("other", "a").adopts());
+    }
+
+    #[test]
+    fn a_spec_has_the_definition_at_its_top_level() {
+        let spec = serde_json::json!({ "replicas": 5, "quota": 4194304, "limits": { "watches": 1 }, "deletionPolicy": "Delete" });
+        let spec: Spec = serde_json::from_value(spec).unwrap();
+        assert_eq!((spec.definition.replicas, spec.deletion_policy), (Some(5), DeletionPolicy::Delete));
     }
 
     #[test]

@@ -119,7 +119,7 @@ async fn ensure_exists(pass: &Pass<'_>) -> Result<Described> {
     if let Some(described) = pass.cluster.describe(&pass.keyspace).await? {
         return Ok(described);
     }
-    pass.cluster.create(&pass.keyspace, pass.resource.spec.replicas).await?;
+    pass.cluster.create(&pass.keyspace, pass.resource.spec.definition.replicas).await?;
     tracing::info!(keyspace = pass.keyspace, "created the keyspace");
     existing(pass).await
 }
@@ -252,7 +252,7 @@ async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
     let url = config.backup_url.clone();
     let url = url.ok_or_else(|| not_found("the cluster has no backup; set the chart's backup.url".into()))?;
     let mut args =
-        vec!["restore".into(), url, format!("--keyspace={original}"), format!("--rename={}", pass.keyspace)];
+        vec!["restore".into(), url, format!("--keyspace={original}"), format!("--as={}", pass.keyspace)];
     if let Some(text) = &backup.time {
         let time: Timestamp =
             text.parse().map_err(|error| Failure::invalid(format!("source.backup.time: {error}")))?;
@@ -260,7 +260,7 @@ async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
     }
     args.extend(backup.revision.map(|revision| format!("--at={revision}")));
     args.extend(backup.history.as_ref().map(|history| format!("--history={history}")));
-    if let Some(key) = &config.backup_key {
+    if let Some(key) = &config.encryption_key {
         args.push(format!("--encryption-key={}", std::path::absolute(key)?.display()));
     }
     Ok(Invocation { args, ..Invocation::default() })

@@ -55,3 +55,6 @@ pub const OPERATOR: &str = "pontoon-operator";
 
 /// In a `Keyspaces.CreateMany` request: allows keyspaces whose replica count exceeds the cluster's number of stores.
 pub const ALLOW_FEWER_STORES: &str = "pontoon-allow-fewer-stores";
+
+/// In a `Keyspaces.CreateMany` request: rejects a keyspace whose leader zone has no store or whose alias is taken.
+pub const STRICT_SETTINGS: &str = "pontoon-strict-settings";

@@ -7,15 +7,13 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt as _, stream};
 use pontoon_cluster::now_ms;
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{
-    GroupKind, GroupRecord, MetaReply, Retirement, check_group_name, kept_limits, meta_command,
-};
+use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, meta_command, stored_definition};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
-use pontoon_transport::{FEATURE_OPERATORS, FEATURE_PLACEMENT};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::groups::{REPLICAS_DEFAULT, noun};
+use super::groups::noun;
+use super::keyspaces::definition::Leniency;
 use super::{AdminService, LEADER_TIMEOUT};
 
 /// The most keyspaces in one request.
@@ -68,26 +66,15 @@ impl AdminService {
     pub(super) async fn create_each(
         self,
         request: api::CreateManyRequest,
-        allow_fewer_stores: bool,
+        leniency: Leniency,
     ) -> Result<api::CreateManyResponse, Status> {
-        let keyspaces = request.keyspaces;
-        check_count(keyspaces.len())?;
-        if keyspaces.iter().any(|keyspace| keyspace.limits.is_some()) {
-            self.know_limits()?;
-        }
-        keyspaces
-            .iter()
-            .flat_map(|keyspace| &keyspace.limits)
-            .try_for_each(|limits| self.know_authors(limits))?;
-        if keyspaces.iter().any(|keyspace| keyspace.closed) {
-            self.require_features(FEATURE_OPERATORS)?;
-        }
-        if keyspaces.iter().any(|keyspace| keyspace.settings.is_some()) {
-            self.require_features(FEATURE_PLACEMENT)?;
+        check_count(request.keyspaces.len())?;
+        let keyspaces: Vec<_> = request.keyspaces.into_iter().map(stored_definition).collect();
+        for keyspace in &keyspaces {
+            self.require_support(keyspace.limits.as_ref(), keyspace.settings.is_some(), keyspace.closed)?;
         }
         self.catch_up().await;
-        let made = stream::iter(keyspaces)
-            .map(|keyspace| self.create_with_certificates(keyspace, allow_fewer_stores));
+        let made = stream::iter(keyspaces).map(|keyspace| self.create_one(keyspace, leniency));
         let made: Vec<_> = made.buffered(CHANGES_IN_FLIGHT_MAX).collect().await;
         let outcomes = made.into_iter().collect::<Result<Vec<_>, _>>()?;
         let new = outcomes.iter().filter(|outcome| outcome.error.is_empty() && !outcome.unchanged);
@@ -96,70 +83,39 @@ impl AdminService {
     }
 
     /// Creates one keyspace. An `Err` fails the whole request; a failure of this keyspace alone is in the outcome.
-    pub(super) async fn create_one(
+    async fn create_one(
         &self,
         new: api::NewKeyspace,
-        allow_fewer_stores: bool,
+        leniency: Leniency,
     ) -> Result<api::KeyspaceOutcome, Status> {
-        let name = &new.name;
-        if let Some(there) = self.registry().group_named(name) {
-            return Ok(self.compare(&new, there));
+        let existing = || self.registry().group_named(&new.name).map(|there| self.compare(&new, there));
+        if let Some(outcome) = existing() {
+            return Ok(outcome);
         }
-        let checked = check_group_name(name).and_then(|()| {
-            super::limits::check(&new.limits.unwrap_or_default())
-                .map_err(|status| status.message().to_owned())
-        });
-        if let Err(error) = checked {
-            return Ok(outcome(name, 0, false, error));
-        }
-        // The registry rejects a `replicas` count above the number of stores. `wished` is only a target,
-        // which the group grows to as stores join.
-        let (replicas, wished) = match new.replicas {
-            wanted @ 1.. if allow_fewer_stores => (0, wanted),
-            exact => (exact, REPLICAS_DEFAULT),
-        };
-        let create =
-            meta_command::CreateGroup { name: name.clone(), kind: GroupKind::Kv as i32, replicas, wished };
-        let change = match new.limits {
-            _ if new.closed => meta_command::Change::CreateClosedGroup(create),
-            Some(limits) => {
-                meta_command::Change::CreateGroupWithin(meta_command::CreateGroupWithin { create, limits })
-            }
-            None => meta_command::Change::CreateGroup(create),
-        };
-        let reply = self.change(change).await?;
-        if reply.exists
-            && let Some(there) = self.registry().group_named(name)
-        {
-            // Another caller created a group with this name concurrently.
-            return Ok(self.compare(&new, there));
-        }
-        if let Some(settings) = new.settings.clone().filter(|_| reply.is_done()) {
-            let configured = self.restore_settings(reply.group, settings).await?;
-            if !configured.is_done() {
-                return Ok(outcome(name, reply.group, false, configured.error));
-            }
-        }
-        if let Some(change) = new.limits.filter(|_| new.closed && reply.is_done()) {
-            let limit = meta_command::LimitGroup { group: reply.group, change };
-            let limited = self.change(meta_command::Change::LimitGroup(limit)).await?;
-            return Ok(outcome(name, reply.group, false, limited.error));
-        }
-        let MetaReply { error, group, .. } = reply;
-        Ok(outcome(name, group, false, error))
+        let reply = self.register(&new, leniency).await?;
+        // Another caller may have created a group with this name concurrently.
+        let concurrent = reply.exists.then(existing).flatten();
+        Ok(concurrent.unwrap_or_else(|| outcome(&new.name, reply.group, false, reply.error)))
     }
 
     /// Compares a requested keyspace with the existing group of that name. The outcome is "unchanged" if the
-    /// group matches every setting that the request specifies.
+    /// group has the requested replica count, limits, access and certificates.
     fn compare(&self, new: &api::NewKeyspace, there: &GroupRecord) -> api::KeyspaceOutcome {
+        let own = there.limits.unwrap_or_default();
+        let limits =
+            |all: api::KeyspaceLimits| kept_limits(&api::KeyspaceLimits { record_authors: None, ..all });
         let differs = if there.kind() != GroupKind::Kv {
             Some(format!("is a {}", noun(there.kind())))
         } else if new.replicas != 0 && new.replicas != self.replicas_wanted(there) {
             Some(format!("has a target of {} replicas, not {}", self.replicas_wanted(there), new.replicas))
-        } else if new.limits.is_some_and(|limits| there.limits != kept_limits(&limits)) {
+        } else if new.limits.and_then(limits).is_some_and(|wanted| Some(wanted) != limits(own)) {
             Some("has other limits (`pontoon keyspace limit` changes them)".to_owned())
+        } else if new.limits.is_some_and(|wanted| wanted.record_authors()) && !own.record_authors() {
+            Some("does not record authors (`pontoon keyspace set` changes that)".to_owned())
         } else if new.closed && !self.registry().is_closed(there.id()) {
             Some("is open (`pontoon keyspace close` closes it)".to_owned())
+        } else if !self.has_certificates(there.group, &new.certificates) {
+            Some("has other certificates".to_owned())
         } else {
             None
         };

@@ -17,7 +17,7 @@ const CA_BYTES_MAX: usize = 8 << 10;
 
 impl AdminService {
     /// Validates certificates before they are proposed: the registry does not parse X.509.
-    fn certificate_records(
+    pub(super) fn certificate_records(
         &self,
         certificates: &[api::KeyspaceCertificate],
     ) -> Result<Vec<CertificateRecord>, Status> {
@@ -68,46 +68,16 @@ impl AdminService {
         })
     }
 
-    /// Creates one keyspace of a bulk call, and gives it the certificates of its definition.
-    pub(super) async fn create_with_certificates(
-        &self,
-        new: api::NewKeyspace,
-        allow_fewer_stores: bool,
-    ) -> Result<api::KeyspaceOutcome, Status> {
-        let records = match self.certificate_records(&new.certificates) {
-            Ok(records) => records,
-            Err(status) => {
-                let error = status.message().to_owned();
-                return Ok(api::KeyspaceOutcome { name: new.name, error, ..api::KeyspaceOutcome::default() });
-            }
+    /// Returns whether a keyspace lists all these certificates, and has revoked those that are revoked.
+    pub(super) fn has_certificates(&self, group: u64, wanted: &[api::KeyspaceCertificate]) -> bool {
+        let listed = self.registry().credentials.of_group(group);
+        let is_listed = |CertificateRecord { certificate: wanted, .. }: &CertificateRecord| {
+            listed.iter().any(|it| it.key_sha256 == wanted.key_sha256 && (it.revoked || !wanted.revoked))
         };
-        let outcome = self.create_one(new, allow_fewer_stores).await?;
-        if records.is_empty() || !outcome.error.is_empty() {
-            return Ok(outcome);
-        }
-        // If the keyspace already existed, only compare its certificates with the requested ones, because
-        // only an admin may add certificates to an existing keyspace.
-        let error = if outcome.unchanged {
-            let listed = self.registry().credentials.of_group(outcome.id);
-            let is_listed = |record: &CertificateRecord| {
-                let wanted = &record.certificate;
-                listed.iter().any(|it| it.key_sha256 == wanted.key_sha256 && (it.revoked || !wanted.revoked))
-            };
-            (!records.iter().all(is_listed))
-                .then(|| format!("{:?} exists already, and has other certificates", outcome.name))
-        } else {
-            self.put_certificates(outcome.id, records, true)
-                .await
-                .err()
-                .map(|status| status.message().to_owned())
-        };
-        Ok(match error {
-            Some(error) => api::KeyspaceOutcome { error, unchanged: false, ..outcome },
-            None => outcome,
-        })
+        self.certificate_records(wanted).is_ok_and(|records| records.iter().all(is_listed))
     }
 
-    async fn put_certificates(
+    pub(super) async fn put_certificates(
         &self,
         group: u64,
         records: Vec<CertificateRecord>,

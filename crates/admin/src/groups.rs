@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, check_group_name, meta_command};
+use pontoon_node::meta::{GroupKind, GroupRecord, MetaReply, check_group_name, meta_command};
 use pontoon_raft_core::types::GroupId;
-use pontoon_transport::FEATURE_OPERATORS;
 use tonic::{Extensions, Status};
 
 use super::staleness::unconfirmed_absence;
@@ -24,47 +23,30 @@ pub(super) fn noun(kind: GroupKind) -> &'static str {
 }
 
 impl AdminService {
-    /// Creates a group and waits until it accepts commands.
-    pub(super) async fn create_group(
-        &self,
-        kind: GroupKind,
-        name: String,
-        replicas: u32,
-        closed: bool,
-    ) -> Result<GroupRecord, Status> {
-        if closed {
-            self.require_features(FEATURE_OPERATORS)?;
-            return self.make_group(kind, name, replicas, meta_command::Change::CreateClosedGroup).await;
-        }
-        self.make_group(kind, name, replicas, meta_command::Change::CreateGroup).await
-    }
-
-    /// Creates a group like `create_group`. `change` wraps the creation in the registry command to propose,
-    /// for example one that also makes the keyspace private.
-    pub(super) async fn make_group(
-        &self,
-        kind: GroupKind,
-        name: String,
-        replicas: u32,
-        change: impl FnOnce(meta_command::CreateGroup) -> meta_command::Change,
-    ) -> Result<GroupRecord, Status> {
+    /// Creates a log and waits until it accepts appends.
+    pub(super) async fn create_log_group(&self, name: String, replicas: u32) -> Result<GroupRecord, Status> {
         check_group_name(&name).map_err(Status::invalid_argument)?;
         // Without an explicit count, the group's target is three replicas. It gets them once the cluster has
         // enough stores.
         let create = meta_command::CreateGroup {
             name: name.clone(),
-            kind: kind as i32,
+            kind: GroupKind::Log as i32,
             replicas,
             wished: REPLICAS_DEFAULT,
         };
-        let reply = self.change(change(create)).await?;
+        let reply = self.change(meta_command::Change::CreateGroup(create)).await?;
+        self.created(&name, reply).await
+    }
+
+    /// Converts the registry's reply to a creation into the call's result, once the group accepts commands.
+    pub(super) async fn created(&self, name: &str, reply: MetaReply) -> Result<GroupRecord, Status> {
         if reply.exists {
             return Err(Status::already_exists(reply.error));
         }
         if !reply.error.is_empty() {
             return Err(Status::invalid_argument(reply.error));
         }
-        self.wait_until_it_serves(&name, GroupId(reply.group)).await?;
+        self.wait_until_it_serves(name, GroupId(reply.group)).await?;
         let record = self.registry().groups.get(&reply.group).cloned();
         record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))
     }

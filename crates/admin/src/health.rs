@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use pontoon_cluster::diagnosis::is_nearly_full;
+use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
 use pontoon_cluster::{dormant, fatal_errors, reached, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
@@ -78,6 +78,21 @@ impl HealthFacts {
     }
 }
 
+/// Diagnoses the group that the request named as `pontoon explain` does, for clients that cannot link that code.
+fn diagnosis(health: &api::HealthResponse) -> Option<api::GroupDiagnosis> {
+    use pontoon_cluster::diagnosis::{Severity, Traffic, explain};
+    let explanation = explain(health)?;
+    let Traffic { window_ms, requests, failures, .. } = Traffic::of(health, health.group.as_ref()?.group_id);
+    let state = match explanation.state {
+        Some(Severity::Down) => "down",
+        Some(Severity::Risk) => "risk",
+        Some(Severity::Note) | None => "",
+    };
+    let cause = explanation.cause.map(|cause| (cause.name.to_owned(), cause.what, cause.next));
+    let (problem, what, next) = cause.unwrap_or_default();
+    Some(api::GroupDiagnosis { state: state.to_owned(), problem, what, next, window_ms, requests, failures })
+}
+
 impl AdminService {
     pub(super) async fn all_health(
         &self,
@@ -133,7 +148,8 @@ impl AdminService {
         answer.stores = self.cluster_status().stores;
         let alive = answer.stores.iter().filter(|store| store.alive).map(|store| store.store).collect();
         answer.replication = Some(registry.replication(&alive));
-        Ok(if is_owner { owners::health(answer) } else { answer })
+        let answer = if is_owner { owners::health(answer) } else { answer };
+        Ok(api::HealthResponse { diagnosis: diagnosis(&answer), ..answer })
     }
 
     async fn ask_health(
@@ -201,7 +217,7 @@ impl AdminService {
         api::StoreHealth {
             store: own,
             name: self.header.name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: pontoon_cluster::BuildInfo::current().to_semver(),
             up_ms: millis(self.health.started.elapsed()),
             clock_ms: now_ms(),
             clock_ahead_ms: 0,
@@ -392,6 +408,7 @@ impl AdminService {
         let names = [AlarmType::Nospace, AlarmType::Corrupt].into_iter();
         let raised = names.filter(|alarm| alarms.iter().any(|raised| raised.alarm() == *alarm));
         replica.alarms = raised.map(|alarm| alarm.as_str_name().to_owned()).collect();
+        replica.alarms.extend(keyspace.fence().map(|_| FENCED_ALARM.to_owned()));
         // Stores raise the corruption alarm without a member id, so an alarm with one came from a client.
         let corrupt = || alarms.iter().filter(|raised| raised.alarm() == AlarmType::Corrupt);
         replica.corrupt_by_client =

@@ -1,19 +1,21 @@
-//! `pontoon.v1.Keyspaces`: soft deletion and restoration of keyspaces. The bulk calls are in `bulk.rs`.
+//! `pontoon.v1.Keyspaces`: creation, change, soft deletion and restoration of keyspaces. The bulk calls are in `bulk.rs`.
 
 use std::time::Duration;
 
 use pontoon_cluster::now_ms;
-use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, meta_command};
-use pontoon_proto::metadata::ALLOW_FEWER_STORES;
+use pontoon_node::meta::{GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
+use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
 use pontoon_transport::FEATURE_RETIRED_GROUPS;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::definition::Leniency;
 use super::AdminService;
 use super::bulk::Answers;
 
+pub(crate) mod definition;
 mod save;
 
 /// The default grace period of a deleted keyspace, which gives its users a day to notice a mistake.
@@ -83,6 +85,33 @@ impl AdminService {
 
 #[tonic::async_trait]
 impl Keyspaces for AdminService {
+    async fn create_keyspace(
+        &self,
+        request: Request<api::NewKeyspace>,
+    ) -> Result<Response<api::KeyspaceDescription>, Status> {
+        let record = self.create(request.into_inner()).await?;
+        Ok(Response::new(self.description(&record)))
+    }
+
+    async fn update_keyspace(
+        &self,
+        request: Request<api::UpdateKeyspaceRequest>,
+    ) -> Result<Response<api::KeyspaceDescription>, Status> {
+        let (_, caller, update) = request.into_parts();
+        let Some(api::NewKeyspace { name, .. }) = &update.definition else {
+            return Err(Status::invalid_argument(
+                "the request has no definition; it needs at least the keyspace's name",
+            ));
+        };
+        let change = |record: &GroupRecord| {
+            let change = KeyspaceChange::new(&update, record.aliases())?;
+            let nothing = || "the request changes nothing; list the fields to change in `fields`".to_owned();
+            Some(change).filter(|change| *change != KeyspaceChange::default()).ok_or_else(nothing)
+        };
+        let record = self.update(&caller, name, change).await?;
+        Ok(Response::new(self.description(&record)))
+    }
+
     async fn retire(
         &self,
         request: Request<api::RetireRequest>,
@@ -150,9 +179,9 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<Streaming<api::CreateManyRequest>>,
     ) -> Result<Response<Self::CreateManyStream>, Status> {
-        let allow_fewer_stores = request.metadata().contains_key(ALLOW_FEWER_STORES);
-        Ok(self
-            .respond_to_each(request, move |service, batch| service.create_each(batch, allow_fewer_stores)))
+        let has = |key| request.metadata().contains_key(key);
+        let leniency = Leniency { replicas: has(ALLOW_FEWER_STORES), settings: !has(STRICT_SETTINGS) };
+        Ok(self.respond_to_each(request, move |service, batch| service.create_each(batch, leniency)))
     }
 
     type RetireManyStream = Answers<api::RetireManyResponse>;

@@ -123,7 +123,12 @@ impl AdminService {
             return Err(staleness::unconfirmed_absence("group", name));
         }
         let (group, kind) = find().ok_or_else(|| {
-            Status::not_found(format!("there is no group {name:?}; `pontoon status --wide` shows all groups"))
+            let is_deleted = |group: &GroupRecord| group.name == name && Caller::sees(caller, group);
+            let advice = match self.registry().groups.retired().any(is_deleted) {
+                true => format!("it was deleted, and `pontoon keyspace undelete {name}` brings it back"),
+                false => "`pontoon status --wide` shows all groups".to_owned(),
+            };
+            Status::not_found(format!("there is no group {name:?}; {advice}"))
         })?;
         self.awake(group).await;
         Ok((group, kind))
@@ -180,7 +185,7 @@ impl AdminService {
             leader: leadership.and_then(|(_, leader)| leader).map(|store| store.0),
             term: leadership.map_or(0, |(term, _)| term),
             closed: self.registry().is_closed(record.id()),
-            settings: record.settings.as_deref().cloned(),
+            settings: record.reported_settings(),
             replicas_live: u32::try_from(record.live_voters(alive)).ok(),
         }
     }
@@ -391,7 +396,7 @@ impl Admin for AdminService {
         request: Request<api::CreateKeyspaceRequest>,
     ) -> Result<Response<api::CreateKeyspaceResponse>, Status> {
         let api::CreateKeyspaceRequest { name, replicas } = request.into_inner();
-        let record = self.create_group(GroupKind::Kv, name, replicas, false).await?;
+        let record = self.create(api::NewKeyspace { name, replicas, ..Default::default() }).await?;
         Ok(Response::new(api::CreateKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
     }
 
@@ -436,7 +441,7 @@ impl Admin for AdminService {
         request: Request<api::CreateLogRequest>,
     ) -> Result<Response<api::CreateLogResponse>, Status> {
         let api::CreateLogRequest { name, replicas } = request.into_inner();
-        let record = self.create_group(GroupKind::Log, name, replicas, false).await?;
+        let record = self.create_log_group(name, replicas).await?;
         Ok(Response::new(api::CreateLogResponse { log: Some(self.log(&record)) }))
     }
 

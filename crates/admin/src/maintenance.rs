@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_cluster::observed;
-use pontoon_node::meta::meta_command::{Change, ConfigureGroup, DrainStore};
-use pontoon_node::meta::{GroupKind, MetaReply, Registry, movable_replicas};
+use pontoon_node::meta::meta_command::{Change, DrainStore};
+use pontoon_node::meta::{KeyspaceChange, Registry, movable_replicas};
 use pontoon_proto::v1::placement_server::Placement;
 use pontoon_proto::v1::{self as api};
 use pontoon_transport::FEATURE_PLACEMENT;
@@ -21,22 +21,6 @@ impl AdminService {
         }
         let alive = observed(&self.node).alive;
         self.registry().placed(&change, |store| alive.contains(&store)).unwrap_or(change)
-    }
-
-    /// Gives a keyspace the settings of a saved definition.
-    pub(super) async fn restore_settings(
-        &self,
-        group: u64,
-        settings: api::KeyspaceSettings,
-    ) -> Result<MetaReply, Status> {
-        let api::KeyspaceSettings { leader_zone, aliases, auto_compaction } = settings;
-        let change = api::SetKeyspaceRequest {
-            leader_zone: Some(leader_zone),
-            add_aliases: aliases,
-            auto_compaction,
-            ..Default::default()
-        };
-        self.change(Change::ConfigureGroup(ConfigureGroup { group, change, restores: true })).await
     }
 }
 
@@ -80,16 +64,11 @@ impl Placement for AdminService {
         &self,
         request: Request<api::SetKeyspaceRequest>,
     ) -> Result<Response<api::SetKeyspaceResponse>, Status> {
-        let record = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?;
-        self.require_features(FEATURE_PLACEMENT)?;
-        let configure = ConfigureGroup { group: record.group, change: request.into_inner(), restores: false };
-        match self.change(Change::ConfigureGroup(configure)).await? {
-            reply if reply.is_done() => {}
-            reply if reply.missing => return Err(Status::not_found(reply.error)),
-            reply => return Err(Status::invalid_argument(reply.error)),
-        }
-        let keyspace = self.registry().groups.get(&record.group).map(|record| self.keyspace(record));
-        Ok(Response::new(api::SetKeyspaceResponse { keyspace }))
+        let (_, caller, settings) = request.into_parts();
+        let name = settings.name.clone();
+        let change = KeyspaceChange { settings: Some(settings), ..KeyspaceChange::default() };
+        let record = self.update(&caller, &name, |_| Ok(change)).await?;
+        Ok(Response::new(api::SetKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
     }
 
     async fn drain_store(

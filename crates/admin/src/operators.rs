@@ -4,8 +4,8 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_node::meta::{
-    AUDIT_NAME, GroupKind, MetaReply, OperatorRecord, OperatorRole, Registry, check_operator_name,
-    meta_command,
+    AUDIT_NAME, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
+    check_operator_name, meta_command,
 };
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::operators_server::Operators;
@@ -216,12 +216,14 @@ impl Operators for AdminService {
         self.change_operators(meta_command::Change::RevokeToken(revoke)).await?;
         Ok(Response::new(api::RevokeTokenResponse { operator: operator.unwrap_or_default() }))
     }
+
     async fn create_closed_keyspace(
         &self,
         request: Request<api::CreateClosedKeyspaceRequest>,
     ) -> Result<Response<api::CreateClosedKeyspaceResponse>, Status> {
         let api::CreateClosedKeyspaceRequest { name, replicas } = request.into_inner();
-        let record = self.create_group(GroupKind::Kv, name, replicas, true).await?;
+        let record =
+            self.create(api::NewKeyspace { name, replicas, closed: true, ..Default::default() }).await?;
         Ok(Response::new(api::CreateClosedKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
     }
 
@@ -229,9 +231,9 @@ impl Operators for AdminService {
         &self,
         request: Request<api::CloseKeyspaceRequest>,
     ) -> Result<Response<api::CloseKeyspaceResponse>, Status> {
-        let group = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?.group;
-        let close = meta_command::CloseGroup { group, open: request.get_ref().open };
-        self.change_operators(meta_command::Change::CloseGroup(close)).await?;
+        let (_, caller, api::CloseKeyspaceRequest { name, open }) = request.into_parts();
+        let change = KeyspaceChange { closed: Some(!open), ..KeyspaceChange::default() };
+        self.update(&caller, &name, |_| Ok(change)).await?;
         Ok(Response::new(api::CloseKeyspaceResponse {}))
     }
 }

@@ -279,6 +279,12 @@ impl AdminService {
             credit_bytes: l.credit_bytes,
             unprocessed_bytes: l.unprocessed_bytes,
             disk_waits_ms: millis(l.disk_waits),
+            round_trip_us: self
+                .node
+                .transport()
+                .round_trip(l.store)
+                .filter(|_| (l.direction, l.lane) == (Direction::Outbound, Lane::Control))
+                .map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
             waits_for: l.waits_for.map(|what| what.name().to_owned()),
         };
         self.node.transport().links().into_iter().map(connection).collect()

@@ -12,7 +12,9 @@ use crate::format::Hex;
 use crate::format::catalogue::GroupKind;
 use crate::reader::location::BackupLocation;
 use crate::reader::manifest::Manifest;
-use crate::reader::selection::{CONCURRENT_LISTINGS, check_key, choose_history, no_catalogue, no_histories};
+use crate::reader::selection::{
+    CONCURRENT_LISTINGS, Query, check_key, choose_history, no_catalogue, no_histories,
+};
 use crate::{Catalogue, History, Inventory, SavedGroup, format_time, histories, verify_batches};
 
 /// The result of [`list_backup`] and [`verify_backup`].
@@ -24,6 +26,24 @@ pub struct BackupListing {
     /// One message for each damaged or missing object. [`list_backup`] finds only the problems that object
     /// names and indexes reveal.
     pub problems: Vec<String>,
+    /// The gaps in the restore points that a compaction explains. Each is also one of the `problems`.
+    pub compaction_gaps: Vec<CompactionGap>,
+}
+
+/// Revisions that cannot be restored, because they were compacted before their upload, or their objects were deleted.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct CompactionGap {
+    /// The name of the history that contains the keyspace.
+    pub history: String,
+    /// The keyspace's name.
+    pub name: String,
+    /// The keyspace's id, as 16 hex digits.
+    pub id: String,
+    /// The revision of the last restore point before the gap.
+    pub after_revision: i64,
+    /// The revision of the first restore point after the gap.
+    pub before_revision: i64,
 }
 
 /// A keyspace or a log in a backup.
@@ -91,7 +111,7 @@ async fn inspect(root: &Bucket, name: Option<&str>, verifies: bool) -> anyhow::R
         }
         listing.add_manifest(root, manifest, verifies).await?;
     } else if name.is_some() {
-        found = vec![choose_history(root, found, name)?];
+        found = vec![choose_history(root, found, Query { history: name, ..Query::default() })?];
     }
     for history in &found {
         match check_key(root, history) {
@@ -166,7 +186,11 @@ impl BackupListing {
         by_name.sort_by_key(|group| (group.is_log, &group.name));
         let mut checked = stream::iter(by_name).map(check).buffered(concurrency);
         while let Some(checked) = checked.next().await {
-            let (row, mut problems) = checked?;
+            let InspectedGroup { row, mut problems, compacted } = checked?;
+            self.compaction_gaps.extend(compacted.into_iter().map(|(after_revision, before_revision)| {
+                let (history, name, id) = (history.name.clone(), row.name.clone(), row.id.clone());
+                CompactionGap { history, name, id, after_revision, before_revision }
+            }));
             // A keyspace has no backup while a restore or an import fills it.
             if row.objects == 0 && u64::from_str_radix(&row.id, 16).is_ok_and(|id| restored.contains(&id)) {
                 problems.clear();
@@ -193,14 +217,22 @@ fn names(ids: &[u64], groups: &BTreeMap<u64, SavedGroup>) -> String {
     if ids.len() > NAMED_MAX { format!("{named} and {} more", ids.len() - NAMED_MAX) } else { named }
 }
 
-/// Returns a group's entry in the backup listing, and messages about its damaged or missing objects.
+/// One group's part of a [`BackupListing`].
+struct InspectedGroup {
+    row: ListedGroup,
+    /// Messages about its damaged or missing objects.
+    problems: Vec<String>,
+    /// The revisions on both sides of each gap that a compaction explains.
+    compacted: Vec<(i64, i64)>,
+}
+
 async fn inspect_group(
     bucket: &Bucket,
     inventory: &Inventory,
     group: &SavedGroup,
     is_live: bool,
     verifies: bool,
-) -> anyhow::Result<(ListedGroup, Vec<String>)> {
+) -> anyhow::Result<InspectedGroup> {
     let found = inventory.survey(group.id).await?;
     let mut problems = if verifies { found.verify_objects(bucket, group).await } else { Vec::new() };
     if found.piece_count == 0 && is_live {
@@ -208,10 +240,12 @@ async fn inspect_group(
     } else if found.piece_count > 0 && !found.is_latest_restorable {
         problems.push("objects are missing, so its newest changes cannot be restored".into());
     }
+    let mut compacted = Vec::new();
     for pair in found.ranges.windows(2) {
         let (from, to) = (format_time(pair[0].last.at_ms), format_time(pair[1].first.at_ms));
         let (last, first) = (pair[0].last.revision, pair[1].first.revision);
         problems.push(if pair[1].follows_compaction {
+            compacted.push((last, first));
             format!(
                 "the revisions between {last} ({from}) and {first} ({to}) cannot be restored: they were compacted before their \
                  upload, or their objects were deleted"
@@ -227,13 +261,11 @@ async fn inspect_group(
         last_time: format_time(range.last.at_ms),
     };
     let size = (usize::try_from(found.piece_count)?, found.bytes);
-    Ok((
-        ListedGroup {
-            deleted: !is_live,
-            ..ListedGroup::new(group, found.ranges.iter().map(range).collect(), size)
-        },
-        problems,
-    ))
+    let row = ListedGroup {
+        deleted: !is_live,
+        ..ListedGroup::new(group, found.ranges.iter().map(range).collect(), size)
+    };
+    Ok(InspectedGroup { row, problems, compacted })
 }
 
 impl ListedGroup {

@@ -59,7 +59,7 @@ pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
 pub use format::history::{History, current_history, histories};
 pub use format::piece::{Kind, Piece};
-pub use inspect::{BackupListing, ListedGroup, ListedRange, list_backup, verify_backup};
+pub use inspect::{BackupListing, CompactionGap, ListedGroup, ListedRange, list_backup, verify_backup};
 pub use migration::{
     CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, export, import,
 };

@@ -8,7 +8,7 @@ use crate::error::{Error, unusable};
 use crate::format::history::{self, IDENTITY};
 use crate::histories;
 use crate::reader::location::BackupLocation;
-use crate::reader::selection::{check_key, choose_history};
+use crate::reader::selection::{Query, check_key, choose_history};
 
 const CONCURRENT_OBJECTS: usize = 8;
 
@@ -46,7 +46,7 @@ async fn run(root: &Bucket, history: Option<&str>, dry_run: bool) -> anyhow::Res
             "give --encryption-key a file with the new key, followed by the former ones",
         ));
     };
-    let history = choose_history(root, histories(root).await?, history)?;
+    let history = choose_history(root, histories(root).await?, Query { history, ..Query::default() })?;
     check_key(root, &history)?;
     let (bucket, mut objects) = (root.below(&history.name), 0);
     let mut listed: Vec<_> = bucket.list("", None).try_collect().await?;

@@ -309,11 +309,9 @@ async fn run(
         name: group.name.clone(),
         error,
     };
-    let with_advice = |(group, error): &(SavedGroup, String)| {
-        let only = format!("restore with --keyspace {} --at", group.name);
-        failure(group, if group.is_log { error.clone() } else { error.replace("restore with --at", &only) })
-    };
-    let (mut failed, mut groups): (Vec<_>, _) = (backup.failed.iter().map(with_advice).collect(), Vec::new());
+    let mut failed: Vec<_> =
+        backup.failed.iter().map(|(group, error)| failure(group, error.clone())).collect();
+    let mut groups = Vec::new();
     let mut names = std::collections::HashMap::new();
     for (n, (group, data)) in backup.groups.iter().enumerate() {
         let noun = GroupKind::of(group).noun();

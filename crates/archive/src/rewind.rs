@@ -253,7 +253,14 @@ async fn select_complete(
 ) -> anyhow::Result<Selection> {
     let (name, session, begun) = (keyspace.name, keyspace.store.session(), Instant::now());
     let (history, own) = (args.history.as_deref(), session.lineages().await?);
-    let query = Query { until: args.to, history, keyspace: Some(name), own: &own, prefers_own: true };
+    let query = Query {
+        until: args.to,
+        history,
+        keyspace: Some(name),
+        own: &own,
+        prefers_own: true,
+        is_standby: false,
+    };
     loop {
         let backup = select(&location.bucket(), query).await?;
         let (group, data) = &backup.groups[0];
@@ -299,7 +306,7 @@ async fn revision_at(time_ms: u64, keyspace: &Keyspace<'_>, user: Option<&str>) 
     while let Some((bytes, _)) = snapshot.next().await? {
         search.feed(&bytes)?;
     }
-    let why = "the keyspace's history has no write times for that point: they are kept with `keyspace limit --record-authors`, \
+    let why = "the keyspace's history has no write times for that point: they are kept with `keyspace set --record-authors`, \
                until a compaction; add --backup DIR|URL, or give a revision";
     search.finish()?.ok_or_else(|| UsageError::new(why).into())
 }

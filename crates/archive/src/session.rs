@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use pontoon_cluster::Failover;
 use pontoon_node::Failures;
 use pontoon_proto::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -275,25 +276,22 @@ impl Session {
         &self,
         attempt: impl AsyncFn(Store) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let mut failures = Vec::new();
-        let first = self.preferred.load(Ordering::Relaxed);
-        for endpoint in (first..self.connector.endpoints()).chain(0..first) {
-            match self.connector.connect(endpoint).await {
-                Ok(channel) => match attempt(Store { session: self.clone(), endpoint, channel }).await {
-                    Err(error) if matches!(error.downcast_ref(), Some(Error::Unavailable(_))) => {
-                        failures.push(error.to_string());
-                    }
-                    result => {
-                        self.preferred.store(endpoint, Ordering::Relaxed);
-                        return result;
-                    }
-                },
-                Err(why) => failures.push(why),
+        let mut pass = Failover::new(self.connector.endpoints(), self.preferred.load(Ordering::Relaxed));
+        while let Some((endpoint, channel)) = pass.connect(|endpoint| self.connector.connect(endpoint)).await
+        {
+            match attempt(Store { session: self.clone(), endpoint, channel }).await {
+                Err(error) if matches!(error.downcast_ref(), Some(Error::Unavailable(_))) => {
+                    pass.failed(error.to_string());
+                }
+                result => {
+                    self.preferred.store(endpoint, Ordering::Relaxed);
+                    return result;
+                }
             }
         }
-        let failures = failures.join("; ");
+        let reasons = pass.reasons();
         Err(Error::Unavailable(format!(
-            "no store answers ({failures}); start one, or name others by --endpoints"
+            "no store answers ({reasons}); start one, or name others by --endpoints"
         ))
         .into())
     }

@@ -137,11 +137,8 @@ impl StandbyTask {
         if all.is_empty() {
             return Err(unusable(self.root.place(), "there is no continuous backup of another cluster yet"));
         }
-        let history =
-            pick_history(&self.root, all, Query { history: self.history.as_deref(), ..Query::default() })
-                .await;
-        let history = history
-            .map_err(|error| anyhow::anyhow!(one_line(&error).replace("--history", "--standby-history")))?;
+        let query = Query { history: self.history.as_deref(), is_standby: true, ..Query::default() };
+        let history = pick_history(&self.root, all, query).await?;
         check_key(&self.root, &history)?;
         let reply = change_restores(&self.node, &RestoreCommand::follow(&history.name, random_id()?)).await?;
         anyhow::ensure!(reply.is_done(), reply.error);
@@ -172,7 +169,7 @@ pub async fn lift_fence(
 ) -> Result<LiftedFence, Error> {
     let lifted = async {
         let root = from.bucket();
-        let history = choose_history(&root, histories(&root).await?, history)?;
+        let history = choose_history(&root, histories(&root).await?, Query { history, ..Query::default() })?;
         check_key(&root, &history)?;
         let bucket = root.below(&history.name);
         let fence = Fence::read(&bucket).await?.unwrap_or_default();

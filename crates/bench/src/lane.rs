@@ -10,11 +10,10 @@ use pontoon_proto::etcdserverpb::{
     Compare, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use tonic::client::Grpc;
-use tonic::transport::Channel;
 
 use super::wire::Keyspace;
 use super::{BenchArgs, json, stock, wire};
-use pontoon_cli::tools::Dialer;
+use pontoon_cli::tools::{Dialer, StoreChannel};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -29,13 +28,13 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(super) enum Lane {
     Grpc { connection: wire::Connection, range: wire::Call, put: wire::Call, txn: wire::Call },
     Json { dialer: Dialer, address: Endpoint },
-    Stock(Channel),
+    Stock(StoreChannel),
 }
 
 impl Lane {
     pub(super) async fn open(dialer: &Dialer, address: &Endpoint, args: &BenchArgs) -> anyhow::Result<Self> {
         if args.stock_client {
-            return stock::connect(address).await.map(Self::Stock);
+            return dialer.channel(address).await.map(Self::Stock);
         }
         if args.json {
             return Ok(Self::Json { dialer: dialer.clone(), address: address.clone() });
@@ -57,7 +56,7 @@ impl Lane {
 pub(super) enum Caller<'a> {
     Grpc { caller: wire::Caller<'a>, range: &'a wire::Call, put: &'a wire::Call, txn: &'a wire::Call },
     Json(json::Caller),
-    Stock(Grpc<Channel>),
+    Stock(Grpc<StoreChannel>),
 }
 
 impl<'a> Caller<'a> {

@@ -118,7 +118,7 @@ pub struct BenchArgs {
     #[arg(long, conflicts_with = "connections")]
     json: bool,
 
-    /// Use tonic's gRPC client with its defaults, as applications do, instead of a lighter one; plaintext only
+    /// Use tonic's gRPC client with its defaults, as applications do, instead of a lighter one
     #[arg(long, conflicts_with = "json")]
     stock_client: bool,
 

@@ -2,28 +2,19 @@
 
 use std::borrow::Cow;
 
-use anyhow::{Context as _, bail};
 use http::uri::PathAndQuery;
-use pontoon_cluster::Endpoint;
+use pontoon_cli::tools::StoreChannel;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
 use tonic::{Extensions, Request};
 use tonic_prost::ProstCodec;
 
 use super::wire::Keyspace;
 
-/// Connects over plaintext TCP.
-pub(super) async fn connect(address: &Endpoint) -> anyhow::Result<Channel> {
-    let Endpoint::Network(address) = address else { bail!("--stock-client needs HOST:PORT endpoints") };
-    let endpoint = Channel::from_shared(format!("http://{address}"))?;
-    endpoint.connect().await.with_context(|| format!("cannot connect to {address}"))
-}
-
 /// Makes one unary call, and decodes its response as `R`.
 pub(super) async fn call<Q: Message + 'static, R: Message + Default + 'static>(
-    client: &mut Grpc<Channel>,
+    client: &mut Grpc<StoreChannel>,
     path: &'static str,
     keyspace: Keyspace<'_>,
     request: Q,

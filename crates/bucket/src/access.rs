@@ -60,6 +60,10 @@ fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn Objec
             .transpose()
             .map_err(|error| BucketError::new(place, error))?,
     };
+    // `object_store` knows only the domain `amazonaws.com`, under which the regions in China do not exist.
+    let in_china = |service: &str| {
+        region.starts_with("cn-").then(|| format!("https://{service}.{region}.amazonaws.com.cn"))
+    };
     // By default, avoid virtual-hosted URLs for a bucket name with a dot, because the server's `*.HOST`
     // certificate would not match.
     let by_host = match place.addressing {
@@ -67,6 +71,8 @@ fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn Objec
         Addressing::Path => false,
         Addressing::Virtual => true,
     };
+    let (endpoint, sts_endpoint) =
+        (endpoint.or_else(|| in_china("s3")), env("AWS_ENDPOINT_URL_STS").or_else(|| in_china("sts")));
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(&place.bucket)
         .with_region(region)
@@ -82,6 +88,9 @@ fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn Objec
         let (scheme, host) = endpoint.split_once("://").unwrap_or(("https", &endpoint));
         let url = if by_host { format!("{scheme}://{}.{host}", place.bucket) } else { endpoint.clone() };
         builder = builder.with_endpoint(url);
+    }
+    if let Some(endpoint) = sts_endpoint {
+        builder = builder.with_config(AmazonS3ConfigKey::StsEndpoint, endpoint);
     }
     let builder = s3_credentials(builder, place, &profile, env)?;
     builder.build().map(|s3| Arc::new(s3) as _).map_err(|error| BucketError::new(place, error.to_string()))
@@ -117,14 +126,21 @@ fn s3_credentials(
             ("AWS_WEB_IDENTITY_TOKEN_FILE", AmazonS3ConfigKey::WebIdentityTokenFile),
             ("AWS_ROLE_ARN", AmazonS3ConfigKey::RoleArn),
             ("AWS_ROLE_SESSION_NAME", AmazonS3ConfigKey::RoleSessionName),
-            ("AWS_ENDPOINT_URL_STS", AmazonS3ConfigKey::StsEndpoint),
         ]);
         return Ok(builder);
     }
     if of_profile(profile).is_some() {
-        let variables = ["HOME", "AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
+        let variables =
+            ["HOME", "AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"];
         let known = variables.into_iter().filter_map(|name| Some((name, env(name)?))).collect();
         return Ok(builder.with_credentials(Arc::new(FromFiles { known })));
+    }
+    if let Some((file, role)) = profile.get("web_identity_token_file").zip(profile.get("role_arn")) {
+        let session = profile.get("role_session_name").unwrap_or("pontoon");
+        return Ok(builder
+            .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, file)
+            .with_config(AmazonS3ConfigKey::RoleArn, role)
+            .with_config(AmazonS3ConfigKey::RoleSessionName, session));
     }
     let has = |name: &str| env(name).is_some();
     if has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
@@ -140,6 +156,20 @@ fn s3_credentials(
     if env("AWS_EC2_METADATA_DISABLED").is_some_and(|off| off.eq_ignore_ascii_case("false")) {
         pass_on(&[("AWS_EC2_METADATA_SERVICE_ENDPOINT", AmazonS3ConfigKey::MetadataEndpoint)]);
         return Ok(builder);
+    }
+    let unsupported = ["role_arn", "sso_session", "sso_start_url", "credential_process"];
+    if let Some(setting) = unsupported.into_iter().find(|setting| profile.get(setting).is_some()) {
+        let why = format!(
+            "the profile {:?} gets its credentials through {setting}, which is not supported; export them with `aws configure \
+             export-credentials --format env`, or use an access key or a web identity",
+            profile.name
+        );
+        return Err(BucketError::new(place, why));
+    }
+    if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
+        let why = "AWS_CONTAINER_CREDENTIALS_FULL_URI needs AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE; write the token to a file, \
+                   and name it there";
+        return Err(BucketError::new(place, why));
     }
     Err(BucketError::new(
         place,
@@ -209,13 +239,36 @@ fn google(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn O
     builder.build().map(|gs| Arc::new(gs) as _).map_err(|error| BucketError::new(place, error.to_string()))
 }
 
+/// Returns a setting of an Azure Storage connection string, such as `AccountName=a;AccountKey=k`.
+fn connection_setting(connection: &str, name: &str) -> Option<String> {
+    let mut settings = connection.split(';').filter_map(|setting| setting.split_once('='));
+    settings.find(|(key, _)| key.trim().eq_ignore_ascii_case(name)).map(|(_, value)| value.trim().to_owned())
+}
+
+/// Returns the Blob Storage endpoint of a connection string, if it names one or a domain.
+fn connection_endpoint(connection: &str) -> Option<String> {
+    let setting = |name| connection_setting(connection, name);
+    setting("BlobEndpoint").or_else(|| {
+        let scheme = setting("DefaultEndpointsProtocol").unwrap_or_else(|| "https".to_owned());
+        Some(format!("{scheme}://{}.blob.{}", setting("AccountName")?, setting("EndpointSuffix")?))
+    })
+}
+
 fn azure(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
+    let account = env("AZURE_STORAGE_ACCOUNT_NAME").or_else(|| env("AZURE_STORAGE_ACCOUNT"));
+    // A connection string is complete in itself, so it is never mixed with the settings of another account.
+    let connection = env("AZURE_STORAGE_CONNECTION_STRING").filter(|_| account.is_none()).unwrap_or_default();
+    let endpoint = place.endpoint.clone().or_else(|| connection_endpoint(&connection));
+    // A connection string with a shared access signature names the account only in its endpoint.
+    let in_endpoint =
+        || Some(connection_endpoint(&connection)?.split_once("://")?.1.split_once('.')?.0.to_owned());
+    let account = account.or_else(|| connection_setting(&connection, "AccountName")).or_else(in_endpoint);
     let mut builder = MicrosoftAzureBuilder::new()
         .with_container_name(&place.bucket)
-        .with_http_connector(reaching(http, place, place.endpoint.as_deref())?)
+        .with_http_connector(reaching(http, place, endpoint.as_deref())?)
         .with_retry(retries());
-    if let Some(endpoint) = &place.endpoint {
-        builder = builder.with_endpoint(endpoint.clone());
+    if let Some(endpoint) = endpoint {
+        builder = builder.with_endpoint(endpoint);
     }
     let ways = [
         ("AZURE_STORAGE_ACCOUNT_KEY", AzureConfigKey::AccessKey),
@@ -232,9 +285,13 @@ fn azure(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn Ob
     ];
     // The Azure CLI has other names for three of the variables.
     let env = |name: &str| match name {
-        "AZURE_STORAGE_ACCOUNT_NAME" => env(name).or_else(|| env("AZURE_STORAGE_ACCOUNT")),
-        "AZURE_STORAGE_ACCOUNT_KEY" => env(name).or_else(|| env("AZURE_STORAGE_KEY")),
-        "AZURE_STORAGE_SAS_KEY" => env(name).or_else(|| env("AZURE_STORAGE_SAS_TOKEN")),
+        "AZURE_STORAGE_ACCOUNT_NAME" => account.clone(),
+        "AZURE_STORAGE_ACCOUNT_KEY" => connection_setting(&connection, "AccountKey")
+            .or_else(|| env(name))
+            .or_else(|| env("AZURE_STORAGE_KEY")),
+        "AZURE_STORAGE_SAS_KEY" => connection_setting(&connection, "SharedAccessSignature")
+            .or_else(|| env(name))
+            .or_else(|| env("AZURE_STORAGE_SAS_TOKEN")),
         // Workload identity sets this URL with a trailing slash, which would be doubled.
         "AZURE_AUTHORITY_HOST" => env(name).map(|url| url.trim_end_matches('/').to_owned()),
         _ => env(name),
@@ -285,5 +342,23 @@ mod tests {
         assert!(half.contains("set both"), "{half}");
         let keys = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
         assert_eq!(refusal(&format!("s3://b{here}"), &keys), None);
+    }
+
+    #[test]
+    fn a_profile_with_an_unsupported_source_is_named_and_a_web_identity_is_used() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("config").display().to_string();
+        let config =
+            "[profile default]\nsso_session = s\n[profile web]\nrole_arn = r\nweb_identity_token_file = f\n";
+        std::fs::write(&path, config).expect("written");
+        let place = "s3://b?endpoint=http://127.0.0.1:1";
+        let refused = refusal(place, &[("AWS_CONFIG_FILE", &path)]).expect("refused");
+        assert!(refused.contains("through sso_session, which is not supported"), "{refused}");
+        let web = [
+            ("AWS_CONFIG_FILE", &*path),
+            ("AWS_PROFILE", "web"),
+            ("AWS_ENDPOINT_URL_STS", "http://127.0.0.1:1"),
+        ];
+        assert_eq!(refusal(place, &web), None);
     }
 }

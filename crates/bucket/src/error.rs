@@ -48,6 +48,10 @@ impl BucketError {
                     "the credentials are refused ({code}); check the account's name and key, and this machine's clock"
                 )
             }
+            (Some(code @ ("InvalidObjectState" | "BlobArchived")), _) => format!(
+                "{name} is in an archive storage class ({code}); restore it there, and exclude the backup from the lifecycle \
+                 rule that archives objects"
+            ),
             (Some("RequestTimeTooSkewed"), _) => {
                 "the clock of this machine differs too much from the server's; correct the clock".to_owned()
             }
@@ -120,10 +124,10 @@ fn innermost(error: &StoreError) -> String {
     text.trim().to_owned()
 }
 
-/// The text of an XML element in a service's response.
+/// The first line of an XML element in a service's response. Azure appends a request id and a time to each message.
 fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let start = text.find(&format!("<{name}>"))? + name.len() + 2;
     let length = text[start..].find("</")?;
-    let text = &text[start..start + length];
+    let text = text[start..start + length].lines().next()?;
     (text.len() <= 300 && !text.contains(char::is_control)).then_some(text)
 }

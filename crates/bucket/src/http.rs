@@ -21,7 +21,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, HOST, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
-use http::{HeaderValue, Uri};
+use http::{HeaderValue, StatusCode, Uri};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{Connected, Connection};
@@ -174,8 +174,22 @@ impl HttpService for Requests {
             request = next;
             response = self.send(request.clone()).await?;
         }
-        Ok(response.map(|body| HttpResponseBody::new(TimeoutBody { body, timeout: None })))
+        mark_retryable(response.map(|body| HttpResponseBody::new(TimeoutBody { body, timeout: None }))).await
     }
+}
+
+/// S3 reports a stalled upload with the status 400, which `object_store` does not retry. The AWS clients do, so this gives the
+/// response the status 408.
+async fn mark_retryable(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    if response.status() != StatusCode::BAD_REQUEST {
+        return Ok(response);
+    }
+    let (mut head, body) = response.into_parts();
+    let body = body.bytes().await?;
+    if String::from_utf8_lossy(&body).contains("<Code>RequestTimeout</Code>") {
+        head.status = StatusCode::REQUEST_TIMEOUT;
+    }
+    Ok(HttpResponse::from_parts(head, body.into()))
 }
 
 /// Returns the request for the location of a redirect; `None` if that is invalid, or would leave TLS.

@@ -15,7 +15,10 @@ pub(crate) struct Profile {
 impl Profile {
     /// Reads the profile that the environment names, or `default`. A missing file counts as empty.
     pub(crate) fn load(env: &Env<'_>) -> Self {
-        let name = env("AWS_PROFILE").filter(|name| !name.is_empty()).unwrap_or_else(|| "default".into());
+        let name = ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"]
+            .into_iter()
+            .find_map(|name| env(name).filter(|it| !it.is_empty()));
+        let name = name.unwrap_or_else(|| "default".into());
         let file = |variable: &str, usual: &str| {
             let named = env(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
             named.or_else(|| Some(PathBuf::from(env("HOME")?).join(".aws").join(usual)))
@@ -23,9 +26,11 @@ impl Profile {
         let read = |path: Option<PathBuf>| path.and_then(|path| std::fs::read_to_string(path).ok());
         let mut settings = BTreeMap::new();
         if let Some(text) = read(file("AWS_CONFIG_FILE", "config")) {
-            // In the config file, every section except `default` is named `profile NAME`.
-            let section = if name == "default" { name.clone() } else { format!("profile {name}") };
-            settings.extend(section_of(&text, &section));
+            // In the config file, a section is named `profile NAME`. Only `default` may also go without that prefix.
+            if name == "default" {
+                settings.extend(section_of(&text, &name));
+            }
+            settings.extend(section_of(&text, &format!("profile {name}")));
         }
         if let Some(text) = read(file("AWS_SHARED_CREDENTIALS_FILE", "credentials")) {
             settings.extend(section_of(&text, &name));
@@ -38,18 +43,23 @@ impl Profile {
     }
 }
 
-/// Parses the settings of one section, and skips indented nested blocks.
+/// Parses the settings of one section. A line that is indented further than the setting before it belongs to that setting's
+/// nested block, and is skipped.
 fn section_of(text: &str, wanted: &str) -> BTreeMap<String, String> {
-    let mut inside = false;
+    let (mut inside, mut setting_indent) = (false, None);
     let mut settings = BTreeMap::new();
     for line in text.trim_start_matches('\u{feff}').lines() {
-        if line.starts_with([' ', '\t', '#', ';']) {
+        let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
+        if line.starts_with(['#', ';']) || setting_indent.is_some_and(|outer| indent > outer) {
             continue;
         }
-        if let Some(header) = line.trim_end().strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
-            inside = header.split_whitespace().eq(wanted.split_whitespace());
-        } else if let Some((name, value)) = line.split_once('=').filter(|_| inside) {
-            settings.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned());
+        if let Some((header, _comment)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
+            (inside, setting_indent) = (header.split_whitespace().eq(wanted.split_whitespace()), None);
+        } else if let Some((name, value)) = line.split_once('=') {
+            setting_indent = Some(indent);
+            if inside {
+                settings.insert(name.trim().to_ascii_lowercase(), value.trim().to_owned());
+            }
         }
     }
     settings
@@ -83,6 +93,9 @@ mod tests {
         assert_eq!(all, [Some("A"), Some("s=/+"), Some("eu-1")]);
         let named = load(Some("b"));
         assert_eq!((named.get("aws_access_key_id"), named.get("region")), (Some("B"), Some("x")));
+        let indented =
+            section_of("[a] # a comment\n  region = x\n  s3 =\n    region = no\n  output = json\n", "a");
+        assert_eq!((indented["region"].as_str(), indented["output"].as_str()), ("x", "json"));
         assert_eq!(load(Some("c")).get("region"), None);
         assert_eq!(Profile::load(&|_| None).get("region"), None);
     }

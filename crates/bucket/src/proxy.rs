@@ -13,6 +13,17 @@ use crate::Env;
 /// The size limit of a proxy's response to `CONNECT`.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
+/// The hosts that serve a machine's own credentials, as entries of `NO_PROXY`. A proxy cannot reach them, or would get its own
+/// machine's credentials.
+const CREDENTIAL_HOSTS: [&str; 3] = ["169.254.0.0/16", "fd00:ec2::/32", "metadata.google.internal"];
+/// The variables that name further such hosts.
+const CREDENTIAL_ENDPOINTS: [&str; 4] = [
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+    "GCE_METADATA_HOST",
+    "IDENTITY_ENDPOINT",
+];
+
 /// One proxy. It has no `Debug`, because of its password.
 #[derive(Clone)]
 pub(crate) struct Proxy {
@@ -89,23 +100,32 @@ impl Proxies {
             None => Ok(variable("ALL_PROXY").and_then(|url| Proxy::parse(&url))),
         };
         let exceptions = variable("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
-        let exceptions =
-            exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
+        let listed = exceptions.split([',', ' ']).filter(|entry| !entry.is_empty());
+        let mut exceptions: Vec<_> = listed.chain(CREDENTIAL_HOSTS).map(str::to_owned).collect();
+        exceptions.extend(CREDENTIAL_ENDPOINTS.into_iter().filter_map(|name| {
+            let uri = env(name)?.parse::<Uri>().ok().filter(|uri| uri.scheme_str() != Some("https"))?;
+            Some(host_and_port(&uri)?.1)
+        }));
         Ok(Self { http: proxy("HTTP_PROXY")?, https: proxy("HTTPS_PROXY")?, exceptions })
     }
 
-    /// Returns the proxy for a request. Link-local addresses never get one, because they serve this machine's credentials.
+    /// Returns the proxy for a request.
     pub(crate) fn of(&self, uri: &Uri) -> Option<&Proxy> {
-        let is_encrypted = uri.scheme_str() == Some("https");
-        let host = uri.host()?.trim_matches(['[', ']']).to_ascii_lowercase();
-        let with_port = format!("{host}:{}", uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }));
-        let is_direct = in_network(&host, "169.254.0.0/16")
-            || self
-                .exceptions
-                .iter()
-                .any(|entry| is_excepted(&host, entry) || is_excepted(&with_port, entry));
-        if is_encrypted { &self.https } else { &self.http }.as_ref().filter(|_| !is_direct)
+        let (host, with_port) = host_and_port(uri)?;
+        let is_direct =
+            self.exceptions.iter().any(|entry| is_excepted(&host, entry) || is_excepted(&with_port, entry));
+        if uri.scheme_str() == Some("https") { &self.https } else { &self.http }
+            .as_ref()
+            .filter(|_| !is_direct)
     }
+}
+
+/// Returns `HOST` and `HOST:PORT`, in lower case and without brackets.
+fn host_and_port(uri: &Uri) -> Option<(String, String)> {
+    let host = uri.host()?.trim_matches(['[', ']']).to_ascii_lowercase();
+    let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
+    let with_port = format!("{host}:{}", uri.port_u16().unwrap_or(default_port));
+    Some((host, with_port))
 }
 
 /// Whether an entry of `NO_PROXY` covers a host: `*`, a domain with its subdomains, an address or a network.
@@ -134,6 +154,7 @@ mod tests {
         let variables = [
             ("HTTP_PROXY", "plain.test:3128"),
             ("https_proxy", "http://ann:p%40ss@secure.test/"),
+            ("IDENTITY_ENDPOINT", "http://identity.test:41741/msi/token"),
             ("NO_PROXY", ".corp.test, 10.0.0.0/8,one.test:9000"),
         ];
         let env =
@@ -146,6 +167,8 @@ mod tests {
             ("https://mycorp.test", Some("secure.test:80")),
             ("http://10.1.2.3:9000", None),
             ("http://one.test:9000", None),
+            ("http://identity.test:41741/msi/token?resource=x", None),
+            ("http://identity.test", Some("plain.test:3128")),
             ("http://one.test", Some("plain.test:3128")),
         ] {
             assert_eq!(

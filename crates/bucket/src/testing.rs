@@ -29,7 +29,7 @@ pub struct Server {
 
 impl Server {
     /// Starts a server with its data in `directory`. If the package is not installed, prints a notice and returns `None` so that
-    /// the test is skipped, unless `PONTOON_REQUIRE_S3` is set. `PONTOON_S3_PYTHON` selects the Python interpreter.
+    /// the test is skipped, unless `PONTOON_REQUIRE_ALL` is set. `PONTOON_S3_PYTHON` selects the Python interpreter.
     ///
     /// With `PONTOON_S3_PORT`, uses the server that listens on that loopback port instead. It must have the empty bucket
     /// `backups` and accept the credentials of [`Self::environment`]. [`Self::objects`] is then empty.
@@ -46,14 +46,8 @@ impl Server {
             });
         }
         let python = std::env::var("PONTOON_S3_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-        let mut looks = Command::new(&python);
-        looks.args(["-c", "import nanio"]).stderr(Stdio::null());
-        if !looks.status().is_ok_and(|status| status.success()) {
-            assert!(
-                std::env::var_os("PONTOON_REQUIRE_S3").is_none(),
-                "{python} has to have the package nanio"
-            );
-            eprintln!("SKIPPED: {python} has no package nanio, so no real S3 server was tried");
+        let needs = format!("an S3 server (`{python} -m pip install nanio`)");
+        if !pontoon_testing::require_command(&[&python, "-c", "import nanio"], &needs) {
             return None;
         }
         std::fs::create_dir_all(directory.join(BUCKET)).expect("a directory");

@@ -29,7 +29,7 @@ use tokio::sync::Mutex;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use crate::connect::{Dialer, Retry, StoreChannel, ask};
+use crate::connect::{Attempt, Dialer, Retry, StoreChannel, ask, failover};
 use crate::output::note;
 use crate::{Global, units};
 
@@ -194,12 +194,5 @@ impl Proxy {
 }
 
 async fn connect(dialer: &Dialer, endpoints: &[Endpoint]) -> anyhow::Result<StoreChannel> {
-    let mut failures = Vec::new();
-    for address in endpoints {
-        match dialer.channel(address).await {
-            Ok(channel) => return Ok(channel),
-            Err(error) => failures.push(error.to_string()),
-        }
-    }
-    anyhow::bail!("no store answers ({})", failures.join("; "))
+    failover(dialer, endpoints, async |_, channel| Ok(Attempt::Done(channel))).await
 }

@@ -66,13 +66,13 @@ pub(crate) struct GetArgs {
     #[arg(long)]
     prefix: bool,
     /// Print keys without their values
-    #[arg(long, visible_alias = "keys-only")]
+    #[arg(long, alias = "keys-only")]
     keys: bool,
     /// Print at most N keys
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     limit: Option<i64>,
     /// Read at this revision; 0 is the latest
-    #[arg(visible_alias = "rev")]
+    #[arg(alias = "rev")]
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
     revision: i64,
     #[command(flatten)]

@@ -1,31 +1,28 @@
-//! `pontoon keyspace`: creates, lists and describes keyspaces. The other subcommands have their own modules.
+//! `pontoon keyspace`: lists and describes keyspaces. The other subcommands have their own modules.
 
 pub(crate) mod bulk;
 pub(crate) mod certificates;
 mod credentials;
+mod definition;
 mod deletion;
-pub(crate) mod limits;
+mod limits;
 mod list_file;
 mod move_replica;
+pub(crate) mod setting_flags;
 pub(crate) mod settings;
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use pontoon_cluster::keyspace_name;
-use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::operators_client::OperatorsClient;
-use pontoon_proto::v1::{
-    CloseKeyspaceRequest, CreateClosedKeyspaceRequest, CreateKeyspaceRequest, CreateManyRequest,
-    DescribeKeyspaceRequest, ListKeyspacesRequest, NewKeyspace, UnfinishedRestore,
-};
+use pontoon_proto::v1::{DescribeKeyspaceRequest, ListKeyspacesRequest, UnfinishedRestore};
 use serde::Serialize;
 
-use self::limits::{LimitArgs, LimitUsage, Limits};
+use self::limits::{LimitUsage, Limits};
+use self::setting_flags::{LIMIT, SettingFlags};
 use crate::Global;
 use crate::backup::{KeyspaceRestoreArgs, RewindArgs, print_restored, restore_one, rewind, session};
-use crate::connect::{Retry, ask, ask_any};
+use crate::connect::{Retry, ask};
 use crate::export::{self, ExportArgs};
 use crate::health::Names;
 use crate::import::{self, ImportArgs};
@@ -39,30 +36,15 @@ use crate::status::Size;
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyspaceCommand {
     /// Create a keyspace and wait until it accepts writes, or create many from a list
-    Create {
-        /// The keyspace's name: 1 to 63 lower-case letters, digits or inner hyphens
-        #[arg(value_parser = keyspace_name, required_unless_present = "from")]
-        name: Option<String>,
-        /// Create the keyspaces listed in this file (names, CSV or JSON); `-` is standard input
-        #[arg(long, value_name = "FILE", conflicts_with = "name")]
-        from: Option<PathBuf>,
-        /// The number of replicas [default: 3, or the number of stores if that is less]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
-        replicas: Option<u32>,
-        /// Create it closed (private); see `keyspace close`
-        #[arg(long)]
-        closed: bool,
-        #[command(flatten)]
-        limits: LimitArgs,
-    },
-    /// Change a keyspace's replica count, leader zone, automatic compaction, host name aliases, quota or limits
-    Set(Box<settings::SetArgs>),
+    Create(definition::CreateArgs),
+    /// Change a keyspace's replica count, access, leader zone, automatic compaction, host name aliases, quota or limits
+    Set(definition::SetArgs),
     /// Change a keyspace's quota, rate limits or service class
     Limit {
         /// The keyspace's name
         name: String,
         #[command(flatten)]
-        limits: LimitArgs,
+        limits: SettingFlags<LIMIT>,
     },
     /// Restrict a keyspace to operators, its owners, and certificates bound to it
     Close {
@@ -203,33 +185,15 @@ impl std::fmt::Display for UnfinishedRow {
 /// Runs a subcommand.
 pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Result<()> {
     match command {
-        KeyspaceCommand::Create { name: None, from: Some(from), replicas, closed, limits } => {
-            let limits = (!limits.are_none()).then(|| limits.into());
-            let flags = NewKeyspace {
-                name: String::new(),
-                replicas: replicas.unwrap_or(0),
-                limits,
-                closed,
-                ..NewKeyspace::default()
-            };
-            bulk::create(&from, flags, global).await
-        }
-        KeyspaceCommand::Create { name, replicas, closed, limits, .. } => {
-            let name = name.unwrap_or_default();
-            if closed {
-                create_closed(name, replicas, limits, global).await
-            } else {
-                create(name, replicas, limits, global).await
-            }
-        }
+        KeyspaceCommand::Create(args) => definition::run_create(args, global).await,
         KeyspaceCommand::Set(args) => {
             let name = args.name.clone();
-            settings::set(*args, global).await?;
+            definition::run_set(args, global).await?;
             describe(name, global).await
         }
-        KeyspaceCommand::Limit { name, limits } => limits::limit(name, limits, global).await,
-        KeyspaceCommand::Close { name } => close(name, false, global).await,
-        KeyspaceCommand::Open { name } => close(name, true, global).await,
+        KeyspaceCommand::Limit { name, limits } => definition::run_limit(name, &limits.0, global).await,
+        KeyspaceCommand::Close { name } => definition::run_close(name, true, global).await,
+        KeyspaceCommand::Open { name } => definition::run_close(name, false, global).await,
         KeyspaceCommand::Credentials(args) => credentials::run(*args, global).await,
         KeyspaceCommand::Certificates(command) => certificates::run(command, global).await,
         KeyspaceCommand::List { deleted: false } => list(global).await,
@@ -257,91 +221,6 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
     }
 }
 
-async fn create(
-    name: String,
-    replicas: Option<u32>,
-    limits: LimitArgs,
-    global: &Global,
-) -> anyhow::Result<()> {
-    let replicas = replicas.unwrap_or(0);
-    if !limits.are_none() {
-        let keyspace = limits::create(name, replicas, limits, global).await?;
-        return Placed::from(keyspace).print_ready("keyspace", global);
-    }
-    let request = CreateKeyspaceRequest { name, replicas };
-    let answer =
-        ask(global, Retry::IfNotConnected, async |client| client.create_keyspace(request.clone()).await)
-            .await?;
-    Placed::from(answer.keyspace.unwrap_or_default()).print_ready("keyspace", global)
-}
-
-async fn create_closed(
-    name: String,
-    replicas: Option<u32>,
-    limits: LimitArgs,
-    global: &Global,
-) -> anyhow::Result<()> {
-    let replicas = replicas.unwrap_or(0);
-    if !limits.are_none() {
-        let new = NewKeyspace {
-            name,
-            replicas,
-            limits: Some(limits.into()),
-            closed: true,
-            ..NewKeyspace::default()
-        };
-        return create_closed_with_limits(new, global).await;
-    }
-    let request = CreateClosedKeyspaceRequest { name, replicas };
-    let answer = ask_any(global, Retry::IfNotConnected, async |channel| {
-        OperatorsClient::new(channel).create_closed_keyspace(request.clone()).await
-    });
-    Placed::from(answer.await?.keyspace.unwrap_or_default()).print_ready("keyspace", global)
-}
-
-/// Creates a closed (private) keyspace with limits. If a setting is rejected, no keyspace is created.
-async fn create_closed_with_limits(new: NewKeyspace, global: &Global) -> anyhow::Result<()> {
-    let name = new.name.clone();
-    let request = CreateManyRequest { keyspaces: vec![new] };
-    let mut answers = ask_any(global, Retry::IfNotConnected, async |channel| {
-        KeyspacesClient::new(channel).create_many(tokio_stream::iter([request.clone()])).await
-    })
-    .await?;
-    let answer = answers.message().await?.context("the store ended the stream")?;
-    for outcome in answer.outcomes {
-        if !outcome.error.is_empty() {
-            bail!("{name}: {}", outcome.error);
-        }
-        if outcome.unchanged {
-            bail!("there is a keyspace {name:?} already");
-        }
-    }
-    let request = DescribeKeyspaceRequest { name };
-    let made = ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await);
-    Placed::from(made.await?.keyspace.unwrap_or_default()).print_ready("keyspace", global)
-}
-
-async fn close(name: String, open: bool, global: &Global) -> anyhow::Result<()> {
-    #[derive(Serialize)]
-    struct Access {
-        name: String,
-        closed: bool,
-    }
-    let request = CloseKeyspaceRequest { name, open };
-    ask_any(global, Retry::Always, async |channel| {
-        OperatorsClient::new(channel).close_keyspace(request.clone()).await
-    })
-    .await?;
-    global.output.print(&Access { name: request.name, closed: !open }, |access| {
-        let to = if access.closed {
-            "closed to all but operators, its owners and bound certificates"
-        } else {
-            "open to all clients"
-        };
-        format!("keyspace {} is {to}", access.name)
-    })
-}
-
 async fn list(global: &Global) -> anyhow::Result<()> {
     let answer =
         ask(global, Retry::Always, async |client| client.list_keyspaces(ListKeyspacesRequest {}).await)
@@ -357,8 +236,12 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
     let request = DescribeKeyspaceRequest { name };
     let answer =
         ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await).await?;
+    let mut keyspace = answer.keyspace.unwrap_or_default();
+    // A store before 0.2.0 reports this setting only among the limits.
+    keyspace.settings.get_or_insert_default().record_authors |=
+        limits.limits.is_some_and(|limits| limits.record_authors());
     let description = Description {
-        keyspace: answer.keyspace.unwrap_or_default().into(),
+        keyspace: keyspace.into(),
         revision: answer.revision,
         compact_revision: answer.compact_revision,
         keys: answer.keys,
@@ -374,7 +257,7 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
     global.output.print(&description, |d| {
         let rows = [
             ("revision", d.revision.to_string()),
-            ("compacted up to", d.compact_revision.to_string()),
+            ("compacted up to", or_dash(Some(d.compact_revision).filter(|revision| *revision > 0))),
             ("keys", or_dash(d.keys)),
             ("logical bytes", or_dash(d.size.map(|size| size.logical_bytes))),
             ("bytes on disk", d.db_size_bytes.to_string()),

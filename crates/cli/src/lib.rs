@@ -23,7 +23,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use futures_util::future::LocalBoxFuture;
-use pontoon_cluster::{Endpoint, UsageError};
+use pontoon_cluster::{BuildInfo, Endpoint, UsageError};
 use pontoon_node::{Failures, Injection};
 
 use args::config::Sources;
@@ -92,7 +92,7 @@ const KEY_EXIT_CODES: &str = "Exit codes: 0 success; 1 no key matched; 2 failure
 
 /// Pontoon: a distributed, linearizable store that speaks the etcd v3 API
 #[derive(Debug, Parser)]
-#[command(name = "pontoon", version, after_help = AFTER_HELP)]
+#[command(name = "pontoon", version = BuildInfo::current().to_string(), after_help = AFTER_HELP)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli<S: Args, B: Subcommand> {
     #[command(flatten)]
@@ -515,11 +515,11 @@ impl<S: Args, B: Subcommand> Cli<S, B> {
                 output::print_text(&args::reference::markdown(Self::definition())).map(|()| ExitCode::SUCCESS)
             }
             Command::Version => {
-                let version = env!("CARGO_PKG_VERSION");
-                let document = serde_json::json!({ "version": version });
+                let build = BuildInfo::current();
+                let document = serde_json::json!({ "version": build.version, "commit": build.commit });
                 self.global
                     .output
-                    .print(&document, |_| format!("pontoon {version}"))
+                    .print(&document, |_| format!("pontoon {build}"))
                     .map(|()| ExitCode::SUCCESS)
             }
             Command::Tool(tool) => run(tool, &self.global),

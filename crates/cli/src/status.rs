@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::Args;
+use pontoon_cluster::BuildInfo;
 use pontoon_cluster::diagnosis::{Problem, Severity, is_healthy, problems};
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
@@ -77,6 +78,12 @@ pub(crate) struct StoreRow {
     zone: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     draining: bool,
+    /// The version of the store's binary; present only for stores that responded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
+    /// The commit of the store's binary, if the store reported one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    commit: Option<String>,
     /// The size of the store's data; present only for stores that responded.
     #[serde(flatten)]
     size: Option<Size>,
@@ -129,6 +136,8 @@ impl From<StoreSummary> for StoreRow {
             fenced: store.fenced,
             zone: store.zone,
             draining: store.draining,
+            version: None,
+            commit: None,
             size: None,
             scrub: None,
         }
@@ -249,6 +258,9 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         document.standby = backup::StandbyStatus::new(&health);
         for store in &mut document.stores {
             let report = health.reports.iter().find(|report| Hex(report.store) == store.store);
+            let build = report.map(|report| BuildInfo::from_semver(&report.version));
+            store.version = build.map(|build| build.version.to_owned());
+            store.commit = build.and_then(|build| build.commit).map(str::to_owned);
             store.size = report.and_then(|report| report.size).map(Size::from);
             let pass = report.and_then(|report| report.damage.as_ref()?.scrub);
             store.scrub =
@@ -292,10 +304,12 @@ async fn view(group: &str, global: &Global) -> anyhow::Result<Option<View>> {
 /// Formats the stores as a table, followed by the reason for each fenced store.
 pub(crate) fn store_table(stores: &[StoreRow]) -> String {
     let has_zones = stores.iter().any(|store| !store.zone.is_empty());
-    let header = ["store", "name", "peers", "clients", "state", "alive", "leaders>", "replicas>", "zone"];
-    let columns = header.len() - usize::from(!has_zones);
+    let has_versions = stores.iter().any(|store| store.version.is_some());
+    let mut header = vec!["store", "name", "peers", "clients", "state", "alive", "leaders>", "replicas>"];
+    header.extend(has_zones.then_some("zone"));
+    header.extend(has_versions.then_some("version"));
     let rows = stores.iter().map(|store| {
-        let row = [
+        let mut row = vec![
             store.store.to_string(),
             store.name.clone(),
             store.address.clone(),
@@ -310,11 +324,14 @@ pub(crate) fn store_table(stores: &[StoreRow]) -> String {
             if store.alive { "yes" } else { "no" }.to_owned(),
             store.leaders.to_string(),
             store.replicas.to_string(),
-            store.zone.clone(),
         ];
-        row[..columns].to_vec()
+        row.extend(has_zones.then(|| store.zone.clone()));
+        let build =
+            BuildInfo { version: store.version.as_deref().unwrap_or("-"), commit: store.commit.as_deref() };
+        row.extend(has_versions.then(|| build.to_string()));
+        row
     });
-    let mut text = table(&header[..columns], rows);
+    let mut text = table(&header, rows);
     let sizes = stores.iter().filter_map(|store| Some(format!("\nstate on {}: {}", store.name, store.size?)));
     let sizes: String = sizes.collect();
     if !sizes.is_empty() {

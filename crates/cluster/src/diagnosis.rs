@@ -33,7 +33,7 @@ mod stores;
 mod traffic;
 
 pub use explain::{Explanation, explain};
-pub use groups::is_nearly_full;
+pub use groups::{FENCED_ALARM, is_nearly_full};
 pub use traffic::{FailureCause, Traffic, is_about_requests};
 
 /// The severity of a problem.

@@ -8,6 +8,7 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `runtime/` | opens, starts and stops a store; the server and the simulation both run it |
 //! | `startup/` | data directories, static bootstrap, and retries during start-up |
 //! | `supervision/` | fatal-error detection, self-restart and graceful shutdown |
 //! | `net/` | addresses, host names, peer liveness and calls between stores |
@@ -20,9 +21,11 @@
 //! | `registry.rs` | proposes registry changes to the meta group |
 //! | `operator_token.rs` | operators' login tokens |
 //! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
+//! | `build_info.rs` | the version and commit of a binary |
 //! | `error.rs` | maps errors to exit codes |
 //! | `escape.rs` | escapes client-supplied text for terminals and logs |
 
+mod build_info;
 mod consensus;
 mod deprecated;
 pub mod diagnosis;
@@ -37,9 +40,12 @@ mod random;
 pub mod recovery;
 mod registry;
 mod replicas;
+#[doc(hidden)]
+pub mod runtime;
 mod startup;
 mod supervision;
 
+pub use build_info::BuildInfo;
 pub use consensus::{NodeConsensus, Schemes};
 pub use deprecated::*;
 pub use error::{UsageError, exit_code, one_line};
@@ -53,6 +59,8 @@ pub use membership::join::{
 pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
 pub use net::address_book::{AddressBook, alternate_addresses};
 pub use net::advertise::advertised_address;
+#[doc(hidden)]
+pub use net::failover::Failover;
 pub use net::hosts;
 pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;

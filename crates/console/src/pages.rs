@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::{FromRequestParts, Path, Request};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::extract::{FromRequestParts, Request};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
@@ -161,6 +161,7 @@ impl Console {
             .route("/login", post(keys::login))
             .route("/moves", get(moves::moves))
             .route("/links", get(links::links))
+            .route("/latencies", get(links::latencies))
             .layer(middleware::from_fn(with_timeout))
             .with_state(site);
         Router::new()
@@ -180,8 +181,9 @@ async fn page(headers: HeaderMap) -> Response {
     assets::serve("", &headers)
 }
 
-async fn file(Path(name): Path<String>, headers: HeaderMap) -> Response {
-    assets::serve(&name, &headers)
+/// Takes the name from the URI. The `Path` extractor fails behind the admin listener's router, which adds a parameter of its own.
+async fn file(uri: Uri, headers: HeaderMap) -> Response {
+    assets::serve(uri.path().strip_prefix("/console/").unwrap_or_default(), &headers)
 }
 
 async fn with_timeout(request: Request, next: Next) -> Response {

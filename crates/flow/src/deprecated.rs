@@ -1,9 +1,14 @@
-//! Former names of public items, kept so that existing programs still compile.
+//! Former names of public items, and the former throttle, kept so that existing programs still compile.
+
+mod tail_latency;
+mod throttle;
 
 use std::ops::Range;
 
 use pontoon_raft_core::types::{LogIndex, ReplicaId};
 
+#[allow(deprecated, reason = "released items stay exported")]
+pub use self::throttle::{Part, Shares, Waits};
 use crate::baseline::LatencyBaseline;
 use crate::controller::{Controller, FollowerState};
 use crate::large_commands::{LargeCommandWindow, QueueScan};

@@ -122,9 +122,9 @@
 //! - `controller.rs`: one group's events. `stream.rs`: its state per follower. `eval.rs`, `plan.rs`: its two decisions.
 //! - `follower.rs`, `credits.rs`: the receiving side. `check.rs`: the invariant checker.
 //! - `large_commands.rs`: limits large commands in flight, to avoid head-of-line blocking of small ones.
-//! - [`fair`]: fair queueing of client requests among tenants. It replaces the deprecated throttle in `throttle.rs` and
-//!   `tail_latency.rs`.
+//! - [`fair`]: fair queueing of client requests among tenants.
 //! - `limit_share.rs`: divides one rate limit among stores.
+//! - `deprecated`: former names, and the throttle that [`fair`] replaces.
 //!
 //! # Differences from CockroachDB
 //! The design follows CockroachDB's replication admission control v2, with these differences:
@@ -153,8 +153,6 @@ mod pools;
 mod queues;
 mod rate_limit;
 mod stream;
-mod tail_latency;
-mod throttle;
 mod window;
 
 pub use baseline::LatencyBaseline;
@@ -172,5 +170,3 @@ pub use limits::{
 };
 pub use pools::{Counters, Pools, StoreView};
 pub use stream::EntryCost;
-#[allow(deprecated, reason = "released items stay exported")]
-pub use throttle::{Part, Shares, Waits};

@@ -12,6 +12,7 @@ pub(crate) mod channels;
 pub(crate) mod leases;
 pub(crate) mod lookup;
 mod response;
+mod unsent;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,17 +34,17 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::transport::Channel;
-use tower::{Layer, Service};
+use tower::{Layer, Service, ServiceExt as _};
 
 use self::response::ForwardedBody;
+use self::unsent::{Unsent, is_connect_error};
 use crate::access::callers::{Caller, Relay, hops};
 use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::assign_tenant;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::{Account, RESPONSE_BYTES, Tenant};
-use crate::forward::channels::{Channels, StreamSlot, Traffic};
+use crate::forward::channels::{Channels, Traffic};
 use crate::forward::lookup::KeyspaceLookup;
 use crate::listener::stage::{Stages, StartupStage};
 use crate::tenancy::distributed_limits::{DemandPoller, DistributedLimiter};
@@ -134,8 +135,9 @@ pub(crate) struct Forward<S> {
 struct Upstream {
     /// The name of the keyspace that the request addresses.
     name: String,
-    channel: Channel,
-    slot: StreamSlot,
+    /// The stores that have the keyspace, in the order in which to try them.
+    stores: Vec<StoreId>,
+    channels: Channels,
     /// Signs the caller's identity, so that the upstream store can trust it.
     signer: IdentitySigner,
 }
@@ -189,13 +191,8 @@ impl Shared {
             if hops(request.headers()) >= HOPS_MAX {
                 return Route::NotOpen(name.to_owned());
             }
-            match self.channel(name, &stores) {
-                Ok((channel, slot)) => {
-                    let signer = self.signer.clone();
-                    Route::Remote(Upstream { name: name.to_owned(), channel, slot, signer })
-                }
-                Err(status) => Route::Refused(status),
-            }
+            let (channels, signer) = (self.channels.clone(), self.signer.clone());
+            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores), channels, signer })
         });
         // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))
@@ -284,17 +281,17 @@ impl Shared {
         })
     }
 
-    fn channel(&self, name: &str, stores: &[StoreId]) -> Result<(Channel, StreamSlot), Status> {
+    /// Prefers stores with a live link, and then those that are not being removed and so are not losing their replicas.
+    fn ranked(&self, stores: &[StoreId]) -> Vec<StoreId> {
         let registry = Arc::clone(&self.registry.borrow());
-        // Prefer a store with a live link, and then one that is not being removed and so is not losing its replicas.
         let links = self.node.transport().links();
         let down = |store: &StoreId| !links.iter().any(|l| l.store == *store && answers(l));
         let goes = |store: &StoreId| registry.stores.get(&store.0).is_none_or(|record| record.goes());
-        let store = stores.iter().min_by_key(|store| (down(store), goes(store)));
-        let store = store.ok_or_else(|| {
-            not_executed(format!("pontoon: no store of the keyspace {name:?} is known yet"))
-        })?;
-        self.channels.reserve(*store, Traffic::Forwarded)
+        let mut stores = stores.to_vec();
+        stores.sort_by_key(|store| (down(store), goes(store)));
+        // A connection attempt to a store without a link can last until its timeout, so try at most one of them.
+        stores.truncate(stores.partition_point(|store| !down(store)).max(1));
+        stores
     }
 }
 
@@ -308,7 +305,7 @@ fn attach_keyspace<B>(found: Option<FoundKeyspace>, request: &mut Request<B>) {
 
 /// Forwards a request to another store.
 async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Body> {
-    let Upstream { name, mut channel, slot, signer } = upstream;
+    let Upstream { name, stores, channels, signer } = upstream;
     let dialled = dialled_address(request.headers(), request.extensions());
     if let Some(dialled) = dialled.and_then(|dialled| HeaderValue::from_str(&dialled).ok()) {
         request.headers_mut().insert(DIALLED, dialled);
@@ -351,21 +348,34 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     let unreachable = |error: &dyn std::fmt::Display| {
         Status::unavailable(format!("pontoon: the store of the keyspace cannot be reached: {error}"))
     };
-    if let Err(error) = std::future::poll_fn(|cx| Service::poll_ready(&mut channel, cx)).await {
-        return outcome::mark(unreachable(&error), outcome::NOT_EXECUTED).into_http();
-    }
     // Set no limit on the size of messages here, because the upstream store checks it.
-    let mut request = ReceivingLayer::new(usize::MAX).wrap(request);
-    let rejected = request.body_mut().watch_failure();
-    match Service::call(&mut channel, request.map(Body::new)).await {
-        Ok(response) => {
-            let charge = RESPONSE_BYTES.charge(Account::current());
-            response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)))
+    let (head, mut body) = ReceivingLayer::new(usize::MAX).wrap(request).into_parts();
+    let rejected = body.watch_failure();
+    let body = Unsent::new(Body::new(body));
+    let mut unsent = not_executed(format!("pontoon: no store of the keyspace {name:?} is known yet"));
+    // A store that is starting or stopping has live links, but refuses connections to its client listener.
+    for store in stores {
+        let (channel, slot) = match channels.reserve(store, Traffic::Forwarded) {
+            Ok(reserved) => reserved,
+            Err(status) => {
+                unsent = status;
+                continue;
+            }
+        };
+        match channel.oneshot(Request::from_parts(head.clone(), body.attempt())).await {
+            Ok(response) => {
+                let charge = RESPONSE_BYTES.charge(Account::current());
+                return response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
+            }
+            Err(error) if is_connect_error(&error) => {
+                unsent = outcome::mark(unreachable(&error), outcome::NOT_EXECUTED);
+            }
+            // The other store may have received the request before the connection broke, so the error must not
+            // tell the client that the request was not executed.
+            Err(error) => return rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
         }
-        // The other store may have received the request before the connection broke, so the error must not
-        // tell the client that the request was not executed.
-        Err(error) => rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
     }
+    unsent.into_http()
 }
 
 impl<S> Service<Request<Body>> for Forward<S>

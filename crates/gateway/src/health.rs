@@ -73,6 +73,7 @@ pub fn routes(
     let mut metrics = Registry::default();
     metrics.register_collector(Box::new(ProcessMetrics { files, lost_lines }));
     metrics.register_collector(Box::new(process::ProcessUsage));
+    metrics.register_collector(Box::new(process::BuildMetric));
     metrics.register_collector(Box::new(calls::CallMetrics(Arc::clone(&measured.requests.calls))));
     let registry = measured.registry.clone();
     let cluster = node.log().header().map_or(0, |header| header.cluster);

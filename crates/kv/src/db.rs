@@ -81,7 +81,7 @@ pub(crate) use self::stopped::read_stopped;
 pub(crate) use self::survey::Survey;
 pub(crate) use self::table::Table;
 use self::worker::Worker;
-use crate::engine::creation::{make_directory, sync};
+use crate::engine::creation::sync;
 use crate::error::StoreError;
 
 /// The resource limits of the embedded database.
@@ -103,7 +103,7 @@ pub(crate) struct Database {
 impl Database {
     /// Creates an empty database in `dir`, replacing the files of an earlier one.
     pub(crate) fn create(dir: &Path, options: Options) -> Result<Self, StoreError> {
-        make_directory(&dir.join(segments::DIRECTORY))?;
+        fs::make_directory(&dir.join(segments::DIRECTORY))?;
         let roots = Table::ALL.map(|_| Child::dirty(Page::default()));
         let manifest =
             Manifest { next_segment: 1, roots, segments: BTreeMap::new(), holes: Holes::default() };
@@ -132,7 +132,7 @@ impl Database {
         // Sync the directory first. A process that was killed may have renamed the manifest without syncing,
         // and the segments of the previous manifest are deleted below.
         sync(dir)?;
-        make_directory(&dir.join(segments::DIRECTORY))?;
+        fs::make_directory(&dir.join(segments::DIRECTORY))?;
         Self::start(dir, options, manifest)
     }
 

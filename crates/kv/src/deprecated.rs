@@ -1,12 +1,15 @@
-//! Former names of public items, kept so that existing programs still compile.
+//! Former names of public items, and the former throttle, kept so that existing programs still compile.
+
+pub(crate) mod throttle;
 
 use std::path::Path;
 use std::sync::Arc;
 
+pub use self::throttle::{Served, ThrottlePermit};
 use crate::consensus::Consensus;
 use crate::{
     Engine, EtcdServices, FastPathKv, FastPathResponse, IdempotencyKey, Keyspace, Limits, MaintenanceStats,
-    QuotaPermit, ResponseCharge, Retention, StoreError, ThrottlePermit, run_maintenance,
+    QuotaPermit, ResponseCharge, Retention, StoreError, run_maintenance,
 };
 
 impl Engine {

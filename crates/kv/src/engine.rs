@@ -18,6 +18,7 @@ mod dormant;
 pub(crate) mod format;
 pub(crate) mod group_commit;
 pub(crate) mod layout;
+#[cfg(feature = "fjall-migration")]
 pub(crate) mod migration;
 pub(crate) mod quarantine;
 pub(crate) mod slots;

@@ -148,10 +148,12 @@ pub enum EtcdError {
     RestoreGoesOn = 63,
     /// A restore step was rejected, because its restore has been aborted.
     RestoreGivenUp = 64,
+    /// The keyspace rejects the request, because a standby has taken it over.
+    Fenced = 65,
 }
 
 impl EtcdError {
-    const ALL: [Self; 50] = [
+    const ALL: [Self; 51] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -202,6 +204,7 @@ impl EtcdError {
         Self::RestorePiece,
         Self::RestoreGoesOn,
         Self::RestoreGivenUp,
+        Self::Fenced,
     ];
 
     /// The gRPC status code that etcd uses for this error.
@@ -220,6 +223,7 @@ impl EtcdError {
             | Self::TooManyAlarms
             | Self::AuthTooLarge => Code::ResourceExhausted,
             Self::Corrupt => Code::DataLoss,
+            Self::Fenced => Code::Unavailable,
             Self::RootUserNotExist
             | Self::RootRoleNotExist
             | Self::UserAlreadyExists
@@ -318,6 +322,9 @@ impl EtcdError {
             Self::RestoreGivenUp => {
                 "pontoon: the restore was aborted by another restore into the same keyspace; check the result of that one"
             }
+            Self::Fenced => {
+                "pontoon: the keyspace is fenced, because its standby was promoted; connect to that cluster"
+            }
             Self::AnswerNotKept => {
                 "pontoon: the write was executed by an earlier attempt, whose response was too large to be stored"
             }
@@ -339,7 +346,9 @@ impl EtcdError {
     /// The status that a client gets.
     #[must_use]
     pub fn status(self) -> Status {
-        Status::new(self.code(), self.message())
+        let status = Status::new(self.code(), self.message());
+        // Without the outcome, a client must assume that a write that failed as unavailable may have been executed.
+        if self == Self::Fenced { outcome::mark(status, outcome::NOT_EXECUTED) } else { status }
     }
 
     /// The status for a write with an idempotency key, which includes its outcome.
@@ -353,11 +362,40 @@ impl EtcdError {
     }
 }
 
+/// Releases expose fjall's error type in [`StoreError::Engine`], so a build with fjall keeps it.
+#[cfg(feature = "fjall-migration")]
+type EngineError = fjall::Error;
+
+/// The variants of fjall's error type that the current engine produces. Other crates cannot name this type, so code
+/// that compiles without the feature `fjall-migration` also compiles with it.
+#[cfg(not(feature = "fjall-migration"))]
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// An I/O call failed.
+    #[error(transparent)]
+    Io(std::io::Error),
+    /// Another process has locked the directory.
+    #[error("locked")]
+    Locked,
+    /// The engine has stopped after an earlier error.
+    #[error("stopped")]
+    Poisoned,
+}
+
+fn io_cause(error: &EngineError) -> Option<&std::io::Error> {
+    match error {
+        EngineError::Io(error) => Some(error),
+        #[cfg(feature = "fjall-migration")]
+        EngineError::Storage(fjall::LsmError::Io(error)) => Some(error),
+        _ => None,
+    }
+}
+
 /// An error of the storage engine.
 #[derive(Debug)]
 pub enum StoreError {
     /// The embedded database failed, for example because its disk failed or is full.
-    Engine(fjall::Error),
+    Engine(EngineError),
     /// A record does not decode.
     Damaged {
         /// Describes which record is damaged, and how.
@@ -365,8 +403,7 @@ pub enum StoreError {
     },
 }
 
-// `StoreError::Engine` is public, so it keeps fjall's error type. That type displays as a debug dump, so it appears neither in
-// the message nor in the chain of sources.
+// fjall's error type displays as a debug dump, so it appears neither in the message nor in the chain of sources.
 impl fmt::Display for StoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let error = match self {
@@ -376,12 +413,12 @@ impl fmt::Display for StoreError {
             Self::Engine(error) => error,
         };
         f.write_str("the key-value engine failed: ")?;
-        match error {
-            fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => error.fmt(f),
-            fjall::Error::Locked => f.write_str("another process has its directory locked"),
-            fjall::Error::Poisoned => f.write_str("it has stopped after an earlier error"),
+        match (io_cause(error), error) {
+            (Some(cause), _) => cause.fmt(f),
+            (None, EngineError::Locked) => f.write_str("another process has its directory locked"),
+            (None, EngineError::Poisoned) => f.write_str("it has stopped after an earlier error"),
             // Only the migration from the previous format produces the other variants.
-            other => write!(f, "its files of the previous format cannot be read ({other:?})"),
+            (None, other) => write!(f, "its files of the previous format cannot be read ({other:?})"),
         }
     }
 }
@@ -389,14 +426,13 @@ impl fmt::Display for StoreError {
 impl std::error::Error for StoreError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Engine(fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error))) => {
-                Some(error)
-            }
-            Self::Engine(_) | Self::Damaged { .. } => None,
+            Self::Engine(error) => Some(io_cause(error)?),
+            Self::Damaged { .. } => None,
         }
     }
 }
 
+#[cfg(feature = "fjall-migration")]
 impl From<fjall::Error> for StoreError {
     fn from(error: fjall::Error) -> Self {
         Self::Engine(error)
@@ -405,7 +441,7 @@ impl From<fjall::Error> for StoreError {
 
 impl From<std::io::Error> for StoreError {
     fn from(error: std::io::Error) -> Self {
-        Self::Engine(fjall::Error::Io(error))
+        Self::Engine(EngineError::Io(error))
     }
 }
 
@@ -438,9 +474,14 @@ impl StoreError {
         std::io::Error::new(kind, format!("{}: {error}", path.display())).into()
     }
 
+    /// Another process has locked the database's directory.
+    pub(crate) fn locked() -> Self {
+        Self::Engine(EngineError::Locked)
+    }
+
     /// The database has failed, and rejects all commits.
     pub(crate) fn stopped() -> Self {
-        Self::Engine(fjall::Error::Poisoned)
+        Self::Engine(EngineError::Poisoned)
     }
 
     /// Whether the engine is intact, and the read failed because the replica was removed or is fetching its state.
@@ -455,13 +496,13 @@ impl StoreError {
 
     /// Returns the kind of an I/O error.
     pub(crate) fn io_kind(&self) -> Option<std::io::ErrorKind> {
-        let Self::Engine(fjall::Error::Io(error)) = self else { return None };
+        let Self::Engine(EngineError::Io(error)) = self else { return None };
         Some(error.kind())
     }
 
     /// Returns the cause of an I/O error, if it has the type `T`.
     pub(crate) fn cause<T: std::error::Error + 'static>(&self) -> Option<&T> {
-        let Self::Engine(fjall::Error::Io(error)) = self else { return None };
+        let Self::Engine(EngineError::Io(error)) = self else { return None };
         error.get_ref()?.downcast_ref()
     }
 
@@ -478,15 +519,17 @@ impl StoreError {
             Self::Damaged { .. } => return true,
             Self::Engine(error) => error,
         };
-        match error {
-            fjall::Error::Io(e) | fjall::Error::Storage(fjall::LsmError::Io(e)) => {
+        match (io_cause(error), error) {
+            (Some(e), _) => {
                 let is_wrong = matches!(
                     e.kind(),
                     ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData
                 );
                 is_wrong || e.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
             }
-            fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
+            (None, EngineError::Locked | EngineError::Poisoned) => false,
+            #[cfg(feature = "fjall-migration")]
+            (None, EngineError::KeyspaceDeleted) => false,
             // All other errors indicate damage. That includes version errors, because `engine/format.rs` has already
             // rejected newer formats.
             _ => true,

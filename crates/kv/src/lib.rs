@@ -54,6 +54,10 @@
 //! | sizes by prefix, and key history | `inspect` |
 //! | backups and etcd's files | `archive`, `etcd` |
 //!
+//! # Features
+//! `fjall-migration` converts a data directory of format 1 (a fjall database) when [`Engine::open`] finds one. Without
+//! the feature, opening such a directory fails and changes nothing.
+//!
 //! # Differences from etcd
 //! Keys are limited to 32 KiB.
 
@@ -78,6 +82,7 @@ mod mvcc;
 mod nesting;
 mod salvage;
 mod services;
+mod snapshot_file;
 mod varint;
 
 /// The engine's part in finding and repairing damage, for `pontoon-cluster` and the command line. Not a stable interface.
@@ -102,7 +107,6 @@ pub use limits::responses::{ChargedStream, ResponseCharge};
 pub use limits::shares::{WatcherShare, on_connection};
 pub use limits::slow_watcher::StreamAbort;
 pub use limits::stats::{PoolUsage, pool_usage};
-pub use limits::throttle::{Served, ThrottlePermit};
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
 pub use maintenance::task::{MaintenanceStats, run_maintenance};
@@ -116,3 +120,4 @@ pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POS
 pub use services::{
     CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, FastPathResponse, Lists, SmallCall, Streams,
 };
+pub use snapshot_file::{BLOCK_BYTES as SNAPSHOT_BLOCK_BYTES, SnapshotWriter};

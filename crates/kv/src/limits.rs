@@ -7,5 +7,4 @@ pub(crate) mod responses;
 pub(crate) mod shares;
 pub(crate) mod slow_watcher;
 pub(crate) mod stats;
-pub(crate) mod throttle;
 pub(crate) mod token_bucket;

@@ -28,8 +28,7 @@ async fn etcdctl(server: &Running, args: &[&str], input: &str) -> (bool, String)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_works() {
-    if Command::new("etcdctl").arg("version").output().await.is_err() {
-        eprintln!("SKIPPED: no etcdctl on the PATH (Debian: etcd-client)");
+    if !pontoon_testing::require_command(&["etcdctl", "version"], "etcdctl (Debian package etcd-client)") {
         return;
     }
     let server = Running::start().await;

@@ -112,6 +112,7 @@ fn a_restart_keeps_the_state_and_replayed_entries_are_ignored() {
 
 /// Not a test by itself: the process that [`a_kill_leaves_the_state_of_some_applied_entry`] kills.
 #[test]
+#[ignore = "the child process of another test"]
 fn victim() {
     let Ok(dir) = std::env::var("PONTOON_KV_VICTIM") else { return };
     let (_engine, mut machine) = open(Path::new(&dir));
@@ -130,7 +131,7 @@ fn a_kill_leaves_the_state_of_some_applied_entry() {
     let mut last = 0;
     for round in 0..6 {
         let mut victim = Process::new(std::env::current_exe().unwrap())
-            .args(["--exact", "machine::victim"])
+            .args(["--exact", "--ignored", "machine::victim"])
             .env("PONTOON_KV_VICTIM", dir.path())
             .stdout(Stdio::null())
             .stderr(Stdio::null())

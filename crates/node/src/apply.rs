@@ -7,8 +7,8 @@
 //! writes of one round. A slow state machine is offloaded to a second thread (`apply/slow_thread.rs`).
 //!
 //! **Snapshots.** When a follower needs compacted entries, the core emits `InstallSnapshot`. The worker takes a
-//! snapshot without blocking writes, and the transport streams it: at most two at a time from one store, and one at a
-//! time to a store. The receiver stages it next to the live state. When the snapshot is complete, the receiver's core
+//! snapshot without blocking writes, and the transport streams it. A store receives one large snapshot and several
+//! small ones at a time. The receiver stages it next to the live state. When the snapshot is complete, the receiver's core
 //! processes `InstallSnapshot`, the log is reset in one durable batch, and the snapshot becomes the state
 //! (`Work::Activate`). After a crash between the last two steps, `Node::prepare` completes the activation. Until the
 //! transfer ends, the sender retains its log from the snapshot's index.

@@ -7,7 +7,9 @@
 //!
 //! A new replica that replaces a voter catches up as a learner. One joint configuration then promotes it and demotes
 //! the old voter, which is removed later. With an extra voter in between, one zone could hold two of four votes.
+//! The meta group swaps a learner and a voter in the same way (`mover/meta_swap.rs`).
 
+mod meta_swap;
 mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,7 @@ use pontoon_transport::FEATURE_VOTER_SWAPS;
 use prost::Message as _;
 use tokio::sync::watch;
 
+use self::meta_swap::MetaSwap;
 use self::throttle::MoveThrottle;
 use crate::error::{ChangeMembersError, ProposeError};
 use crate::failure::crash_points::DriverStep;
@@ -105,6 +108,8 @@ struct StepOptions {
     is_repair: bool,
     /// Whether every store could complete a swap of voters as the group's next leader.
     may_swap: bool,
+    /// The pending swap, if the group is the meta group.
+    meta_swap: Option<MetaSwap>,
 }
 
 /// Carries out one store's share of the membership changes that the registry requests.
@@ -169,7 +174,8 @@ impl Mover {
             if self.revert_swap(registry, group, &status.core, pace).await {
                 continue;
             }
-            let options = StepOptions { is_repair: is_repair(group, alive), may_swap };
+            let meta_swap = MetaSwap::pending(registry, group, &status.core.configuration, alive);
+            let options = StepOptions { is_repair: is_repair(group, alive), may_swap, meta_swap };
             for replica in group.replicas.iter().filter(|r| !is_settled(r)) {
                 self.step(group, replica, &status.core, options, pace).await;
             }
@@ -181,8 +187,8 @@ impl Mover {
         }
     }
 
-    /// Promotes a replica that a swap has demoted, if the registry keeps it after all. Returns `true` if it takes the
-    /// vote of a replica that is to be removed, which must wait until then.
+    /// Promotes a replica that a swap has demoted, if the registry keeps it after all, or else the replica that is to replace it.
+    /// Returns `true` if that one takes the vote of a replica that is to be removed, which must wait until then.
     async fn revert_swap(
         &self,
         registry: &Registry,
@@ -191,10 +197,17 @@ impl Mover {
         pace: &mut StepThrottle,
     ) -> bool {
         let configuration = &core.configuration;
-        let is_demoted = |old: &&ReplicaRecord| {
-            configuration.learners.contains(&old.id()) && is_kept(registry, group, old.store)
-        };
-        let Some(old) = group.voters().find(is_demoted).filter(|_| group.id() != META_GROUP) else {
+        if group.id() == META_GROUP {
+            // A swap that waited for its learner can demote a voter that the registry has promoted again meanwhile.
+            // Only an unsettled record is known to be current, and it stays unsettled until this is repaired.
+            let is_current = !group.replicas.iter().all(is_settled);
+            let demoted = group.voters().find(|it| is_current && configuration.learners.contains(&it.id()));
+            if let Some(voter) = demoted {
+                self.add(group, self.node.add_server(group.id(), voter.id()), pace).await;
+            }
+            return demoted.is_some();
+        }
+        let Some(heir) = missing_voter(registry, group, configuration) else {
             return false;
         };
         let goes = |id: &&ReplicaId| {
@@ -202,12 +215,12 @@ impl Mover {
                 || group.replicas.iter().any(|r| r.id() == **id && r.state() == ReplicaState::Removing)
         };
         if let Some(other) = configuration.voters.iter().find(goes) {
-            self.add(group, self.node.replace_server(group.id(), *other, old.id()), pace).await;
+            self.add(group, self.node.replace_server(group.id(), *other, heir.id()), pace).await;
             return true;
         }
         // Without a record of the move, the local registry may merely be stale.
-        if group.voters().any(|new| new.replaces == old.store) {
-            self.add(group, self.node.add_server(group.id(), old.id()), pace).await;
+        if group.voters().any(|new| new.replaces == heir.store) {
+            self.add(group, self.node.add_server(group.id(), heir.id()), pace).await;
         }
         false
     }
@@ -253,9 +266,10 @@ impl Mover {
         let drains = replica.state() == ReplicaState::Removing
             && !pace.is_drained(group.id(), id)
             && (id == core.id || is_responsive(core, id));
-        // Start no membership change for this replica while it finishes its requests, while a change for it
-        // is already in progress, or while the throttle pauses. Repairs skip the throttle.
+        // Start no membership change for this replica while it finishes its requests, while it waits for its part in
+        // a swap, while a change for it is already in progress, or while the throttle pauses. Repairs skip the throttle.
         let waits = drains
+            || options.meta_swap.is_some_and(|swap| swap.delays(replica, core.id))
             || core.server_changes.iter().any(|(changing, phase)| *changing == id && blocks(*phase, replica))
             || !(pace.may_step() || options.is_repair);
         let configuration = &core.configuration;
@@ -266,10 +280,13 @@ impl Mover {
                 settled.then_some(Step::Placed)
             }
             ReplicaState::Joining | ReplicaState::JoiningLearner if waits => None,
-            ReplicaState::Joining => match group.on(replica.replaces).filter(|_| options.may_swap) {
-                Some(old) => self.add(group, self.node.replace_server(group.id(), old.id(), id), pace).await,
-                None => self.add(group, self.node.add_server(group.id(), id), pace).await,
-            },
+            ReplicaState::Joining => {
+                let moved = group.on(replica.replaces).filter(|_| options.may_swap).map(ReplicaRecord::id);
+                match moved.or_else(|| options.meta_swap.map(|swap| swap.old)) {
+                    Some(old) => self.add(group, self.node.replace_server(group.id(), old, id), pace).await,
+                    None => self.add(group, self.node.add_server(group.id(), id), pace).await,
+                }
+            }
             ReplicaState::JoiningLearner if id == core.id => {
                 // The replica to be demoted is the leader, so transfer the leadership. The next leader
                 // demotes it to a learner.
@@ -433,11 +450,31 @@ pub(crate) fn is_kept(registry: &Registry, group: &GroupRecord, old: u64) -> boo
     let stays = |store: u64| registry.stores.get(&store).is_some_and(|record| record.stays());
     let is_needed =
         || stays(old) && group.voters().filter(|r| stays(r.store)).count() <= registry.target_voters(group);
-    match group.replicas.iter().find(|new| new.replaces == old).map(ReplicaRecord::state) {
-        None | Some(ReplicaState::Removing) => true,
-        Some(ReplicaState::Voter) => is_needed(),
-        Some(_) => false,
-    }
+    group.replicas.iter().filter(|new| new.replaces == old).all(|new| match new.state() {
+        ReplicaState::Removing => true,
+        ReplicaState::Voter => is_needed(),
+        _ => false,
+    })
+}
+
+/// Returns the replica that has to take the vote of a voter that a swap has demoted: that voter if the planner keeps it, or its
+/// successor if its store was lost before it could be promoted again.
+fn missing_voter<'a>(
+    registry: &Registry,
+    group: &'a GroupRecord,
+    configuration: &Configuration,
+) -> Option<&'a ReplicaRecord> {
+    let mut demoted = group.voters().filter(|old| configuration.learners.contains(&old.id()));
+    demoted.find_map(|old| {
+        let is_successor = |new: &&ReplicaRecord| {
+            new.replaces == old.store
+                && new.state() == ReplicaState::Joining
+                && !configuration.voters.contains(&new.id())
+        };
+        is_kept(registry, group, old.store)
+            .then_some(old)
+            .or_else(|| group.replicas.iter().find(is_successor))
+    })
 }
 
 /// Returns whether a replica's pending membership change must finish before its next one starts. A removal cancels a pending
@@ -532,6 +569,26 @@ mod tests {
         };
         assert!(!is_kept(ReplicaState::Joining, 2) && !is_kept(ReplicaState::Voter, 2));
         assert!(is_kept(ReplicaState::Removing, 2) && is_kept(ReplicaState::Voter, 3));
+    }
+
+    #[test]
+    fn the_successor_of_a_demoted_voter_takes_its_vote() {
+        let registry = Registry::bootstrap(
+            (1..=5).map(|store| crate::meta::StoreRecord { store, ..Default::default() }),
+        );
+        // The move from store 1 to store 4 was cancelled after the swap.
+        let mut replicas: Vec<_> =
+            [1, 2, 3].map(|store| ReplicaRecord::new(store, 1, ReplicaState::Voter)).into();
+        replicas.push(ReplicaRecord { replaces: 1, ..ReplicaRecord::new(4, 1, ReplicaState::Removing) });
+        let mut group = GroupRecord { replicas, wished: 3, ..GroupRecord::default() };
+        let mut configuration = Configuration::of_voters(group.replicas[1..].iter().map(ReplicaRecord::id));
+        configuration.learners.insert(group.replicas[0].id());
+        assert_eq!(missing_voter(&registry, &group, &configuration).map(|it| it.store), Some(1));
+
+        group.replicas.push(ReplicaRecord { replaces: 1, ..ReplicaRecord::new(5, 1, ReplicaState::Joining) });
+        assert_eq!(missing_voter(&registry, &group, &configuration).map(|it| it.store), Some(5));
+        configuration.voters.insert(group.replicas[4].id());
+        assert_eq!(missing_voter(&registry, &group, &configuration), None);
     }
 
     #[test]

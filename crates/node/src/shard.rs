@@ -256,7 +256,7 @@ pub(crate) struct Shard {
     /// The segment that the log store was writing to at the last [`Shard::check_segments`].
     pub(crate) segment: u32,
     pub(crate) doubts: Arc<DoubtTracker>,
-    /// Lets one group with a lost state request a snapshot at a time.
+    /// Lets a few groups with a lost state request a snapshot at a time.
     pub(crate) snapshot_permit: Arc<SnapshotPermit>,
     /// The connected stores. An idle group suspends its heartbeats without waiting for followers on
     /// disconnected stores.

@@ -10,6 +10,7 @@
 //! - Use [`sync::Mutex`] for a lock that is held across a blocking call. All simulated threads share one real thread,
 //!   so a contended `std::sync::Mutex` deadlocks.
 //! - Take the wall clock, random bytes and files from here too, unless the files are behind a `Disk`.
+//! - Do not ask whether the code is simulated. Add a function to this crate that works in both cases.
 //! - Use this crate's `select!`, or write `biased;` in `tokio::select!`. If several tasks wait on one
 //!   `tokio::sync::watch` channel, wrap each wait in `task::in_order`. tokio randomizes both orders, and its stable API
 //!   cannot seed that.

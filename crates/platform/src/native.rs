@@ -10,7 +10,7 @@ pub mod fs {
         File, create_dir, exists, metadata, read, read_dir, remove_dir_all, remove_file, rename,
     };
 
-    pub use crate::os::{Space, open_or_create, space};
+    pub use crate::os::{Space, evict, make_directory, open_or_create, space};
 
     /// Returns the operating system's file, for system calls that a simulated file does not support.
     #[must_use]
@@ -39,6 +39,17 @@ pub mod mpsc {
 #[cfg(feature = "tokio")]
 pub mod net {
     pub use tokio::net::TcpStream;
+
+    /// Returns the connection that `dial` makes. A simulation connects to `address` on its own network instead.
+    ///
+    /// # Errors
+    /// `dial` fails.
+    pub async fn connect_with<S>(
+        _address: &str,
+        dial: impl Future<Output = std::io::Result<S>>,
+    ) -> std::io::Result<S> {
+        dial.await
+    }
 }
 
 /// Random bytes.
@@ -80,6 +91,9 @@ pub mod task {
 pub mod thread {
     pub use std::thread::{Builder, JoinHandle, park_timeout, sleep};
 
+    #[cfg(feature = "os")]
+    pub use crate::os::lower_priority;
+
     /// Calls [`JoinHandle::join`], for a destructor that may also run in an async task.
     pub fn join_in_drop(thread: JoinHandle<()>) -> std::thread::Result<()> {
         thread.join()
@@ -96,7 +110,7 @@ pub mod thread {
         thread.thread().id() == std::thread::current().id()
     }
 
-    /// Returns whether the caller runs in a simulation, where it must not change its thread's priority.
+    /// Returns whether the caller runs in a simulation. Prefer a function of this crate that hides the difference.
     #[must_use]
     pub const fn is_simulated() -> bool {
         false

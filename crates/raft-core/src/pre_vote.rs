@@ -22,6 +22,24 @@ impl Raft {
         self.count_pre_votes();
     }
 
+    /// Whether this replica is a learner without a leader, in a group whose leader may have quiesced. That leader sends
+    /// a reconnected replica one heartbeat, which can be lost. A voter's pre-vote then wakes it, but a learner never campaigns.
+    pub(crate) fn seeks_leader(&self) -> bool {
+        self.config.quiesce_after_ms.is_some()
+            && self.leader().is_none()
+            && self.term() != Term::ZERO
+            && self.log.configuration().learners.contains(&self.id())
+    }
+
+    /// Wakes the voters with a pre-vote for the current term, which none of them grants.
+    pub(crate) fn seek_leader(&mut self) {
+        self.reset_election_deadline();
+        let request = self.vote_request(false);
+        for peer in self.other_voters() {
+            self.send(peer, Body::PreVote(request));
+        }
+    }
+
     /// Grants a pre-vote if the proposed term is higher, the candidate's log is up to date, and this replica has no
     /// live leader.
     pub(crate) fn handle_pre_vote(&mut self, from: ReplicaId, term: Term, request: VoteRequest) {

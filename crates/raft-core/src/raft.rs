@@ -287,6 +287,8 @@ impl Raft {
                 self.report_partition();
                 if self.may_campaign() && self.now >= self.election_deadline {
                     self.start_election(Cause::Timeout);
+                } else if self.seeks_leader() && self.now >= self.election_deadline {
+                    self.seek_leader();
                 }
             }
         }
@@ -299,7 +301,7 @@ impl Raft {
         match &self.role {
             RoleState::Leader(leader) => self.leader_deadline(leader),
             RoleState::Follower(follower) => {
-                let election = self.may_campaign().then_some(self.election_deadline);
+                let election = (self.may_campaign() || self.seeks_leader()).then_some(self.election_deadline);
                 [election, follower.asked.deadline(), self.partition_report_deadline()]
                     .into_iter()
                     .flatten()

@@ -1,7 +1,7 @@
 //! Differential test: runs random scripts on this machine and on `ovs.reconnect` from the PyPI package `ovs`.
 //!
 //! Requires Python 3 with `pip install ovs`; `PONTOON_PYTHON` selects another interpreter. Without them, the
-//! test is skipped with a message on standard error, or fails if `PONTOON_DIFFERENTIAL=required` (as in CI).
+//! test is skipped with a message on standard error, or fails if `PONTOON_REQUIRE_ALL=1` (as in CI).
 //! `PONTOON_SEED` and `PONTOON_SCRIPTS` set the seed and the number of scripts. A failure prints the command
 //! that reproduces it.
 
@@ -81,9 +81,7 @@ fn run_python(input: &str) -> Option<Vec<u8>> {
 }
 
 fn skip(reason: &str) -> Option<Vec<u8>> {
-    let message = format!("SKIPPED, nothing was compared: {} (try: pip install ovs)", reason.trim_end());
-    report(&message);
-    assert!(env::var("PONTOON_DIFFERENTIAL").as_deref() != Ok("required"), "{message}");
+    pontoon_testing::skip(&format!("`pip install ovs` ({})", reason.trim_end()));
     None
 }
 

@@ -11,7 +11,7 @@
 use std::process::ExitCode;
 
 use pontoon_cli::{Cli, outlet, telemetry};
-use pontoon_cluster::{exit_code, one_line, privacy};
+use pontoon_cluster::{BuildInfo, exit_code, one_line, privacy};
 
 mod compose;
 mod config;
@@ -24,6 +24,7 @@ fn main() -> ExitCode {
     // Disable transparent huge pages: the first byte touched commits a whole page. With thousands of keyspaces that wastes a
     // quarter of a store's memory, with no gain in speed. If the kernel does not support the call, the only cost is that memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
+    BuildInfo::set_commit(env!("BUILD_COMMIT"));
     outlet::install_panic_hook();
     privacy::keep_new_files_private();
     let code = answer();

@@ -49,11 +49,8 @@ struct Stopped;
 
 /// The checkpoint thread's main loop. Runs until the store is closed or has failed.
 pub(crate) fn run(shared: &Shared) {
-    // Checkpoints are not urgent and should not take CPU from client requests. If the process may not change
-    // its priority, the thread keeps the default. Only Linux has a priority for each thread.
-    if pontoon_platform::uses_linux_calls() && !thread::is_simulated() {
-        let _ = rustix::process::setpriority_process(None, NICE);
-    }
+    // Checkpoints are not urgent and should not take CPU from client requests.
+    thread::lower_priority(NICE);
     let mut choice = Scheduler::default();
     // Whether the cold tier was replaced after a failed checkpoint, and no checkpoint has succeeded since.
     let mut was_replaced = false;

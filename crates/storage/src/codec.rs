@@ -1,4 +1,4 @@
-//! Binary encoding of entries and group changes. All integers are little-endian; see `docs/src/journal-format.md`.
+//! Binary encoding of entries and group changes. All integers are little-endian; see `docs/src/contributing/journal-format.md`.
 //!
 //! The decoder checks every length against the remaining input before it allocates.
 

@@ -12,6 +12,7 @@ use crate::codec::{self, DecodeError, Decoder};
 use crate::index::GroupIndex;
 
 pub(crate) mod contents;
+pub(crate) mod fingerprint;
 pub(crate) mod plain;
 pub(crate) mod sled;
 pub(crate) mod tier;

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+pub use pontoon_platform::fs::make_directory;
+
 use crate::journal::blocks::BLOCK;
 
 pub mod memory;
@@ -173,37 +175,6 @@ pub(crate) fn replace_small(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Re
     file.sync()?;
     disk.rename(&tmp, name)?;
     disk.sync_names()
-}
-
-/// Creates `dir` and any missing ancestors durably. POSIX guarantees that a directory entry survives a power
-/// failure only once its parent is synced, so this syncs every parent. It does so even if `dir` exists,
-/// because the process that created it may have died before the sync.
-///
-/// # Errors
-/// Returns any file system error.
-pub fn make_directory(dir: &Path) -> io::Result<()> {
-    let path = std::path::absolute(dir)?;
-    let above: Vec<_> = path.ancestors().collect();
-    for pair in above.windows(2).rev() {
-        let [inner, outer] = pair else { continue };
-        let is_new = !inner.is_dir();
-        if is_new && let Err(e) = fs::create_dir(inner) {
-            // Ignore the error if the directory was created concurrently.
-            if !inner.is_dir() {
-                return Err(e);
-            }
-        }
-        match File::open(outer).and_then(|outer| outer.sync_all()) {
-            // Ignore the error if the directory already existed: its parent may be unreadable, or on a file
-            // system that cannot sync directories.
-            Err(_) if !is_new => {}
-            // A parent that is writable but not readable cannot be opened for syncing, so sync all file systems
-            // instead.
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => rustix::fs::sync(),
-            outcome => outcome?,
-        }
-    }
-    Ok(())
 }
 
 /// A file system with fewer free inodes than this counts as full. The store constantly creates journal
@@ -471,10 +442,12 @@ mod tests {
         let reader = File::open(dir.path().join("a")).unwrap();
         let from_memory =
             || preadv2(&reader, &mut [io::IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
-        // Not every file system supports `RWF_NOWAIT`.
-        if pontoon_platform::uses_linux_calls() && from_memory() == Ok(1) {
+        if pontoon_testing::require(from_memory() == Ok(1), "a TMPDIR that supports RWF_NOWAIT, such as ext4")
+        {
             file.read_from_disk().unwrap();
-            assert_eq!(from_memory(), Err(Errno::AGAIN));
+            // The portable fallback cannot drop cached pages.
+            let expected = if pontoon_platform::uses_linux_calls() { Err(Errno::AGAIN) } else { Ok(1) };
+            assert_eq!(from_memory(), expected);
         }
     }
 

@@ -1,5 +1,5 @@
 //! The journal: a write-ahead log shared by all groups, stored as records in preallocated, recycled segment
-//! files. The layout is in `docs/src/journal-format.md`.
+//! files. The layout is in `docs/src/contributing/journal-format.md`.
 
 pub(crate) mod batch_cache;
 pub(crate) mod blocks;

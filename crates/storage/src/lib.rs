@@ -56,7 +56,7 @@
 //!
 //! - **Journal.** A sequence of *segments*: zero-filled, preallocated, recycled files. Each group commit,
 //!   called a *round*, writes the changes of all groups as one checksummed record. Writes are block-aligned
-//!   and use direct I/O where the file system supports it. `docs/src/journal-format.md` specifies the format.
+//!   and use direct I/O where the file system supports it. `docs/src/contributing/journal-format.md` specifies the format.
 //! - **Cold tier.** A sled database for data that outlives its segment: group metadata, *notes* (small
 //!   key-value records of the caller), the few entries of idle groups, and the backlog of slow followers. A
 //!   *checkpoint* moves this data out of the oldest segment. `cold/sled.rs` lists sled's pitfalls and their

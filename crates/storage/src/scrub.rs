@@ -2,13 +2,15 @@
 //!
 //! A pass opens each file by name and evicts it from the page cache, so it sees what the next start would
 //! see. sled has no call that verifies its files, and its cache hides them. The pass therefore ends with a
-//! rewrite of the cold tier, which verifies each entry and replaces all of sled's files.
+//! rewrite of the cold tier, which verifies each entry and replaces all of sled's files. It skips the rewrite if the
+//! files still match the fingerprint of the previous one.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use crate::cold::fingerprint::{Fingerprint, Hasher};
 use crate::damage::{Finding, Part};
 use crate::disk::{self, Disk, DiskFile};
 use crate::journal::record::{HEAD_BYTES, Head};
@@ -16,7 +18,7 @@ use crate::journal::segment::{self, RECORDS_AT, Segment};
 use crate::metadata::{header, marker};
 use crate::state::Shared;
 
-/// Bounds on the bytes that one step reads from a segment.
+/// Bounds on the bytes that one step reads from a file.
 const STEP_BYTES_MIN: u64 = 4 << 10;
 const STEP_BYTES_MAX: u64 = 1 << 20;
 /// Maximum time for which one step waits for the rewrite of the cold tier.
@@ -35,6 +37,8 @@ enum Phase {
     Metadata,
     /// The ids of the segments that remain, newest first, and the segment in progress.
     Journal(Vec<u32>, Option<SegmentScan>),
+    /// Compares the files of the cold tier with their expected fingerprint.
+    Compare(Hasher, Fingerprint),
     /// Waits for the rewrite. Holds the value of the `checkpoint_bytes` counter at the last step.
     Cold(u64),
 }
@@ -51,8 +55,7 @@ pub(crate) fn step(shared: &Shared, scrub: &mut Scrub, bytes_max: u64) -> Option
         }
         Phase::Journal(ids, scan) => {
             let Some(&id) = ids.last() else {
-                scrub.0 = Phase::Cold(shared.counters.checkpoint_bytes.load(Relaxed));
-                request_rewrite(shared);
+                scrub.0 = begin_comparison(shared).unwrap_or_else(|| request_rewrite(shared));
                 return Some(0);
             };
             let read = segment_step(shared, id, scan, bytes_max);
@@ -60,6 +63,18 @@ pub(crate) fn step(shared: &Shared, scrub: &mut Scrub, bytes_max: u64) -> Option
                 ids.pop();
             }
             Some(read)
+        }
+        Phase::Compare(hasher, expected) => {
+            match hasher.step(bytes_max.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)) {
+                Ok(Some(bytes)) => return Some(bytes),
+                Ok(None) if hasher.finish().is_ok_and(|found| found == *expected) => {
+                    scrub.0 = Phase::Metadata;
+                    return None;
+                }
+                // A difference need not be damage, because sled also rearranges its files by itself.
+                _ => scrub.0 = request_rewrite(shared),
+            }
+            Some(0)
         }
         Phase::Cold(before) => {
             let began = shared.micros();
@@ -80,7 +95,10 @@ pub(crate) fn step(shared: &Shared, scrub: &mut Scrub, bytes_max: u64) -> Option
 
 fn open_uncached(disk: &dyn Disk, name: &str) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.open(name)?;
-    file.read_from_disk()?;
+    // The portable way to evict a real file writes all of it again, which would undo concurrent writes.
+    if disk.directory().is_none() || (cfg!(target_os = "linux") && pontoon_platform::uses_linux_calls()) {
+        file.read_from_disk()?;
+    }
     Ok(file)
 }
 
@@ -108,7 +126,17 @@ fn metadata(shared: &Shared) -> u64 {
     bytes
 }
 
-fn request_rewrite(shared: &Shared) {
+/// Returns `None` if the cold tier has no fingerprint, or its files cannot be opened.
+fn begin_comparison(shared: &Shared) -> Option<Phase> {
+    // A concurrent rewrite does not remove a database that is in use.
+    let _in_use = shared.cold.current();
+    let (place, expected) = (&shared.cold.place, shared.cold.fingerprint()?);
+    place.has(expected.generation).ok().filter(|exists| *exists)?;
+    Some(Phase::Compare(place.hasher(expected.generation, open_uncached).ok()?, expected))
+}
+
+fn request_rewrite(shared: &Shared) -> Phase {
+    let waiting = Phase::Cold(shared.counters.checkpoint_bytes.load(Relaxed));
     let (place, generation) = (&shared.cold.place, shared.cold.generation());
     let is_missing = matches!(place.has(generation), Ok(false)) && shared.cold.generation() == generation;
     let mut state = shared.lock();
@@ -118,6 +146,7 @@ fn request_rewrite(shared: &Shared) {
     }
     state.wants_rewrite = true;
     shared.checkpoint_work.notify();
+    waiting
 }
 
 /// Reads the next part of segment `id`, and returns its size. Leaves `scan` empty when the segment is done.

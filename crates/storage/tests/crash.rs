@@ -108,6 +108,7 @@ impl tracing::Subscriber for KillAt {
 
 /// The writer process. Not a real test: the test below runs it as a child process.
 #[test]
+#[ignore = "the child process of another test"]
 fn child() {
     let Ok(dir) = std::env::var(CHILD) else { return };
     let round = std::env::var("PONTOON_CRASH_ROUND").unwrap().parse().unwrap();
@@ -173,7 +174,7 @@ fn survives_kills_at_random_and_chosen_points() {
         let moment =
             (round % 3 > 0).then(|| CRASH_POINTS[(round - round / 3 - 1) as usize % CRASH_POINTS.len()]);
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["crash::child", "--exact", "--nocapture"]).env(CHILD, dir.path());
+        command.args(["crash::child", "--exact", "--ignored", "--nocapture"]).env(CHILD, dir.path());
         command.env("PONTOON_CRASH_ROUND", (round / 6).to_string()).stdout(Stdio::piped());
         if let Some(moment) = moment {
             let micros = if random.between(0, 1) == 0 { 0 } else { random.between(1, 3000) };

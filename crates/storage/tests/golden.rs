@@ -13,7 +13,7 @@ use common::*;
 use pontoon_raft_core::types::*;
 use pontoon_storage::disk::Disk;
 use pontoon_storage::disk::memory::MemoryDisk;
-use pontoon_storage::{GroupWrite, Header, LogStore};
+use pontoon_storage::{GroupWrite, Header, LogStore, Options, Scrub};
 
 /// sled's file grows in steps of this size. Its trailing zeroes are stripped in the repository.
 const SLED_SEGMENT_BYTES: usize = 8 << 20;
@@ -97,7 +97,7 @@ fn contents(store: &LogStore) -> String {
 #[test]
 #[ignore = "only after a change of the format"]
 fn write_this_version() {
-    let Ok(version) = std::env::var("PONTOON_GOLDEN") else { return };
+    let version = std::env::var("PONTOON_GOLDEN").expect("PONTOON_GOLDEN names the format version");
     let save = |name: &str, file: &str, bytes: &[u8]| {
         let path = golden().join(format!("{version}-{name}")).join(file);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -165,6 +165,53 @@ fn every_version_is_read_from_memory() {
             assert_eq!(contents(&store), expected, "{}", from.display());
             assert!(store.stats().disk_reads > 0, "some entries are cold");
         }
+    }
+}
+
+/// Returns a store whose second entry was lost with a damaged segment, and is a placeholder in the cold tier.
+fn with_a_placeholder(options: Options) -> MemoryDisk {
+    const SEGMENT: &str = "journal-00000001.seg";
+    let disk = MemoryDisk::new();
+    let (store, _) = open_memory(&disk, options).unwrap();
+    store.initialize(Header { cluster: 0x1234, ..Header::default() }).unwrap();
+    put(&store, vec![create(1), append(1, 1, 3, 1, 1000)]).unwrap();
+    // Move the journal's end to another block, because the writer restores the last block from its buffer.
+    store.put_note("padding", &[0; 4096]).unwrap();
+    let data = common::fill(1, 2, 1, 1000);
+    disk.damage(SEGMENT, |bytes| {
+        let at = bytes.windows(data.len()).position(|window| *window == data[..]).unwrap();
+        bytes[at] ^= 3;
+    });
+    let mut scrub = Scrub::default();
+    while store.scrub(&mut scrub, 1 << 20).is_some() {}
+    until("the segment is deleted", || disk.read(SEGMENT).is_none());
+    store.close();
+    disk
+}
+
+/// `tests/golden/repaired-1` has the files of [`with_a_placeholder`]. `PONTOON_WRITE_GOLDEN` names a directory to write them to.
+#[test]
+fn a_placeholder_and_the_copy_of_the_header_are_read() {
+    let mut options = small();
+    options.repair = true;
+    if let Some(to) = std::env::var_os("PONTOON_WRITE_GOLDEN").map(PathBuf::from) {
+        let disk = with_a_placeholder(options.clone());
+        std::fs::create_dir_all(&to).unwrap();
+        for name in Disk::list(&disk).unwrap() {
+            std::fs::write(to.join(&name), disk.read(&name).unwrap()).unwrap();
+        }
+    }
+    for lost in ["HEADER", "HEADER.copy"] {
+        let disk = MemoryDisk::new();
+        for path in files_below(&golden().join("repaired-1")) {
+            disk.put(path.file_name().unwrap().to_str().unwrap(), std::fs::read(&path).unwrap());
+        }
+        disk.remove(lost).unwrap();
+        let (store, _) = open_memory(&disk, options.clone()).unwrap();
+        assert_eq!(store.header().unwrap().cluster, 0x1234);
+        assert_eq!(store.damaged_entries(), [(GroupId(1), LogIndex(2))]);
+        assert_eq!(store.term(GroupId(1), LogIndex(2)), Some(Term(1)));
+        assert_eq!(store.entries(GroupId(1), index_range(3, 4), u64::MAX).unwrap(), [entry(1, 3, 1, 1000)]);
     }
 }
 

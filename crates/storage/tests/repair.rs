@@ -280,6 +280,25 @@ fn damage_to_sleds_files_is_gone_after_a_scrub() {
     }
 }
 
+#[test]
+fn a_scrub_rewrites_sled_only_if_its_files_have_changed() {
+    let dir = memory_dir();
+    let mut options = small();
+    options.cold_slack_bytes = 1 << 30;
+    let (store, _) = LogStore::open(dir.path(), options.clone()).unwrap();
+    let model = fill_store(&store, &mut Random(5), 150);
+    let rewrites_after_scrub = || {
+        scrub(&store);
+        store.stats().cold_rewrites
+    };
+    assert_eq!([rewrites_after_scrub(), rewrites_after_scrub()], [1, 1]);
+    let db = std::fs::OpenOptions::new().write(true).open(dir.path().join("cold-00000001/db")).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&db, &[0xa5; 4], 100).unwrap();
+    assert_eq!([rewrites_after_scrub(), rewrites_after_scrub()], [2, 2]);
+    store.close();
+    model.check(&LogStore::open(dir.path(), options).unwrap().0);
+}
+
 /// sled silently drops a damaged tail, and each prefix of a rewrite has a valid digest.
 #[test]
 fn a_rewritten_cold_tier_that_loses_its_tail_is_rejected() {

@@ -132,6 +132,29 @@ fn a_damaged_term_of_a_command_is_never_accepted() {
 }
 
 #[test]
+fn an_entry_whose_kind_is_damaged_never_passes_for_a_command() {
+    const COMMAND: u8 = 1;
+    let configuration = Configuration { voters: [replica(1), replica(2)].into(), ..Configuration::default() };
+    for payload in
+        [Payload::Configuration(configuration), Payload::ElectionTimer { millis: 250 }, Payload::Noop]
+    {
+        let (disk, id) = (MemoryDisk::new(), [0x5a; 16]);
+        let (store, _) = open_memory(&disk, repairing()).unwrap();
+        let entry =
+            Entry { index: LogIndex(2), term: Term(1), id: EntryId(u128::from_le_bytes(id)), payload };
+        put(&store, vec![create(1), append(1, 1, 1, 1, 100)]).unwrap();
+        put(&store, vec![GroupWrite { entries: vec![entry], ..write(1) }]).unwrap();
+        store.close();
+        // An entry's header ends with its id and its kind.
+        disk.damage(SEGMENT, |bytes| {
+            let kind = bytes.windows(id.len()).position(|bytes| bytes == id).unwrap() + id.len();
+            bytes[kind - 1..=kind].fill(COMMAND);
+        });
+        assert!(open_memory(&disk, repairing()).is_err());
+    }
+}
+
+#[test]
 fn a_lost_metadata_file_is_rebuilt() {
     for seed in 0..20 {
         let (disk, model) = stopped(seed, 10 + 15 * seed);

@@ -1,14 +1,17 @@
-//! Checks that a keyspace takes writes while a quorum of its replicas is running, connected and undamaged.
+//! Checks that a keyspace takes writes while a quorum of its replicas is running, connected and undamaged, and during a
+//! failure that its placement tolerated before a maintenance procedure began.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cluster::is_settled;
 use pontoon_node::StoreId;
+use pontoon_node::meta::META_GROUP;
 use pontoon_node_sim::machines::Machines as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::writes;
+use crate::cluster::Cluster;
 use crate::tenant::Tenant;
 
 /// A keyspace with a good quorum must take a write within this time. It covers a client's timeout at an impaired store,
@@ -44,12 +47,37 @@ pub(crate) async fn monitor(tenant: Arc<Tenant>) {
         } else if since.elapsed() >= OUTAGE_MAX {
             let detail = format!("keyspace {} has taken no write for {OUTAGE_MAX:?}", tenant.name);
             return tenant.world().violate("a keyspace with a good quorum is available", detail);
-        } else if since.elapsed() >= PROBE_DELAY {
-            let probe = async { writes::put(&tenant.connect_to_leader().await).await };
-            if timeout(PROBE_TIMEOUT, probe).await.is_ok_and(|put| put.is_ok()) {
-                tenant.world().event("available", format_args!("{}", tenant.name));
-                since = Instant::now();
-            }
+        } else if since.elapsed() >= PROBE_DELAY && takes_write(&tenant).await {
+            tenant.world().event("available", format_args!("{}", tenant.name));
+            since = Instant::now();
         }
+    }
+}
+
+async fn takes_write(tenant: &Tenant) -> bool {
+    let probe = async { writes::put(&tenant.connect_to_leader().await).await };
+    timeout(PROBE_TIMEOUT, probe).await.is_ok_and(|put| put.is_ok())
+}
+
+async fn registry_has_leader(cluster: &Cluster) -> bool {
+    let leaders = cluster.serving().into_iter().filter(|(_, services)| services.node.leads(META_GROUP));
+    let Some((_, services)) = cluster.world().pick(leaders) else { return false };
+    timeout(PROBE_TIMEOUT, services.node.read_barrier(META_GROUP)).await.is_ok_and(|read| read.is_ok())
+}
+
+/// Fails the run unless the keyspace, or else the registry, serves within [`OUTAGE_MAX`], whatever its voters are now.
+pub(crate) async fn require(cluster: &Cluster, tenant: Option<&Tenant>, during: &str) {
+    let serves = async {
+        while !match tenant {
+            Some(tenant) => takes_write(tenant).await,
+            None => registry_has_leader(cluster).await,
+        } {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    if timeout(OUTAGE_MAX, serves).await.is_err() {
+        let name = tenant.map_or("the registry", |tenant| &tenant.name);
+        let detail = format!("{name} has not served for {OUTAGE_MAX:?} during {during}");
+        cluster.world().violate("a procedure keeps the tolerance of failures", detail);
     }
 }

@@ -86,7 +86,7 @@ impl Clients {
 }
 
 /// Sends a burst of requests to one store. The checks ignore errors that a fault can cause.
-async fn read_or_write(tenant: &Tenant) {
+pub(crate) async fn read_or_write(tenant: &Tenant) {
     let (world, connection) = (tenant.world(), tenant.connect().await);
     for _ in 0..world.pick([1, 1, 2, 6]).unwrap_or_default() {
         let result = if world.chance(600) {

@@ -48,7 +48,7 @@ impl Machines for Cluster {
     }
 
     fn stores(&self) -> Vec<StoreId> {
-        lock(&self.site.stores).iter().copied().collect()
+        self.site.started()
     }
 
     fn start(&self, store: StoreId) {

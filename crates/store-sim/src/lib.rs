@@ -23,14 +23,24 @@
 //! After the faults end:
 //! - Every change of the registry completes, and the Raft configurations, logs and states match the registry.
 //! - Every replica serves writes and reads, abandoned leases expire, and the backup reaches the last revision.
+//! - A maintenance procedure runs: a rolling restart, a drain, a scale-out, a scale-in or a replacement. At a random
+//!   step, a store or a zone fails whose loss the cluster tolerated before. Every keyspace and the registry must serve
+//!   within 30 seconds, and the procedure must complete afterwards.
 //! - Files are damaged on several stores at once, leaving a good copy of each keyspace. The cluster must repair itself.
+//!   A store whose log has lost acknowledged data must refuse to run, and is replaced.
 //! - With more than three stores, one is destroyed. Its replicas must be rebuilt, and the checks must pass again.
 //!
 //! # Limits
 //! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway, the admin API,
-//! authentication and rate limits do not run. The operator proposes registry changes directly. `store.rs` composes a
-//! store as `pontoon-server` does, and must follow changes there. The log's files are never damaged, and the
-//! engine's cache never evicts. A restore is assembled and parsed, but not loaded into a cluster.
+//! authentication and rate limits do not run. The operator proposes registry changes directly. Stores start and stop
+//! through `pontoon_cluster::runtime`, as in the server, but have no TLS, and all run the same build. The engine's cache
+//! never evicts. A restore is assembled and parsed, but not loaded into a cluster.
+//!
+//! Only one log is damaged at a time, and never by a read error. The operator replaces a store that has lost its log;
+//! the store's own quarantine and rejoin do not run.
+//!
+//! No zone fails during a procedure that changes the number of voters of the registry by two. While a store joins, the
+//! registry need not survive the loss of a zone.
 
 mod availability;
 mod backup;
@@ -44,10 +54,12 @@ mod host;
 mod impairments;
 mod ledger;
 mod liveness;
+mod mutation;
 mod nemesis;
 mod operator;
 mod outcome;
 mod placement;
+mod procedures;
 mod process;
 mod profile;
 mod simulation;
@@ -58,4 +70,5 @@ mod tenant;
 
 pub use outcome::Failure;
 pub use pontoon_node_sim::Report;
+pub use profile::Scenario;
 pub use simulation::Simulation;

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use pontoon_node_sim::sweep::Sweep;
-use pontoon_store_sim::Simulation;
+use pontoon_store_sim::{Scenario, Simulation};
 
 /// Simulates stores with keyspaces, replica placement and backups under random faults, seed by seed, on one thread.
 #[derive(Debug, Parser)]
@@ -14,12 +14,19 @@ struct Arguments {
     /// The simulated seconds of clients and faults in each run.
     #[arg(long, default_value_t = 30)]
     duration: u64,
+    /// The phases of each run.
+    #[arg(long, value_enum, default_value_t)]
+    scenario: Scenario,
+    /// Make a store discard its whole engine when it finds one damaged page, to test the availability check.
+    #[arg(long)]
+    discard_engines: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { sweep, duration } = Arguments::parse();
+    let Arguments { sweep, duration, scenario, discard_engines } = Arguments::parse();
     sweep.run(|seed| {
         let simulation = Simulation::new(seed).seconds(duration).trace(sweep.trace);
+        let simulation = simulation.scenario(scenario).discard_engines(discard_engines);
         simulation.run().map_err(|failure| (failure.at, format!("seed {seed}: {failure}")))
     })
 }

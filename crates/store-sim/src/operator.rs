@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::placement::Expected;
+use crate::profile::SPARE_STORES;
 use crate::tenant::Tenant;
 
 /// The number of replicas of a new keyspace, and the least number of stores.
@@ -49,22 +50,39 @@ impl Operator {
     pub(crate) async fn run(&mut self) {
         let cluster = Arc::clone(&self.cluster);
         let (world, profile) = (cluster.world(), &cluster.site.profile);
-        for _ in 0..profile.keyspaces {
-            self.create_keyspace().await;
-        }
+        self.create_initial_keyspaces().await;
         let changes_stores = profile.runtime.faults.contains(&Fault::MembershipChange);
         while timeout(world.millis(0, 4_000), self.stop.cancelled()).await.is_err() {
             match world.random(|rng| rng.below(10)) {
                 0 | 1 if self.clients.len() < KEYSPACES_MAX => self.create_keyspace().await,
                 2 => self.delete_keyspace().await,
-                3 | 4 if changes_stores => self.add_store(),
+                3 | 4 if changes_stores => {
+                    if self.next_store.0 <= profile.founders + SPARE_STORES {
+                        self.add_store(None);
+                    }
+                }
                 5 | 6 if changes_stores => self.remove_any_store().await,
                 _ => self.move_replica().await,
             }
         }
+        self.finish().await;
+    }
+
+    /// Waits for the clients' workloads to end.
+    pub(crate) async fn finish(&mut self) {
         for clients in &mut self.clients {
             clients.finish().await;
         }
+    }
+
+    pub(crate) async fn create_initial_keyspaces(&mut self) {
+        for _ in 0..self.cluster.site.profile.keyspaces {
+            self.create_keyspace().await;
+        }
+    }
+
+    pub(crate) fn tenants(&self) -> Vec<Arc<Tenant>> {
+        self.clients.iter().map(|clients| Arc::clone(&clients.tenant)).collect()
     }
 
     /// Returns what the acknowledged changes imply for the registry.
@@ -76,7 +94,7 @@ impl Operator {
     }
 
     /// Proposes a change at random stores until one responds.
-    async fn change(&self, change: Change) -> MetaReply {
+    pub(crate) async fn change(&self, change: Change) -> MetaReply {
         loop {
             if let Some((process, services)) = self.cluster.world().pick(self.cluster.serving())
                 && let Ok(reply) = change_registry(&services.node, change.clone()).await
@@ -135,12 +153,14 @@ impl Operator {
         }
     }
 
-    fn add_store(&mut self) {
-        if self.cluster.site.drives.contains_key(&self.next_store) {
-            lock(&self.cluster.site.stores).insert(self.next_store);
-            self.cluster.start(self.next_store);
-            self.next_store.0 += 1;
-        }
+    /// Starts a new store, in `zone` if that is given.
+    pub(crate) fn add_store(&mut self, zone: Option<&'static str>) -> StoreId {
+        let (site, store) = (&self.cluster.site, self.next_store);
+        self.next_store.0 += 1;
+        lock(&site.zones).extend(zone.map(|zone| (store, zone)));
+        lock(&site.stores).insert(store);
+        self.cluster.start(store);
+        store
     }
 
     async fn remove_any_store(&mut self) {

@@ -45,8 +45,7 @@ fn check_registry(registry: &Registry, expected: &Expected, running: &[StoreId])
     let members: Vec<_> = registry.stores.keys().copied().map(StoreId).collect();
     ensure!(members == running, "the members are {members:?}, but {running:?} are running");
     for group in registry.all_groups() {
-        let has_all_voters =
-            group.id() == META_GROUP || group.voters().count() == group.voters_wished(members.len());
+        let has_all_voters = group.voters().count() == registry.target_voters(group);
         let is_done = has_all_voters && group.replicas.iter().all(is_settled);
         ensure!(is_done, "group {} has the replicas {:?}", group.group, group.replicas);
     }

@@ -5,17 +5,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::anyhow;
-use pontoon_cluster::{fatal_errors, random_u64, shutdown};
+use pontoon_cluster::lost_log;
+use pontoon_cluster::runtime::{DataDir, End, Runtime};
+use pontoon_kv::Engine;
 use pontoon_node::lineage::LineageError;
-use pontoon_node::{GroupId, LogStore, StartError, StoreId};
+use pontoon_node::{Failures, GroupId, LogStore, StartError, StoreId};
 use pontoon_node_sim::disk::LOG;
 use pontoon_node_sim::world::{Life, lock};
 use pontoon_platform::task::{in_order, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
-use crate::site::{Site, store_name};
+use crate::site::{Site, client_address, store_name};
 use crate::startup::Startup;
-use crate::store::{Services, Store, start_node};
+use crate::store::{Services, serve_peers};
 
 pub(crate) struct Process {
     site: Arc<Site>,
@@ -70,14 +72,27 @@ impl Process {
         self.stopped.cancelled().await;
     }
 
+    /// Records that the damage to this store's log has destroyed acknowledged data, so that the store must be replaced.
+    /// Returns `false` if no fault has damaged the log.
+    fn lose_log(&self, reason: &str) -> bool {
+        let is_expected = *lock(&self.site.damaged_log) == Some(self.store);
+        if is_expected && self.life.is_alive() && lock(&self.site.stores).remove(&self.store) {
+            self.site.world.event("log lost", format_args!("store {}: {reason}", self.store));
+        }
+        is_expected
+    }
+
     fn report(&self, error: &anyhow::Error) {
         if self.life.is_alive() && !self.may_fail.load(Ordering::Relaxed) {
             self.site.world.violate("stores keep running", format!("store {}: {error:#}", self.store));
         }
     }
 
-    /// Handles the cluster's rejection of this store, which is expected only after its removal.
+    /// Handles the cluster's rejection of this store, which is expected only after its removal or a loss in its log.
     fn fenced(&self, removed: bool, reason: &str) -> anyhow::Result<()> {
+        if !removed && self.lose_log(reason) {
+            return Ok(());
+        }
         if !removed || !lock(&self.site.leaving).contains(&self.store) {
             return Err(anyhow!("it was fenced: {reason}"));
         }
@@ -93,73 +108,84 @@ impl Process {
         let route = |to: &StoreId| {
             (store_name(*to), network.address(life, store, *to).parse().expect("a valid address"))
         };
-        let startup = Startup {
-            site: Arc::clone(&self.site),
-            store,
-            life: life.clone(),
-            dir: files.mount(store, &drives[&store], life),
-            dial: drives.keys().filter(|to| **to != store).map(route).collect(),
-        };
+        let dial = drives.keys().filter(|to| **to != store).map(route).collect();
+        let startup = Startup { site: Arc::clone(&self.site), store, dial };
+        let path = files.mount(store, &drives[&store], life);
         let (disk, options) = (drives[&store].open(LOG, life), profile.runtime.log.clone());
-        let (log, _) = spawn_blocking(move || LogStore::open_on(disk, options)).await??;
-        let ended = self.run_on(&startup, &log).await;
+        let log = match spawn_blocking(move || LogStore::open_on(disk, options)).await? {
+            Err(error) if lost_log::is_lost(&error) && self.lose_log(&error.to_string()) => return Ok(()),
+            opened => opened?.0,
+        };
+        let ended =
+            self.run_on(startup, DataDir { path, log: log.clone(), failures: Failures::new(false) }).await;
         let _ = spawn_blocking(move || log.close()).await;
         ended
     }
 
-    async fn run_on(&self, startup: &Startup, log: &LogStore) -> anyhow::Result<()> {
-        let note = tokio::select! {
-            biased;
-            () = self.stop.cancelled() => return Ok(()),
-            note = startup.join(log) => note?,
-        };
-        let (opening, log) = (startup.clone(), log.clone());
-        let (opened, node) = spawn_blocking(move || {
-            let opened = opening.open(&log, note)?;
-            anyhow::Ok((opened, start_node(&opening, log, random_u64()?)))
-        })
-        .await??;
-        let node = match node {
-            Err(StartError::Lineage(LineageError::Fenced { reason, removed })) => {
-                return self.fenced(removed, &reason);
+    async fn run_on(&self, startup: Startup, dir: DataDir) -> anyhow::Result<()> {
+        let (site, store, client) = (&*self.site, self.store, client_address(self.store));
+        let (identity, preparing) = (startup.clone(), dir.clone());
+        let mut note = spawn_blocking(move || preparing.prepare_join(&identity)).await??;
+        if let Some(note) = note.as_mut().filter(|note| note.granted.is_none()) {
+            let Some(joined) = self.stop.run_until_cancelled(dir.join(note, &client, None, None)).await
+            else {
+                return Ok(());
+            };
+            joined?;
+            site.world.event("store admitted", format_args!("store {store}"));
+        }
+        let stop = self.stop.clone();
+        let started = spawn_blocking(move || {
+            let discards_engine = lock(&startup.site.discarding).remove(&store);
+            if discards_engine {
+                startup.site.world.event("engine discarded", format_args!("store {store}"));
+                Engine::quarantine(&dir.path.join("kv"))?;
             }
-            node => node?,
+            let opened = dir.open(&startup, note, &client, &startup.site.profile.engine)?;
+            Runtime::start(opened, startup.settings(), stop)
+        });
+        let (runtime, pending) = match started.await? {
+            Ok(started) => started,
+            Err(error) => {
+                let Some(StartError::Lineage(LineageError::Fenced { reason, removed })) =
+                    error.downcast_ref()
+                else {
+                    return Err(error);
+                };
+                return self.fenced(*removed, reason);
+            }
         };
-        let (engine, store) = (opened.engine.clone(), Store::new(startup, node.clone(), &opened));
-        let peer_server = store.serve_peers();
+        if runtime.node.dormant_count() > 0 {
+            site.world.event("dormant keyspaces", format_args!("store {store}"));
+        }
+        // A crashed process must not replace the listener of its successor.
+        let peer_server = self.life.is_alive().then(|| serve_peers(&runtime, site));
+        let services = Services::start(&runtime, site, &self.life);
         let serve = async {
-            let services = store.start(opened.machine, opened.granted).await?;
+            runtime.participate(pending, &|| {}).await?;
             *lock(&self.services) = Some(services);
             anyhow::Ok(())
         };
-        let mut stopped_replicas = node.stopped_replicas();
-        let has_failed = |groups: &BTreeSet<GroupId>| {
-            !groups.is_empty() && !lock(&self.site.damaged).contains(&self.store)
-        };
-        let ended = tokio::select! {
+        let mut stopped_replicas = runtime.node.stopped_replicas();
+        let has_failed =
+            |groups: &BTreeSet<GroupId>| !groups.is_empty() && !lock(&site.damaged).contains(&store);
+        let end = tokio::select! {
             biased;
-            fenced = node.fenced() => self.fenced(fenced.removed, &fenced.reason),
-            () = self.stop.cancelled() => Ok(()),
-            reason = fatal_errors::until_failed(&node, &engine, &store.tasks) => Err(anyhow!(reason)),
+            end = runtime.until_end() => end,
             _ = async { in_order(stopped_replicas.wait_for(has_failed)).await.is_ok() } => {
-                Err(anyhow!("a state machine has failed"))
+                End::Failed("a state machine has failed".to_owned())
             }
-            Err(error) = serve => Err(error),
+            Err(error) = serve => End::Failed(format!("{error:#}")),
+        };
+        let ended = match &end {
+            End::Signal => Ok(()),
+            End::Fenced(fenced) => self.fenced(fenced.removed, &fenced.reason),
+            End::Failed(reason) => Err(anyhow!("{reason}")),
         };
         if let Err(error) = &ended {
             self.report(error);
         }
         *lock(&self.services) = None;
-        store.stop.cancel();
-        if self.life.is_alive() {
-            match &ended {
-                Ok(()) => shutdown::hand_over(&node).await,
-                Err(error) => fatal_errors::leave(&node, &error.to_string()).await,
-            }
-        }
-        store.drain().await;
-        node.shutdown().await;
-        drop((peer_server, store));
-        Ok(spawn_blocking(move || drop(engine)).await?)
+        runtime.stop(&end, peer_server).await
     }
 }

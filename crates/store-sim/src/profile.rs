@@ -6,8 +6,25 @@ use pontoon_kv::{EngineOptions, Limits};
 use pontoon_node_sim::profile::{Profile as RuntimeProfile, one_of};
 use pontoon_node_sim::{Fault, Rng};
 
-/// The number of stores that can join during a run.
+/// The number of stores that can join while the random faults last.
 pub(crate) const SPARE_STORES: u64 = 2;
+/// The number of stores that can join afterwards: by a procedure, or in place of a store that has lost its log.
+pub(crate) const REPLACEMENT_STORES: u64 = 4;
+
+/// The phases of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum Scenario {
+    /// Random faults, one maintenance procedure, damaged files, and the loss of a store.
+    #[default]
+    All,
+    /// Only maintenance procedures, in a cluster with zones.
+    Procedures,
+    /// Only damaged files.
+    Damage,
+    /// Only one damaged value on each of three stores, each in a different keyspace.
+    DamagedValues,
+}
 
 #[derive(Debug)]
 pub(crate) struct Profile {
@@ -27,13 +44,14 @@ pub(crate) struct Profile {
     pub(crate) has_bucket_outages: bool,
     /// Whether the files of one store are damaged while the other faults go on.
     pub(crate) has_damage: bool,
+    pub(crate) has_zones: bool,
 }
 
 impl Profile {
-    pub(crate) fn new(rng: &mut Rng) -> Self {
+    pub(crate) fn new(rng: &mut Rng, scenario: Scenario) -> Self {
         let founders = one_of(rng, [3, 3, 4, 5]);
         let faults: Vec<_> = Fault::ALL.iter().copied().filter(|fault| *fault != Fault::DamagedLog).collect();
-        Self {
+        let mut profile = Self {
             runtime: RuntimeProfile::new(rng, founders, 0, &faults),
             founders,
             keyspaces: one_of(rng, [0, 1, 2]),
@@ -54,6 +72,16 @@ impl Profile {
             backup_keep: Duration::from_secs(one_of(rng, [8, 7 * 24 * 3600])),
             has_bucket_outages: rng.chance(700),
             has_damage: rng.chance(400),
+            has_zones: rng.chance(600) || scenario == Scenario::Procedures,
+        };
+        // As in the server.
+        profile.runtime.log.repair = true;
+        if scenario == Scenario::DamagedValues {
+            (profile.founders, profile.keyspaces) = (3, 2);
+            // Small segments make the stores compact their logs early.
+            (profile.runtime.log.segment_bytes, profile.runtime.log.live_segments_max) = (16 << 10, 2);
+            profile.runtime.node.keep_bytes_for_slow_follower = 0;
         }
+        profile
     }
 }

@@ -4,7 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
+use clap::ValueEnum as _;
 use futures_util::TryFutureExt as _;
 use pontoon_node_sim::machines::Machines as _;
 use pontoon_node_sim::supervisor::{print_trace, supervise};
@@ -13,14 +14,19 @@ use pontoon_node_sim::{Report, panics};
 use pontoon_platform::simulation;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::liveness::{self, RECOVERY_TIMEOUT};
 use crate::operator::Operator;
 use crate::outcome::Failure;
+use crate::profile::Scenario;
 use crate::site::Site;
-use crate::{damage, nemesis};
+use crate::{damage, mutation, nemesis, procedures};
+
+/// The number of procedures, or of rounds of damage, in a scenario that has nothing else.
+const ROUNDS: usize = 3;
 
 /// The settings of one run.
 #[derive(Clone, Copy, Debug)]
@@ -29,17 +35,31 @@ pub struct Simulation {
     seed: u64,
     seconds: u64,
     trace: bool,
+    scenario: Scenario,
+    discards_engines: bool,
 }
 
 impl Simulation {
     /// Creates a run with 30 simulated seconds of faults. The seed chooses three to five stores, and their settings.
     pub fn new(seed: u64) -> Self {
-        Self { seed, seconds: 30, trace: false }
+        Self { seed, seconds: 30, trace: false, scenario: Scenario::All, discards_engines: false }
     }
 
     /// Sets the simulated time during which clients run and faults are injected. The liveness checks follow it.
     pub fn seconds(self, seconds: u64) -> Self {
         Self { seconds, ..self }
+    }
+
+    /// Selects the phases of the run. Only [`Scenario::All`] has random faults; in the others, the clients first run
+    /// undisturbed.
+    pub fn scenario(self, scenario: Scenario) -> Self {
+        Self { scenario, ..self }
+    }
+
+    /// Makes a store discard its whole engine when it finds one damaged page. The availability check must find that
+    /// fault in [`Scenario::DamagedValues`].
+    pub fn discard_engines(self, discards_engines: bool) -> Self {
+        Self { discards_engines, ..self }
     }
 
     /// Prints the run's events and the stores' log messages to standard output. The run itself does not change.
@@ -55,44 +75,85 @@ impl Simulation {
     /// # Panics
     /// The caller runs on a tokio runtime.
     pub fn run(self) -> Result<Report, Failure> {
-        let Self { seed, seconds, trace } = self;
-        let cluster = Cluster::new(Site::new(seed));
+        let Self { seed, seconds, trace, scenario, discards_engines } = self;
+        let cluster = Cluster::new(Site::new(seed, scenario));
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
         let _subscriber = trace.then(|| print_trace(Arc::clone(world)));
         simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
             world.event("seed", format_args!("{seed}"));
             tracing::info!(target: "sim", "{:?}", cluster.site.profile);
-            let phases = run_phases(Arc::clone(&cluster), Duration::from_secs(seconds))
-                .map_err(|error| format!("{error:#}"));
+            let phases = run_phases(Arc::clone(&cluster), self).map_err(|error| format!("{error:#}"));
             let stores = cluster.site.drives.keys().copied();
             let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
+            let scenario = scenario.to_possible_value().expect("no scenario is hidden");
             let replay = format!(
-                "cargo run -p pontoon-store-sim -- --duration {seconds} --first {seed} --seeds 1 --trace"
+                "cargo run -p pontoon-store-sim -- --scenario {}{} --duration {seconds} --first {seed} --seeds 1 --trace",
+                scenario.get_name(),
+                if discards_engines { " --discard-engines" } else { "" },
             );
             outcome.map_err(|Violation { property, detail, at }| Failure { property, detail, at, replay })
         })
     }
 }
 
-/// Runs clients and the operator under faults, ends the faults, and checks liveness.
-async fn run_phases(cluster: Arc<Cluster>, duration: Duration) -> anyhow::Result<()> {
+async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Result<()> {
+    let Simulation { seconds, scenario, discards_engines, .. } = settings;
+    let _mutation = discards_engines
+        .then(|| AbortOnDropHandle::new(tokio::spawn(mutation::discard_engines(Arc::clone(&cluster)))));
     cluster.stores().into_iter().for_each(|store| cluster.start(store));
-    let stop = CancellationToken::new();
+    let (stop, duration) = (CancellationToken::new(), Duration::from_secs(seconds));
     let mut operator = Operator::new(Arc::clone(&cluster), stop.clone());
+    if scenario == Scenario::All {
+        run_faults(&cluster, &mut operator, &stop, duration).await?;
+    } else {
+        let work = async {
+            operator.create_initial_keyspaces().await;
+            sleep(duration).await;
+            stop.cancel();
+            operator.finish().await;
+        };
+        timeout(duration + RECOVERY_TIMEOUT, work).await.context("a request does not end")?;
+    }
+    liveness::check_recovery(&cluster, &operator).await?;
+    match scenario {
+        Scenario::All => {
+            procedures::check(&cluster, &mut operator).await?;
+            damage::check(&cluster, &mut operator).await?;
+            liveness::check_lost_store(&cluster, &mut operator).await?;
+        }
+        Scenario::Procedures => {
+            for _ in 0..ROUNDS {
+                procedures::check(&cluster, &mut operator).await?;
+            }
+        }
+        Scenario::Damage => {
+            for _ in 0..ROUNDS {
+                damage::check(&cluster, &mut operator).await?;
+            }
+        }
+        Scenario::DamagedValues => damage::check_values(&cluster, &operator).await?,
+    }
+    Ok(())
+}
+
+/// Runs clients and the operator under random faults, and ends the faults.
+async fn run_faults(
+    cluster: &Arc<Cluster>,
+    operator: &mut Operator,
+    stop: &CancellationToken,
+    duration: Duration,
+) -> anyhow::Result<()> {
     let end = async {
         sleep(duration).await;
         stop.cancel();
     };
-    let work = async { tokio::join!(end, nemesis::run(Arc::clone(&cluster), stop.clone()), operator.run()) };
+    let work = async { tokio::join!(end, nemesis::run(Arc::clone(cluster), stop.clone()), operator.run()) };
     let has_ended = timeout(duration + RECOVERY_TIMEOUT, work).await.is_ok();
     cluster.world().event("healed", format_args!("checking liveness"));
     if !has_ended {
-        liveness::check_recovery(&cluster, &operator).await?;
+        liveness::check_recovery(cluster, operator).await?;
         bail!("a request, a shutdown or a change of the registry does not end");
     }
-    damage::until_repaired(&cluster).await?;
-    liveness::check_recovery(&cluster, &operator).await?;
-    damage::check(&cluster, &operator).await?;
-    liveness::check_lost_store(&cluster, &mut operator).await
+    damage::until_repaired(cluster).await
 }

@@ -7,14 +7,15 @@ use pontoon_node::StoreId;
 use pontoon_node_sim::Rng;
 use pontoon_node_sim::disk::Drive;
 use pontoon_node_sim::network::Network;
-use pontoon_node_sim::world::World;
+use pontoon_node_sim::world::{World, lock};
 
 use crate::bucket::ObjectService;
 use crate::files::Files;
 use crate::impairments::Impairments;
-use crate::profile::{Profile, SPARE_STORES};
+use crate::profile::{Profile, REPLACEMENT_STORES, SPARE_STORES, Scenario};
 
 pub(crate) const CLUSTER_ID: u64 = 1;
+pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 
 pub(crate) struct Site {
     pub(crate) world: Arc<World>,
@@ -30,27 +31,49 @@ pub(crate) struct Site {
     pub(crate) leaving: Mutex<BTreeSet<StoreId>>,
     /// The stores with damaged files, whose state machines may therefore fail.
     pub(crate) damaged: Mutex<BTreeSet<StoreId>>,
+    /// The only store whose log may be damaged now.
+    pub(crate) damaged_log: Mutex<Option<StoreId>>,
+    /// The stores that discard their engines at the next start; see `mutation.rs`.
+    pub(crate) discarding: Mutex<BTreeSet<StoreId>>,
+    /// The zones of the stores that were added to a particular zone.
+    pub(crate) zones: Mutex<BTreeMap<StoreId, &'static str>>,
     pub(crate) impairments: Impairments,
 }
 
 impl Site {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, scenario: Scenario) -> Self {
         let mut rng = Rng::new(seed);
-        let profile = Profile::new(&mut rng);
+        let profile = Profile::new(&mut rng, scenario);
         let world = Arc::new(World::new(rng));
         let drive = |store| (StoreId(store), Drive::new(Arc::clone(&world), profile.runtime.sync_ms_max));
         Self {
             network: Network::new(Arc::clone(&world), profile.runtime.latency_ms_max),
-            drives: (1..=profile.founders + SPARE_STORES).map(drive).collect(),
+            drives: (1..=profile.founders + SPARE_STORES + REPLACEMENT_STORES).map(drive).collect(),
             files: Files::default(),
             objects: ObjectService::new(Arc::clone(&world)),
             stores: Mutex::new((1..=profile.founders).map(StoreId).collect()),
             leaving: Mutex::default(),
             damaged: Mutex::default(),
+            damaged_log: Mutex::default(),
+            discarding: Mutex::default(),
+            zones: Mutex::default(),
             impairments: Impairments::default(),
             world,
             profile,
         }
+    }
+
+    /// Returns the stores that should be running.
+    pub(crate) fn started(&self) -> Vec<StoreId> {
+        lock(&self.stores).iter().copied().collect()
+    }
+
+    /// Returns a store's zone; empty in a run without zones.
+    pub(crate) fn zone(&self, store: StoreId) -> &'static str {
+        if !self.profile.has_zones {
+            return "";
+        }
+        lock(&self.zones).get(&store).copied().unwrap_or(ZONES[(store.0 as usize - 1) % ZONES.len()])
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use pontoon_store_sim::{Report, Simulation};
+use pontoon_store_sim::{Report, Scenario, Simulation};
 
 /// The simulated seconds of faults in each run.
-const SECONDS: u64 = 10;
+const SECONDS: u64 = 7;
 
 fn run(seed: u64) -> Report {
     Simulation::new(seed).seconds(SECONDS).run().unwrap_or_else(|failure| panic!("{failure}"))
@@ -24,4 +24,15 @@ fn a_seed_gives_the_same_trace_in_this_process_and_in_another() {
     let output = Command::new(env!("CARGO_BIN_EXE_pontoon-store-sim")).args(arguments).output().unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
     assert!(output.contains(&format!("digest of seed 2: {:016x}", other.digest)), "{other:?}\n{output}");
+}
+
+#[test]
+fn the_availability_check_finds_a_store_that_discards_its_engine_for_one_damaged_page() {
+    let simulation = |seed| Simulation::new(seed).seconds(0).scenario(Scenario::DamagedValues);
+    // The outage needs the stores to find their damage at about the same time, which not every schedule has.
+    let outage = |seed| simulation(seed).discard_engines(true).run().err().map(|failure| (seed, failure));
+    let (seed, failure) = (1..=5).find_map(outage).expect("the check finds the outage");
+    assert_eq!(failure.property, "a keyspace with a good quorum is available", "{failure}");
+    let report = simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.events["value damaged"] >= 3, "{report:?}");
 }

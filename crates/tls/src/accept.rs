@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Sleep;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,7 +26,8 @@ use crate::connection_state::ConnectionState;
 use crate::eviction::EvictionHandle;
 use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
-use crate::trust::{BoundCredential, Verifier};
+use crate::summary::Summary;
+use crate::trust::{BoundCredential, Verifier, with_refused_certificate};
 use crate::verify::describe;
 
 /// The most concurrent TLS handshakes of one listener. Further connections wait in the kernel's accept queue.
@@ -221,15 +223,25 @@ async fn accept_all(
                 drop(handshake);
                 std::future::pending::<()>().await;
             };
-            let accepted = tokio::select! {
-                accepted = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(socket)) => accepted,
+            let mut server_name = None;
+            let negotiation = async {
+                let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), socket).await?;
+                server_name = start.client_hello().server_name().map(str::to_owned);
+                start.into_stream(Arc::clone(acceptor.config())).await
+            };
+            let (accepted, refused) = tokio::select! {
+                accepted = with_refused_certificate(tokio::time::timeout(HANDSHAKE_MAX, negotiation)) => accepted,
                 () = std::future::poll_fn(|cx| slot.poll_evicted(cx)) => return,
                 () = release_permit => return,
             };
             match accepted {
                 Ok(Ok(stream)) => {
                     let mut info = tls_info(remote, &stream);
-                    if let Some(Err(error)) = verifier.as_ref().map(|it| bind(&mut info, &stream, it)) {
+                    if let Some(verifier) = &verifier
+                        && let Err(error) = bind(&mut info, &stream, verifier)
+                    {
+                        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                        verifier.report(&error, server_name, leaf.and_then(|leaf| Summary::read(leaf)));
                         return refusals.log(Some(remote), &error.to_string());
                     }
                     let is_bound = info.certificate.as_ref().is_some_and(|shown| !shown.keyspaces.is_empty());
@@ -247,6 +259,9 @@ async fn accept_all(
                 }
                 Ok(Err(error)) => {
                     let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+                    if let Some((verifier, error)) = verifier.zip(of_tls) {
+                        verifier.report(error, server_name, refused);
+                    }
                     refusals.log(Some(remote), &of_tls.map_or_else(|| error.to_string(), describe));
                 }
                 Err(_) => refusals.log(Some(remote), "the handshake took too long"),

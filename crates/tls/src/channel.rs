@@ -21,6 +21,7 @@ trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<C: AsyncRead + AsyncWrite + Send + Unpin> Connection for C {}
 
 type Connector = BoxService<Uri, TokioIo<Box<dyn Connection>>, io::Error>;
+type Opening = Pin<Box<dyn Future<Output = Result<Channel, Error>> + Send>>;
 
 fn boxed<C, S>(connector: S) -> Connector
 where
@@ -34,11 +35,16 @@ where
 /// Returns a boxed future, so that this code is compiled once. The body of an `async fn` would be compiled in
 /// each crate that awaits it.
 #[inline(never)]
-fn open(
-    endpoint: Endpoint,
-    connector: Connector,
-) -> Pin<Box<dyn Future<Output = Result<Channel, Error>> + Send>> {
-    Box::pin(async move { endpoint.connect_with_connector(connector).await })
+fn open(endpoint: Endpoint, connector: Connector) -> Opening {
+    // Rust 1.90 can prove that the future is `Send` only while the connector's type is a parameter.
+    fn open<S, C>(endpoint: Endpoint, connector: S) -> Opening
+    where
+        C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        S: Service<Uri, Response = TokioIo<C>, Error = io::Error, Future: Send> + Send + 'static,
+    {
+        Box::pin(async move { endpoint.connect_with_connector(connector).await })
+    }
+    open(endpoint, connector)
 }
 
 /// Connects to an endpoint. Its scheme must be `http`, with or without TLS.

@@ -62,4 +62,4 @@ pub use files::{Certificate, TlsError};
 pub use reload::ServerTls;
 pub use reloader::{Reloader, watch};
 pub use summary::{Sha256, Summary};
-pub use trust::{Accepted, BoundCredential, KeyspaceTrust};
+pub use trust::{Accepted, BoundCredential, KeyspaceTrust, RefusedHandshake};

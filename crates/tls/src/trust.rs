@@ -5,6 +5,7 @@
 //! name and expiry, or it trusts the CA that signed it. Either way the certificate is restricted (*bound*) to
 //! that keyspace, whatever names it contains.
 
+use std::cell::Cell;
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,7 +14,8 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -53,8 +55,30 @@ pub trait KeyspaceTrust: Debug + Send + Sync + 'static {
     /// Returns a channel that is notified whenever a certificate or CA may have been revoked.
     fn changes(&self) -> watch::Receiver<()>;
 
-    /// Reports a client certificate that a handshake has refused. None of its fields is verified.
-    fn refused(&self, _certificate: &Summary) {}
+    /// Reports a handshake that failed because of a certificate.
+    fn refused(&self, _handshake: &RefusedHandshake) {}
+}
+
+/// A handshake that failed because of a certificate. Its fields are the client's unverified claims.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RefusedHandshake {
+    /// The host name that the client dialled (SNI).
+    pub server_name: Option<String>,
+    /// The client certificate that the listener refused; `None` if the client presented none.
+    pub certificate: Option<Summary>,
+    /// Whether the client refused the listener's certificate.
+    pub by_client: bool,
+}
+
+tokio::task_local! {
+    /// The certificate that the verifier has refused in this task's handshake. rustls returns only the error.
+    static REFUSED: Cell<Option<Summary>>;
+}
+
+/// Runs a handshake, and also returns the client certificate that its [`Verifier`] refused.
+pub(crate) async fn with_refused_certificate<T>(handshake: impl Future<Output = T>) -> (T, Option<Summary>) {
+    REFUSED.scope(Cell::new(None), async { (handshake.await, REFUSED.with(Cell::take)) }).await
 }
 
 /// The verified client certificate of a connection, if it is restricted to certain keyspaces.
@@ -79,6 +103,26 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
+    /// Reports a failed handshake to the [`KeyspaceTrust`], if a certificate is the cause.
+    pub(crate) fn report(&self, error: &Error, server_name: Option<String>, certificate: Option<Summary>) {
+        let by_client = match error {
+            Error::NoCertificatesPresented | Error::InvalidCertificate(_) => false,
+            // A client sends `DecryptError` if it trusts another CA of the same name.
+            Error::AlertReceived(
+                AlertDescription::UnknownCA
+                | AlertDescription::BadCertificate
+                | AlertDescription::CertificateExpired
+                | AlertDescription::CertificateUnknown
+                | AlertDescription::UnsupportedCertificate
+                | AlertDescription::DecryptError,
+            ) => true,
+            _ => return,
+        };
+        if let Some(trust) = self.trust.get() {
+            trust.refused(&RefusedHandshake { server_name, certificate, by_client });
+        }
+    }
+
     /// Verifies a client's certificate chain. Returns `None` for a valid certificate that is not restricted
     /// to keyspaces.
     pub(crate) fn identify(
@@ -198,10 +242,9 @@ impl ClientCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let identified = self.identify(leaf, intermediates, now);
-        if identified.is_err()
-            && let Some((trust, summary)) = self.trust.get().zip(Summary::read(leaf))
-        {
-            trust.refused(&summary);
+        if identified.is_err() {
+            // The task has no such variable when a store checks its own certificate.
+            let _ = REFUSED.try_with(|refused| refused.set(Summary::read(leaf)));
         }
         identified.map(|_| ClientCertVerified::assertion())
     }

@@ -246,6 +246,12 @@ pub(crate) struct UpgradeArguments {
 pub(crate) struct RollingArguments {
     #[command(flatten)]
     pub(crate) cluster: ClusterArguments,
+    /// The number of stores. They are spread over three zones.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..))]
+    pub(crate) stores: u8,
+    /// The number of keyspaces, over which the requests are spread.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keyspaces: u64,
     /// The number of restarts of each store.
     #[arg(long, default_value_t = 3)]
     pub(crate) rounds: u32,

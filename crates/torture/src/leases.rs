@@ -56,7 +56,7 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
     for (store, address) in cluster.stores.iter_mut().zip(&doors.addresses) {
         store.flags = vec!["--advertise-client".to_owned(), address.to_string()];
     }
-    let mut field = ProxiedCluster::start_prepared(cluster, &[], 0).await?;
+    let mut field = ProxiedCluster::start(cluster).await?;
     let (seen, stop) = (Arc::new(Mutex::new(Seen::default())), Arc::new(AtomicBool::new(false)));
     let stopped = Arc::new(AtomicUsize::new(NO_STORE));
     let ttl = Duration::from_secs(u64::try_from(arguments.ttl).context("a TTL is positive")?);

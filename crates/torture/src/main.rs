@@ -10,7 +10,7 @@
 //! | `faults`, `scarce` | the seeded schedule of faults; resource exhaustion |
 //! | `verify`, `record` | the final checks; the history as a file |
 //! | `run` | the default test |
-//! | `soak` | the soak test: all features together, with tenants, an operator and faults |
+//! | `soak` | the soak test: all features together, with tenants, an operator and faults; the test of diagnosis; the disaster recovery drill |
 //! | `power` | power cuts, on simulated disks that keep only synced data |
 //! | `containers`, `engine` | stores in containers: partitioned, paused, killed, replaced, added and removed |
 //! | `rolling`, `upgrade` | rolling restarts; two builds in one cluster |
@@ -19,7 +19,7 @@
 //! | `grow`, `scale` | rebalancing of many groups; the cost of thousands of keyspaces |
 //! | `zones` | recovery from the loss of a zone or a store |
 //! | `memory` | the stores' memory while one follower is stopped |
-//! | `weather` | benchmarks with slow links, slow stores and overload |
+//! | `weather` | benchmarks of many tenants on shared stores |
 //! | `metrics`, `ports`, `random` | a store's metrics and readiness; free ports; the seeded generator |
 #![allow(clippy::print_stdout, reason = "a command line program reports on standard output")]
 
@@ -59,7 +59,7 @@ use args::{
     MemoryArguments, PowerArguments, RollingArguments, RunArguments, ScaleArguments, UpgradeArguments,
 };
 use cluster::become_child;
-use soak::SoakArguments;
+use soak::{DiagnosisArguments, DrillArguments, SoakArguments};
 use weather::WeatherArguments;
 use zones::ZonesArguments;
 
@@ -91,7 +91,7 @@ enum Command {
     Scale(ScaleArguments),
     /// Six stores in three zones under load: the time to recover from the loss of a zone or a store.
     Zones(ZonesArguments),
-    /// Benchmarks with slow links, slow stores and overload; measures the impact on other clients.
+    /// Benchmarks of many tenants on shared stores: their cost, and their impact on each other.
     Weather(WeatherArguments),
     /// Power cuts: each store is on a disk that keeps only what was synced.
     Power(PowerArguments),
@@ -99,6 +99,10 @@ enum Command {
     Containers(ContainerArguments),
     /// Soak test: five secure stores with tenants, an operator, backups and faults. Writes an HTML report.
     Soak(SoakArguments),
+    /// Injects causes of failed requests into a secure cluster, and checks that `explain` and `status` name them.
+    Diagnosis(DiagnosisArguments),
+    /// Disaster recovery under load: a switchover, a forced promotion and a restore. Prints a table.
+    Drill(DrillArguments),
     /// Checks a history file again.
     Check(CheckArguments),
     /// Executes the given program, which then dies with the parent process.
@@ -149,6 +153,8 @@ async fn torture(arguments: Arguments) -> anyhow::Result<bool> {
             Some(Command::Zones(zones)) => zones::run(&zones).await,
             Some(Command::Power(power)) => power::run(&power).await,
             Some(Command::Soak(soak)) => soak::run(&soak).await,
+            Some(Command::Diagnosis(diagnosis)) => soak::diagnosis(&diagnosis).await,
+            Some(Command::Drill(drill)) => soak::drill(&drill).await,
             Some(Command::Check(check)) => record::check_file(&check.file),
             Some(Command::Weather(weather)) => weather::run(&weather).await,
             Some(Command::Child(_)) => anyhow::bail!("a child is not run from here"),

@@ -7,22 +7,39 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 
 use super::args::RollingArguments;
-use super::cluster::{Cluster, STORES, tail};
+use super::cluster::{Cluster, tail};
 use super::faults::FaultLog;
 use super::metrics::is_ready;
 use super::run::phase;
+use super::scale::make_all;
 use super::workload::{Load, Plan};
+use super::zones::percentile;
 
+/// The time under load before the first restart.
+const WARM_UP: Duration = Duration::from_secs(5);
 /// The time limit for a store to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 
 /// Runs the test. Returns whether no request failed and all checks passed.
 pub(crate) async fn run(arguments: &RollingArguments) -> anyhow::Result<bool> {
-    let mut cluster = Cluster::start(&arguments.cluster).await?;
+    let stores = usize::from(arguments.stores);
+    let mut cluster = Cluster::prepare_of(&arguments.cluster, stores)?;
+    if cluster.software() == "pontoon" {
+        for (index, store) in cluster.stores.iter_mut().enumerate() {
+            store.flags.push(format!("--zone=zone-{}", index % 3));
+        }
+    }
+    cluster.launch().await?;
+    let created = arguments.keyspaces - 1;
+    if created > 0 {
+        // Wait until the stores have reported their zones, or the new replicas would have to move.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        make_all(&cluster.stores[0].client, created).await?;
+    }
     let origin = Instant::now();
     let plan = Arc::new(Plan {
         addresses: cluster.clients(),
-        keyspaces: vec![None],
+        keyspaces: [None].into_iter().chain((0..created).map(|number| Some(format!("w{number}")))).collect(),
         clients: arguments.clients.max(1),
         keys: 40,
         value_size: 64,
@@ -35,8 +52,9 @@ pub(crate) async fn run(arguments: &RollingArguments) -> anyhow::Result<bool> {
     });
     let load = Load::start(&plan, 0);
     let mut log = FaultLog::default();
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    for index in (0..arguments.rounds).flat_map(|_| 0..STORES) {
+    tokio::time::sleep(WARM_UP).await;
+    let first_stop = plan.now();
+    for index in (0..arguments.rounds).flat_map(|_| 0..stores) {
         log.note(origin, &format!("{} is restarted", cluster.stores[index].name));
         let began = Instant::now();
         cluster.terminate(index).await?;
@@ -51,16 +69,31 @@ pub(crate) async fn run(arguments: &RollingArguments) -> anyhow::Result<bool> {
             (began.elapsed() - ended).as_secs_f64()
         );
     }
+    let last_ready = plan.now();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let mut records = Vec::new();
     let results = load.finish().await?;
     let failed = results.unknown + results.refused + results.lost_reads;
     let (answered, longest) = (results.acknowledged, results.longest_wait);
+    let mut latencies: Vec<_> = (results.records.iter().map(|record| &record.operation))
+        .filter(|operation| (first_stop..last_ready).contains(&operation.call))
+        .filter_map(|operation| {
+            Some(Duration::from_nanos(operation.completion.as_ref()?.at - operation.call))
+        })
+        .collect();
+    latencies.sort_unstable();
+    let [p50, p99] = [50, 99].map(|percent| percentile(&latencies, percent));
     let held = phase(&mut cluster, &plan, results, log, &mut records, "a rolling restart").await?;
     println!(
-        "\n{failed} of {} requests failed; the longest wait was {:.0} ms",
+        "\n| restarts | keyspaces | duration | failed requests | p50 | p99 | longest wait |\n|{}",
+        "--:|".repeat(7)
+    );
+    println!(
+        "| {} | {} | {:.1?} | {failed} of {} | {p50:.1?} | {p99:.1?} | {longest:.0?} |\n",
+        arguments.rounds as usize * stores,
+        arguments.keyspaces,
+        Duration::from_nanos(last_ready - first_stop),
         answered + failed,
-        longest.as_secs_f64() * 1e3
     );
     let passed = held && failed == 0;
     println!("{}", if passed { "PASSED" } else { "FAILED" });

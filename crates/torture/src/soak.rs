@@ -16,8 +16,10 @@
 //! | `operator`, `restore` | the operator's actions |
 //! | `faults`, `damage` | fault injection, and the checks of `status` and of progress |
 //! | `procedures` | maintenance procedures, each with one store failure |
+//! | `health` | the check that `status` reports failing tenants |
 //! | `history`, `audit`, `resources` | the checks of tenant data, of the audit log and of resource growth |
 //! | `recorder`, `report` | violations and the timeline; the HTML report |
+//! | `diagnosis`, `drill`, `site` | two shorter tests with the same parts: injected causes of failure, and disaster recovery |
 
 mod audit;
 mod busy;
@@ -25,7 +27,11 @@ mod cli;
 mod context;
 mod credentials;
 mod damage;
+mod diagnosis;
+mod drill;
+mod failures;
 mod faults;
+mod health;
 mod history;
 mod operator;
 mod procedures;
@@ -35,9 +41,12 @@ mod resources;
 mod restore;
 mod run;
 mod session;
+mod site;
 mod stores;
 mod tenant;
 mod watch;
 mod workload;
 
+pub(crate) use diagnosis::{DiagnosisArguments, run as diagnosis};
+pub(crate) use drill::{DrillArguments, run as drill};
 pub(crate) use run::{SoakArguments, run};

@@ -16,6 +16,11 @@ use super::workload::{FOREIGN, Plan, Recorded};
 /// The time limit for the stores to converge after the last fault.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 
+/// How long a revision must stay the same to count as final.
+const STABLE_FOR: Duration = Duration::from_millis(300);
+/// This long after the load, no write is in flight any more, so the remaining keyspaces need not wait for [`STABLE_FOR`].
+const IN_FLIGHT_MAX: Duration = Duration::from_secs(10);
+
 /// The maximum number of lines that are reported for each kind of violation.
 const LINES_MAX: usize = 10;
 
@@ -71,11 +76,12 @@ pub(crate) async fn verify(
         let connection = Connection::open(&store.client, Duration::from_secs(20)).await.map_err(failed)?;
         connections.push(connection);
     }
-    let mut keys_total = 0;
+    let (mut keys_total, began) = (0, Instant::now());
     for number in 0..u32::try_from(plan.keyspaces.len())? {
         let name = plan.keyspaces[number as usize].as_deref();
         let label = name.unwrap_or("default");
-        let Some(at) = settled(&mut connections, name).await? else {
+        let stable_for = if began.elapsed() < IN_FLIGHT_MAX { STABLE_FOR } else { Duration::ZERO };
+        let Some(at) = settled(&mut connections, name, stable_for).await? else {
             findings.violations.push(format!("keyspace {label}: the stores did not reach the same revision"));
             continue;
         };
@@ -104,7 +110,11 @@ fn failed(error: CallError) -> anyhow::Error {
 }
 
 /// Waits until all stores stay at the same revision, and returns it.
-async fn settled(connections: &mut [Connection], keyspace: Option<&str>) -> anyhow::Result<Option<i64>> {
+async fn settled(
+    connections: &mut [Connection],
+    keyspace: Option<&str>,
+    stable_for: Duration,
+) -> anyhow::Result<Option<i64>> {
     let until = Instant::now() + SETTLE_MAX;
     let mut before = None;
     while Instant::now() < until {
@@ -122,7 +132,7 @@ async fn settled(connections: &mut [Connection], keyspace: Option<&str>) -> anyh
             return Ok(before);
         }
         before = revisions.first().copied().filter(|_| same);
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        tokio::time::sleep(if same { stable_for } else { STABLE_FOR }).await;
     }
     Ok(None)
 }

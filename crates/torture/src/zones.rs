@@ -199,7 +199,7 @@ async fn write(connections: Arc<[Connection]>, keyspace: usize, number: usize, l
     ledger.writes().push(Acknowledged { number, sent, received: Instant::now() });
 }
 
-fn percentile(sorted: &[Duration], percent: usize) -> Duration {
+pub(super) fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     sorted.get(sorted.len().saturating_sub(1) * percent / 100).copied().unwrap_or_default()
 }
 

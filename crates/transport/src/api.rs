@@ -165,8 +165,11 @@ pub const FEATURE_REPLICA_CHECKS: u64 = 1 << 22;
 pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
 /// Bit of [`Inbound::features`]: the store supports announced restores, standby copies and fenced keyspaces.
 pub const FEATURE_RECOVERY: u64 = 1 << 26;
+/// Bit of [`Inbound::features`]: the store receives several small snapshots at once.
+pub(crate) const FEATURE_SMALL_SNAPSHOTS: u64 = 1 << 31;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS
+    | FEATURE_SMALL_SNAPSHOTS
     | FEATURE_VOTER_SWAPS
     | FEATURE_PLACEMENT
     | FEATURE_DEEP_TXNS

@@ -74,7 +74,8 @@ pub struct Limits {
     /// Budget for received but unprocessed messages from all peers. Default 64 MiB. If it is too small, appends are
     /// dropped and retransmitted when this store is merely busy.
     pub receive_bytes_max: u64,
-    /// Maximum concurrent outgoing snapshots, each to a different store. Default 2.
+    /// Maximum concurrent large outgoing snapshots, each to a different store. Eight times as many
+    /// [small](crate::SnapshotReader::size_hint) ones are sent in addition. Default 2.
     pub snapshot_sends_max: usize,
     /// A snapshot stream is aborted after this time without progress. A receiver also keeps a partially
     /// received snapshot for this long, so that the sender can resume the transfer. Default 20 s.

@@ -215,6 +215,11 @@ impl SendQueue {
         inner.epoch
     }
 
+    /// The peer's feature bits, as of the last handshake.
+    pub(crate) fn features(&self) -> u64 {
+        self.lock().features
+    }
+
     /// Completes the handshake with the peer's feature bits and initial flow-control `credit`. The queued
     /// messages can now be sent.
     pub(crate) fn opened(&self, features: u64, credit: Option<u64>) {

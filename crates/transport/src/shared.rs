@@ -1,13 +1,13 @@
 //! State that the tasks of one transport share.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use pontoon_measure::log_limit::LogLimit;
 use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1 as pb;
-use pontoon_raft_core::types::StoreId;
+use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +22,7 @@ use crate::inbound::receive_budget::ReceiveBudget;
 use crate::outbound::dial::PROTOCOL_VERSION;
 use crate::outbound::lane::OutboundLane;
 use crate::send_queue::QueueLimits;
+use crate::snapshot::pacer::Pacer;
 use crate::snapshot::staging::Parked;
 use crate::status::Lane;
 
@@ -54,10 +55,15 @@ pub(crate) struct Shared {
     pub(crate) election_timer: watch::Sender<u64>,
     pub(crate) acceptor: Acceptor,
     pub(crate) snapshot_sends: Arc<Semaphore>,
-    /// The rate limit of each outgoing snapshot in bytes per second; 0 means no limit.
+    pub(crate) small_snapshot_sends: Arc<Semaphore>,
+    /// The rate limit in bytes per second of each large outgoing snapshot, and of all small ones together; 0 means no limit.
     pub(crate) snapshot_rate: AtomicU64,
-    /// A single permit, because the store receives one snapshot at a time.
+    pub(crate) small_snapshot_pacer: Arc<Pacer>,
+    /// A single permit, because the store receives one large snapshot at a time.
     pub(crate) snapshot_receive: Arc<Semaphore>,
+    pub(crate) small_snapshot_receives: Arc<Semaphore>,
+    /// The groups for which a snapshot is being written.
+    pub(crate) snapshot_groups: Arc<Mutex<BTreeSet<GroupId>>>,
     /// A partially received snapshot, kept until the sender continues with the next gRPC call or retries a
     /// failed one.
     pub(crate) snapshot_parked: Mutex<Option<Parked>>,
@@ -74,8 +80,9 @@ pub(crate) struct Shared {
 pub(crate) struct Peer {
     pub(crate) control: Arc<OutboundLane>,
     pub(crate) log: Arc<OutboundLane>,
-    /// A single permit, because the peer is sent one snapshot at a time.
+    /// A single permit, because the peer is sent one large snapshot at a time.
     pub(crate) snapshot_send: Arc<Semaphore>,
+    pub(crate) small_snapshot_sends: Arc<Semaphore>,
     pub(crate) address: RwLock<String>,
     pub(crate) stop: CancellationToken,
 }

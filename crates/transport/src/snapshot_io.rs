@@ -13,6 +13,12 @@ pub trait SnapshotReader: Send {
     /// # Errors
     /// The snapshot cannot be read. The stream is aborted, and the leader will start another.
     fn read(&mut self) -> io::Result<Option<Bytes>>;
+
+    /// Returns the approximate length of the snapshot in bytes, if it is known. A store receives several snapshots of up to
+    /// 4 MiB at once, each for another group, and all others one at a time.
+    fn size_hint(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The destination of an incoming snapshot: a staging area separate from the live state.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::hash::BuildHasher as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use pontoon_measure::Times;
 use pontoon_measure::log_limit::LogLimit;
@@ -27,11 +28,12 @@ use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::ReceiveBudget;
 use crate::inbound::service::PeerService;
-use crate::outbound::lane::OutboundLane;
+use crate::outbound::lane::{OutboundLane, lock};
 use crate::outbound::lane_task;
 use crate::send_queue::{Item, QueueLimits};
 use crate::shared::{ENTRY_SLACK_BYTES, FRAME_SLACK_BYTES, Peer, Shared};
-use crate::snapshot;
+use crate::snapshot::pacer::Pacer;
+use crate::snapshot::{self, SMALL_SNAPSHOTS_MAX};
 use crate::snapshot_io::SnapshotReader;
 use crate::status::{Lane, LinkStatus};
 
@@ -72,8 +74,14 @@ impl Transport {
             election_timer: watch::Sender::new(config.election_timer_ms),
             acceptor: Acceptor::default(),
             snapshot_sends: Arc::new(Semaphore::new(limits.snapshot_sends_max)),
+            small_snapshot_sends: Arc::new(Semaphore::new(
+                limits.snapshot_sends_max.saturating_mul(SMALL_SNAPSHOTS_MAX).min(Semaphore::MAX_PERMITS),
+            )),
             snapshot_rate: AtomicU64::new(0),
+            small_snapshot_pacer: Arc::new(Pacer::new()),
             snapshot_receive: Arc::new(Semaphore::new(1)),
+            small_snapshot_receives: Arc::new(Semaphore::new(SMALL_SNAPSHOTS_MAX)),
+            snapshot_groups: Arc::default(),
             snapshot_parked: Mutex::default(),
             snapshot_call: Mutex::default(),
             stop: CancellationToken::new(),
@@ -111,6 +119,7 @@ impl Transport {
             control: lane(Lane::Control),
             log: lane(Lane::Log),
             snapshot_send: Arc::new(Semaphore::new(1)),
+            small_snapshot_sends: Arc::new(Semaphore::new(SMALL_SNAPSHOTS_MAX)),
             address: RwLock::new(address.clone()),
             stop: self.shared.stop.child_token(),
         });
@@ -251,8 +260,8 @@ impl Transport {
 
     /// Streams a snapshot on a separate connection, and reports the result exactly once through
     /// [`Inbound::snapshot_sent`]. `message` is the `InstallSnapshot` that the receiver gets once the
-    /// snapshot is on its disk. Only one snapshot at a time goes to each store; a second one is reported as
-    /// failed.
+    /// snapshot is on its disk. A store is sent one large snapshot and eight [small](SnapshotReader::size_hint) ones at a
+    /// time; a further one is reported as failed.
     pub fn send_snapshot(
         &self,
         to: StoreId,
@@ -297,8 +306,16 @@ impl Transport {
         links
     }
 
-    /// Returns the round-trip times of the keep-alive probes on each outbound connection, ordered by store. A
-    /// busy connection sends no probes.
+    /// Returns the round-trip time of the latest probe on the control connection to `store`. It is `None` while that
+    /// connection is down, and until its first probe returns.
+    #[must_use]
+    pub fn round_trip(&self, store: StoreId) -> Option<Duration> {
+        let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
+        lock(&peers.get(&store)?.control.published).round_trip
+    }
+
+    /// Returns the round-trip times of the probes on each outbound connection, ordered by store. A busy log
+    /// connection sends no probes.
     #[must_use]
     pub fn round_trips(&self) -> Vec<(StoreId, Lane, Times)> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
@@ -325,7 +342,8 @@ impl Transport {
         self.shared.queue_limits.bytes.store(bytes.max(1), Ordering::Relaxed);
     }
 
-    /// Limits each outgoing snapshot to `bytes_per_second`, including those in flight. 0, the default, means no limit.
+    /// Limits each large outgoing snapshot, and all [small](SnapshotReader::size_hint) ones together, to
+    /// `bytes_per_second`, including those in flight. 0, the default, means no limit.
     /// A transfer must still end within [`Limits::snapshot_duration_max`](crate::Limits::snapshot_duration_max).
     pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
         self.shared.snapshot_rate.store(bytes_per_second, Ordering::Relaxed);

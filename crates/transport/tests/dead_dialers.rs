@@ -151,7 +151,7 @@ fn streams_without_a_handshake_are_limited_and_time_out(server: Server) {
             let clients =
                 join_all((0..PENDING_HANDSHAKES_MAX / STREAMS_MAX).map(|_| client(b.address))).await;
             let mut known_peer = client(b.address).await;
-            let open = async |mut client: PeerClient<Channel>| {
+            let open = |mut client: PeerClient<Channel>| async move {
                 let (frames, stream) = mpsc::channel::<pb::LaneFrame>(1);
                 // The store rejects the stream once it has reached its limit on streams without a handshake.
                 let replies = client.lane(ReceiverStream::new(stream)).await.ok()?;

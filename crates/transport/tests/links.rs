@@ -21,6 +21,7 @@ on_both_servers!(
     forwarded_proposals_get_replies,
     a_killed_store_is_noticed_at_once_and_found_again,
     an_idle_link_stays_up_and_follows_the_election_timer,
+    a_busy_link_measures_its_round_trip_time,
     a_full_log_lane_does_not_delay_the_control_lane,
     over_the_receive_budget_entries_wait_and_control_goes_on,
     over_the_receive_budget_relayed_commands_are_refused,
@@ -286,6 +287,19 @@ fn an_idle_link_stays_up_and_follows_the_election_timer(server: Server) {
         let is_probed = a.transport.round_trips().iter().all(|(_, _, times)| times.count() >= 2);
         is_probed && has_lasted(Lane::Control) && has_lasted(Lane::Log)
     });
+}
+
+fn a_busy_link_measures_its_round_trip_time(server: Server) {
+    let (a, b) = pair(server);
+    // No keep-alive probe is due during the test.
+    a.transport.set_election_timer(3_600_000);
+    eventually("a probe returns", || {
+        a.transport.send_all(b.id, (1..=500).map(|i| (GroupId(i), heartbeat(a.id, b.id, i))));
+        a.transport.round_trip(b.id).is_some()
+    });
+    let id = b.id;
+    let _port = b.kill();
+    eventually("the broken link has no round-trip time", || a.transport.round_trip(id).is_none());
 }
 
 /// Heartbeats overtake the appends that were queued before them.

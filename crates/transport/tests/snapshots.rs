@@ -17,6 +17,8 @@ use pontoon_transport::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 on_both_servers!(
     a_snapshot_is_staged_before_its_message_is_delivered,
     concurrent_snapshots_are_rejected_as_busy,
+    small_snapshots_run_concurrently_up_to_a_limit,
+    a_size_hint_that_is_too_low_does_not_fail_the_transfer,
     failed_transfers_are_reported_and_cleaned_up,
     a_corrupt_chunk_is_rejected,
     every_chunk_is_verified,
@@ -105,6 +107,60 @@ fn concurrent_snapshots_are_rejected_as_busy(server: Server) {
     drop(first);
     a.host.wait("the end", |log| log.snapshots_sent.len() == 3);
     assert!(a.host.with(|log| log.snapshots_sent[2].2));
+}
+
+/// A snapshot reader that reports a small size.
+struct Small(Box<dyn SnapshotReader>);
+
+impl SnapshotReader for Small {
+    fn read(&mut self) -> std::io::Result<Option<Bytes>> {
+        self.0.read()
+    }
+
+    fn size_hint(&self) -> Option<u64> {
+        Some(100)
+    }
+}
+
+fn small_snapshots_run_concurrently_up_to_a_limit(server: Server) {
+    let (a, b) = pair(server);
+    let c = Store::start(server, 0xc);
+    b.knows(&c);
+    c.knows(&b);
+    c.wait_up(b.id);
+    let send_small = |from: &Store, group| {
+        let (chunks, fed) = mpsc::channel();
+        chunks.send(Bytes::from_static(b"piece")).unwrap();
+        let reader = Box::new(Small(Box::new(Fed(fed))));
+        from.transport.send_snapshot(b.id, GroupId(group), install_snapshot(from.id, b.id), reader);
+        chunks
+    };
+    let is_rejected = |from: &Store, group| {
+        let before = from.host.with(|log| log.snapshots_sent.len());
+        drop(send_small(from, group));
+        from.host.wait("the result", |log| log.snapshots_sent.len() > before);
+        !from.host.with(|log| log.snapshots_sent[before].2)
+    };
+    // A large snapshot of group 1 stalls. It delays only another snapshot of the same group.
+    let large = begin_transfer(&a, &b);
+    assert!(is_rejected(&c, 1));
+    assert!(!is_rejected(&a, 2));
+    let small: Vec<_> = (10..18).map(|group| send_small(&a, group)).collect();
+    b.host.wait("eight small ones at once", |log| log.chunks_written == 10);
+    assert!(is_rejected(&a, 20), "the sender's limit");
+    assert!(is_rejected(&c, 21), "the receiver's limit");
+    drop((small, large));
+    a.host.wait("all", |log| log.snapshots_sent.len() == 11);
+    assert_eq!(a.host.with(|log| log.snapshots_sent.iter().filter(|sent| sent.2).count()), 10);
+    assert_eq!(b.host.with(|log| log.images.len()), 10);
+}
+
+fn a_size_hint_that_is_too_low_does_not_fail_the_transfer(server: Server) {
+    let (a, b) = pair(server);
+    let reader = Box::new(Small(image(40, SNAPSHOT_CHUNK_BYTES_MAX)));
+    a.transport.send_snapshot(b.id, GroupId(1), install_snapshot(a.id, b.id), reader);
+    a.host.wait("the end", |log| !log.snapshots_sent.is_empty());
+    assert_eq!(b.host.with(|log| log.images[0].len()), 40 * SNAPSHOT_CHUNK_BYTES_MAX);
 }
 
 fn failed_transfers_are_reported_and_cleaned_up(server: Server) {

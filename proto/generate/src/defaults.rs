@@ -4,8 +4,15 @@
 //! default stubs would break them too, because they replace the associated stream types.
 
 /// The response types of the unary RPCs that were added to a service after its first release.
-const ADDED_LATER: [&str; 6] =
-    ["FollowResponse", "HealthResponse", "IntactStatesReply", "OpenResponse", "RewriteResponse", "ScanResponse"];
+const ADDED_LATER: [&str; 7] = [
+    "FollowResponse",
+    "HealthResponse",
+    "IntactStatesReply",
+    "KeyspaceDescription",
+    "OpenResponse",
+    "RewriteResponse",
+    "ScanResponse",
+];
 
 /// Returns `code` with a default for each of these RPCs, which responds with UNIMPLEMENTED.
 pub fn added(code: &str) -> String {

@@ -43,6 +43,34 @@ pub struct FailureCount {
     #[prost(uint64, tag = "3")]
     pub last_ms_ago: u64,
 }
+/// The result of `pontoon explain` for one group.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupDiagnosis {
+    /// "down": the group rejects writes, or fails nearly all requests. "risk": some requests fail or
+    /// are slow, or soon will. Empty: the group is healthy.
+    #[prost(string, tag = "1")]
+    pub state: ::prost::alloc::string::String,
+    /// The name of the problem that causes the state, such as "rate-limited"; empty if there is none.
+    #[prost(string, tag = "2")]
+    pub problem: ::prost::alloc::string::String,
+    /// The problem's description, and the recommended action.
+    #[prost(string, tag = "3")]
+    pub what: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub next: ::prost::alloc::string::String,
+    /// The window that the next fields cover, in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub window_ms: u64,
+    /// The number of requests on all stores, including those that failed.
+    #[prost(uint64, tag = "6")]
+    pub requests: u64,
+    /// The number of failed requests by cause.
+    #[prost(btree_map = "string, uint64", tag = "7")]
+    pub failures: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
+}
 /// One keyspace on one store during one interval.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrafficPoint {
@@ -110,7 +138,7 @@ pub struct ReplicaPosition {
     #[prost(uint64, tag = "6")]
     pub applied: u64,
 }
-/// Part of a keyspace's definition. `Placement.SetKeyspace` changes it.
+/// Part of a keyspace's definition. `Keyspaces.UpdateKeyspace` changes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceSettings {
     /// The zone that holds a replica and the leader whenever possible; empty: any.
@@ -122,6 +150,36 @@ pub struct KeyspaceSettings {
     /// Absent: the stores' --auto-compaction-retention applies.
     #[prost(message, optional, tag = "3")]
     pub auto_compaction: ::core::option::Option<AutoCompaction>,
+    /// Whether each write records its authenticated identity and time. Stores before 0.2.0 know only
+    /// `KeyspaceLimits.record_authors`.
+    #[prost(bool, tag = "4")]
+    pub record_authors: bool,
+}
+/// A change of a keyspace's replica count or settings. Absent fields stay unchanged. This message is
+/// also stored in the registry's Raft log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetKeyspaceRequest {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The number of replicas, from 1 to the number of stores.
+    #[prost(uint32, optional, tag = "2")]
+    pub replicas: ::core::option::Option<u32>,
+    /// The preferred zone of the leader; empty removes the preference.
+    #[prost(string, optional, tag = "3")]
+    pub leader_zone: ::core::option::Option<::prost::alloc::string::String>,
+    /// Host names to add to the aliases.
+    #[prost(string, repeated, tag = "4")]
+    pub add_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Host names to remove from the aliases.
+    #[prost(string, repeated, tag = "5")]
+    pub remove_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keyspace's own retention.
+    #[prost(message, optional, tag = "6")]
+    pub auto_compaction: ::core::option::Option<AutoCompaction>,
+    /// Use the stores' --auto-compaction-retention again.
+    #[prost(bool, tag = "7")]
+    pub default_auto_compaction: bool,
 }
 /// How much history automatic compaction retains. At most one field is set; with neither, it is off.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1230,6 +1288,10 @@ pub struct Connection {
     /// milliseconds, as last reported; 0 if there is no significant stall.
     #[prost(uint64, tag = "20")]
     pub disk_waits_ms: u64,
+    /// Outbound control connection only: the round-trip time of the latest probe, in microseconds.
+    /// Absent while the connection is down, and until its first probe returns.
+    #[prost(uint64, optional, tag = "21")]
+    pub round_trip_us: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupServer {
@@ -1808,6 +1870,9 @@ pub struct HealthResponse {
     /// Absent for owners, and from stores of earlier releases.
     #[prost(message, optional, tag = "13")]
     pub replication: ::core::option::Option<Replication>,
+    /// The diagnosis of the group that the request named. Absent from stores before 0.2.0.
+    #[prost(message, optional, tag = "30")]
+    pub diagnosis: ::core::option::Option<GroupDiagnosis>,
 }
 /// The replication state of all keyspaces and logs, judged by the stores that this store can reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1957,7 +2022,7 @@ pub struct DamageHealth {
     /// The unrepaired damage in its Raft log and its registry. ReplicaHealth.damage has that of the groups' states.
     #[prost(string, repeated, tag = "2")]
     pub files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The last complete pass of its scrub; absent before the first one since it started.
+    /// The last complete pass of its scrub; absent before the first one.
     #[prost(message, optional, tag = "3")]
     pub scrub: ::core::option::Option<ScrubPass>,
 }
@@ -2157,7 +2222,7 @@ pub struct ReplicaHealth {
     pub size_bytes: u64,
     #[prost(uint64, tag = "13")]
     pub quota_bytes: u64,
-    /// The alarms that are raised: "NOSPACE", "CORRUPT".
+    /// The alarms that are raised: "NOSPACE", "CORRUPT", "FENCED".
     #[prost(string, repeated, tag = "14")]
     pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The quota raised NOSPACE, and clears it when space is free again. If false, a client raised it.
@@ -2676,8 +2741,7 @@ pub mod admin_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/ListMoves").await
         }
-        /// Creates a keyspace and waits until it accepts writes. ALREADY_EXISTS if the name is taken;
-        /// INVALID_ARGUMENT if the name or the replica count is invalid.
+        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace without limits or settings.
         pub async fn create_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateKeyspaceRequest>,
@@ -2718,7 +2782,8 @@ pub mod admin_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/DeleteKeyspace").await
         }
-        /// Creates a log and waits until it accepts appends. Errors are as for CreateKeyspace.
+        /// Creates a log and waits until it accepts appends. ALREADY_EXISTS if the name is taken;
+        /// INVALID_ARGUMENT if the name or the replica count is invalid.
         pub async fn create_log(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateLogRequest>,
@@ -2969,8 +3034,7 @@ pub mod admin_server {
             tonic::Response<super::ListMovesResponse>,
             tonic::Status,
         >;
-        /// Creates a keyspace and waits until it accepts writes. ALREADY_EXISTS if the name is taken;
-        /// INVALID_ARGUMENT if the name or the replica count is invalid.
+        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace without limits or settings.
         async fn create_keyspace(
             &self,
             request: tonic::Request<super::CreateKeyspaceRequest>,
@@ -3003,7 +3067,8 @@ pub mod admin_server {
             tonic::Response<super::DeleteKeyspaceResponse>,
             tonic::Status,
         >;
-        /// Creates a log and waits until it accepts appends. Errors are as for CreateKeyspace.
+        /// Creates a log and waits until it accepts appends. ALREADY_EXISTS if the name is taken;
+        /// INVALID_ARGUMENT if the name or the replica count is invalid.
         async fn create_log(
             &self,
             request: tonic::Request<super::CreateLogRequest>,
@@ -4477,7 +4542,7 @@ pub mod operators_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Operators/RevokeToken").await
         }
-        /// Like Admin.CreateKeyspace, but the keyspace is created closed.
+        /// An older form of `Keyspaces.CreateKeyspace`, for a closed keyspace.
         pub async fn create_closed_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateClosedKeyspaceRequest>,
@@ -4487,10 +4552,7 @@ pub mod operators_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Operators/CreateClosedKeyspace").await
         }
-        /// Closes a keyspace (makes it private), or opens it again. A closed keyspace is visible only to
-        /// callers that log in as an operator, an admin or its owner, or that present a certificate bound
-        /// to it. NOT_FOUND if there is none of that name; FAILED_PRECONDITION if there is no admin,
-        /// because any client could then reopen it.
+        /// An older form of `Keyspaces.UpdateKeyspace`, for the field `closed`.
         pub async fn close_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::CloseKeyspaceRequest>,
@@ -4560,7 +4622,7 @@ pub mod operators_server {
             tonic::Response<super::RevokeTokenResponse>,
             tonic::Status,
         >;
-        /// Like Admin.CreateKeyspace, but the keyspace is created closed.
+        /// An older form of `Keyspaces.CreateKeyspace`, for a closed keyspace.
         async fn create_closed_keyspace(
             &self,
             request: tonic::Request<super::CreateClosedKeyspaceRequest>,
@@ -4568,10 +4630,7 @@ pub mod operators_server {
             tonic::Response<super::CreateClosedKeyspaceResponse>,
             tonic::Status,
         >;
-        /// Closes a keyspace (makes it private), or opens it again. A closed keyspace is visible only to
-        /// callers that log in as an operator, an admin or its owner, or that present a certificate bound
-        /// to it. NOT_FOUND if there is none of that name; FAILED_PRECONDITION if there is no admin,
-        /// because any client could then reopen it.
+        /// An older form of `Keyspaces.UpdateKeyspace`, for the field `closed`.
         async fn close_keyspace(
             &self,
             request: tonic::Request<super::CloseKeyspaceRequest>,
@@ -5198,8 +5257,7 @@ pub struct KeyspaceLimits {
     /// SERVICE_CLASS_STANDARD.
     #[prost(enumeration = "ServiceClass", optional, tag = "10")]
     pub class: ::core::option::Option<i32>,
-    /// Whether each write records its authenticated identity and time. Absent means false. Setting it to true fails with
-    /// FAILED_PRECONDITION while a store runs a release without this field.
+    /// The older place of `KeyspaceSettings.record_authors`. Requests may use either, and responses have both.
     #[prost(bool, optional, tag = "20")]
     pub record_authors: ::core::option::Option<bool>,
 }
@@ -5425,7 +5483,7 @@ pub mod limits_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a keyspace with limits. Errors are those of Admin.CreateKeyspace and of SetLimits.
+        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace with limits.
         pub async fn create_within(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateWithinRequest>,
@@ -5435,9 +5493,7 @@ pub mod limits_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Limits/CreateWithin").await
         }
-        /// Changes a keyspace's limits, durably and on every store. NOT_FOUND if there is none of that
-        /// name; INVALID_ARGUMENT if a limit is invalid; FAILED_PRECONDITION if a store runs a version
-        /// without limits.
+        /// An older form of `Keyspaces.UpdateKeyspace`, for the limits.
         pub async fn set_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::SetLimitsRequest>,
@@ -5473,7 +5529,7 @@ pub mod limits_server {
     /// Generated trait containing gRPC methods that should be implemented for use with LimitsServer.
     #[async_trait]
     pub trait Limits: std::marker::Send + std::marker::Sync + 'static {
-        /// Creates a keyspace with limits. Errors are those of Admin.CreateKeyspace and of SetLimits.
+        /// An older form of `Keyspaces.CreateKeyspace`, for a keyspace with limits.
         async fn create_within(
             &self,
             request: tonic::Request<super::CreateWithinRequest>,
@@ -5481,9 +5537,7 @@ pub mod limits_server {
             tonic::Response<super::CreateKeyspaceResponse>,
             tonic::Status,
         >;
-        /// Changes a keyspace's limits, durably and on every store. NOT_FOUND if there is none of that
-        /// name; INVALID_ARGUMENT if a limit is invalid; FAILED_PRECONDITION if a store runs a version
-        /// without limits.
+        /// An older form of `Keyspaces.UpdateKeyspace`, for the limits.
         async fn set_limits(
             &self,
             request: tonic::Request<super::SetLimitsRequest>,
@@ -5962,15 +6016,32 @@ pub struct NewKeyspace {
     /// Its limits; absent if it has none of its own.
     #[prost(message, optional, tag = "3")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
-    /// Create the keyspace closed (private).
+    /// Whether the keyspace is closed (private): visible only to callers that log in as an operator, an
+    /// admin or its owner, or that present a certificate bound to it.
     #[prost(bool, tag = "4")]
     pub closed: bool,
-    /// Absent: the defaults. An alias that selects another keyspace already is left out.
+    /// Absent: the defaults.
     #[prost(message, optional, tag = "10")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
     /// Its client certificates and CAs, including revoked ones. They are added as `AddCertificates` does with `from_backup`.
     #[prost(message, repeated, tag = "36")]
     pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateKeyspaceRequest {
+    /// The keyspace's name, and the new values of `fields`. Its other fields are ignored.
+    #[prost(message, optional, tag = "1")]
+    pub definition: ::core::option::Option<NewKeyspace>,
+    /// The fields to change: `replicas`, `closed`, or a field of `limits` or `settings`, such as
+    /// `limits.watches`. A limit or setting that `definition` lacks is removed.
+    #[prost(string, repeated, tag = "2")]
+    pub fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Host names to add to the aliases, and to remove from them. The field `settings.aliases`
+    /// replaces all aliases instead.
+    #[prost(string, repeated, tag = "3")]
+    pub add_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "4")]
+    pub remove_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateManyRequest {
@@ -6203,6 +6274,32 @@ pub mod keyspaces_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Creates a keyspace and waits until it accepts writes. The whole definition is validated first.
+        /// ALREADY_EXISTS if the name is taken; INVALID_ARGUMENT if a part of the definition is invalid;
+        /// FAILED_PRECONDITION if a store runs a version without a requested feature. Since 0.2.0.
+        pub async fn create_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NewKeyspace>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyspaceDescription>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/CreateKeyspace").await
+        }
+        /// Changes parts of a keyspace's definition, durably and on every store. The whole change is
+        /// validated first, and replicas move in the background. Idempotent: repeat a call that times out,
+        /// because it may have made a part of the change. NOT_FOUND if there is no keyspace of that name;
+        /// INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs a version
+        /// without a requested feature, or if the keyspace is to be closed and there is no admin. Since 0.2.0.
+        pub async fn update_keyspace(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyspaceDescription>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/UpdateKeyspace").await
+        }
         /// Deletes a keyspace with a grace period in which it can be undeleted. It stops serving and its
         /// name is free, but its data is kept. Repeating the call changes the grace period.
         /// FAILED_PRECONDITION if the id does not match, for `default`, or if a grace period is given while
@@ -6235,12 +6332,14 @@ pub mod keyspaces_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/ListRetired").await
         }
-        /// Creates keyspaces in bulk. Each request gets one response, in order, once the cluster has
+        /// `CreateKeyspace` in bulk. Each request gets one response, in order, once the cluster has
         /// decided on all its keyspaces. One failure does not affect the other keyspaces. They accept
         /// writes from then on; the first write waits for the keyspace's leader. Idempotent: an existing
         /// keyspace that matches the request is a success. FAILED_PRECONDITION if a store runs a version
         /// without a requested feature. With the metadata `pontoon-allow-fewer-stores`, `replicas` may
-        /// exceed the number of stores: the keyspace gets the missing replicas when stores join.
+        /// exceed the number of stores: the keyspace gets the missing replicas when stores join. As a
+        /// restore needs, it accepts a leader zone without stores and omits aliases that are taken, unless
+        /// the request has the metadata `pontoon-strict-settings`.
         pub async fn create_many(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::CreateManyRequest>,
@@ -6369,6 +6468,28 @@ pub mod keyspaces_server {
     /// Generated trait containing gRPC methods that should be implemented for use with KeyspacesServer.
     #[async_trait]
     pub trait Keyspaces: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates a keyspace and waits until it accepts writes. The whole definition is validated first.
+        /// ALREADY_EXISTS if the name is taken; INVALID_ARGUMENT if a part of the definition is invalid;
+        /// FAILED_PRECONDITION if a store runs a version without a requested feature. Since 0.2.0.
+        async fn create_keyspace(
+            &self,
+            request: tonic::Request<super::NewKeyspace>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyspaceDescription>,
+            tonic::Status,
+        >;
+        /// Changes parts of a keyspace's definition, durably and on every store. The whole change is
+        /// validated first, and replicas move in the background. Idempotent: repeat a call that times out,
+        /// because it may have made a part of the change. NOT_FOUND if there is no keyspace of that name;
+        /// INVALID_ARGUMENT if a field or a value is invalid; FAILED_PRECONDITION if a store runs a version
+        /// without a requested feature, or if the keyspace is to be closed and there is no admin. Since 0.2.0.
+        async fn update_keyspace(
+            &self,
+            request: tonic::Request<super::UpdateKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeyspaceDescription>,
+            tonic::Status,
+        >;
         /// Deletes a keyspace with a grace period in which it can be undeleted. It stops serving and its
         /// name is free, but its data is kept. Repeating the call changes the grace period.
         /// FAILED_PRECONDITION if the id does not match, for `default`, or if a grace period is given while
@@ -6401,12 +6522,14 @@ pub mod keyspaces_server {
             >
             + std::marker::Send
             + 'static;
-        /// Creates keyspaces in bulk. Each request gets one response, in order, once the cluster has
+        /// `CreateKeyspace` in bulk. Each request gets one response, in order, once the cluster has
         /// decided on all its keyspaces. One failure does not affect the other keyspaces. They accept
         /// writes from then on; the first write waits for the keyspace's leader. Idempotent: an existing
         /// keyspace that matches the request is a success. FAILED_PRECONDITION if a store runs a version
         /// without a requested feature. With the metadata `pontoon-allow-fewer-stores`, `replicas` may
-        /// exceed the number of stores: the keyspace gets the missing replicas when stores join.
+        /// exceed the number of stores: the keyspace gets the missing replicas when stores join. As a
+        /// restore needs, it accepts a leader zone without stores and omits aliases that are taken, unless
+        /// the request has the metadata `pontoon-strict-settings`.
         async fn create_many(
             &self,
             request: tonic::Request<tonic::Streaming<super::CreateManyRequest>>,
@@ -6537,6 +6660,30 @@ pub mod keyspaces_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
+                "/pontoon.v1.Keyspaces/CreateKeyspace" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Keyspaces>::create_keyspace(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Keyspaces/UpdateKeyspace" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Keyspaces>::update_keyspace(&inner, request).await
+                    })
+                }
                 "/pontoon.v1.Keyspaces/Retire" => {
                     let limits = crate::unary::Limits {
                         accepted: self.accept_compression_encodings,
@@ -6813,31 +6960,6 @@ pub mod keyspaces_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// Absent fields stay unchanged.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetKeyspaceRequest {
-    /// The keyspace's name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The number of replicas, from 1 to the number of stores.
-    #[prost(uint32, optional, tag = "2")]
-    pub replicas: ::core::option::Option<u32>,
-    /// The preferred zone of the leader; empty removes the preference.
-    #[prost(string, optional, tag = "3")]
-    pub leader_zone: ::core::option::Option<::prost::alloc::string::String>,
-    /// Host names to add to the aliases.
-    #[prost(string, repeated, tag = "4")]
-    pub add_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Host names to remove from the aliases.
-    #[prost(string, repeated, tag = "5")]
-    pub remove_aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The keyspace's own retention.
-    #[prost(message, optional, tag = "6")]
-    pub auto_compaction: ::core::option::Option<AutoCompaction>,
-    /// Use the stores' --auto-compaction-retention again.
-    #[prost(bool, tag = "7")]
-    pub default_auto_compaction: bool,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetKeyspaceResponse {
     /// The keyspace after the change.
@@ -6986,7 +7108,7 @@ pub mod placement_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Changes a keyspace's replica count or settings. Replicas move in the background.
+        /// An older form of `Keyspaces.UpdateKeyspace`, for the replica count and the settings.
         pub async fn set_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::SetKeyspaceRequest>,
@@ -7032,7 +7154,7 @@ pub mod placement_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PlacementServer.
     #[async_trait]
     pub trait Placement: std::marker::Send + std::marker::Sync + 'static {
-        /// Changes a keyspace's replica count or settings. Replicas move in the background.
+        /// An older form of `Keyspaces.UpdateKeyspace`, for the replica count and the settings.
         async fn set_keyspace(
             &self,
             request: tonic::Request<super::SetKeyspaceRequest>,

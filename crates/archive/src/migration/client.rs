@@ -5,8 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::anyhow;
 use futures_util::{StreamExt as _, stream};
+use pontoon_cluster::Failover;
 use pontoon_kv::archive::change_hash;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -101,15 +102,9 @@ impl Etcd {
 
     /// Tries each server once, beginning with the index `first`.
     async fn open(servers: &Servers, first: usize) -> anyhow::Result<Self> {
-        let (count, mut failures) = (servers.connector.endpoints(), Vec::new());
-        for current in (first..first + count).map(|index| index % count) {
-            let channel = match servers.connector.connect(current).await {
-                Ok(channel) => channel,
-                Err(refused) => {
-                    failures.push(refused);
-                    continue;
-                }
-            };
+        let mut pass = Failover::new(servers.connector.endpoints(), first);
+        while let Some((current, channel)) = pass.connect(|current| servers.connector.connect(current)).await
+        {
             let mut etcd = Self { servers: servers.clone(), current, channel, token: None };
             // Probe the member with a request, because a hung member still accepts connections.
             let probed = async {
@@ -118,12 +113,12 @@ impl Etcd {
             };
             match probed.await {
                 Ok(header) if servers.cluster.is_none_or(|id| id == header.cluster_id) => return Ok(etcd),
-                Ok(_) => failures.push(format!("{} is a member of another etcd cluster", etcd.address())),
-                Err(error) if error.is::<Unavailable>() => failures.push(error.to_string()),
+                Ok(_) => pass.failed(format!("{} is a member of another etcd cluster", etcd.address())),
+                Err(error) if error.is::<Unavailable>() => pass.failed(error.to_string()),
                 Err(error) => return Err(error),
             }
         }
-        bail!("no server responds ({})", failures.join("; "))
+        Err(anyhow!("no server responds ({})", pass.reasons()))
     }
 
     /// Reconnects, to the next server that responds.

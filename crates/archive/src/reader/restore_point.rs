@@ -119,13 +119,18 @@ pub enum PlanError {
         last: i64,
     },
     /// A backup that the requested restore point needs is missing from the bucket.
-    #[error(
-        "changes after {last} are missing in the bucket; restore with --at {last} to get the state before the gap"
-    )]
+    #[error("{}", gap_message(last, "--at"))]
     Gap {
         /// The time of the last backup before the missing one.
         last: String,
     },
+}
+
+/// Describes a gap after the time `last`, and advises a restore with `flags` followed by that time.
+pub(crate) fn gap_message(last: &str, flags: &str) -> String {
+    format!(
+        "changes after {last} are missing in the bucket; restore with {flags} {last} to get the state before the gap"
+    )
 }
 
 /// Finds the restore point `until` among a group's stored backups. Returns `None` if the group had not been

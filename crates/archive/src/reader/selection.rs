@@ -11,6 +11,7 @@ use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, Operators};
 use pontoon_proto::v1::KeyspaceCertificate;
 
 use super::manifest::{FileEntry, Manifest};
+use super::restore_point::gap_message;
 use crate::error::unusable;
 use crate::snapshot::{Scratch, Source};
 use crate::{
@@ -34,6 +35,8 @@ pub(crate) struct Query<'a> {
     pub(crate) own: &'a [u64],
     /// Whether the cluster's own history is the default. Otherwise it is the one that is least likely meant.
     pub(crate) prefers_own: bool,
+    /// Whether the caller is a standby, which has a flag of its own for the history.
+    pub(crate) is_standby: bool,
 }
 
 /// The definitions, the operators and the location of each group's data at one restore point.
@@ -179,7 +182,7 @@ pub(crate) async fn pick_history(
     query: Query<'_>,
 ) -> anyhow::Result<History> {
     if query.history.is_some() || all.len() == 1 {
-        return choose_history(root, all, query.history);
+        return choose_history(root, all, query);
     }
     let has_own = all.iter().any(|history| history.is_written_by(query.own));
     let mut candidates = Vec::new();
@@ -193,7 +196,7 @@ pub(crate) async fn pick_history(
         };
         candidates.extend(is_candidate.then(|| history.clone()));
     }
-    choose_history(root, if candidates.len() == 1 { candidates } else { all }, None)
+    choose_history(root, if candidates.len() == 1 { candidates } else { all }, query)
 }
 
 /// Whether a history has more than a new cluster has. With `keyspace`, only that one counts.
@@ -220,19 +223,20 @@ impl Query<'_> {
     }
 }
 
-/// Selects the history with this name, or the only one.
+/// Selects the history that the query names, or the only one.
 pub(crate) fn choose_history(
     root: &Bucket,
     mut all: Vec<History>,
-    name: Option<&str>,
+    query: Query<'_>,
 ) -> anyhow::Result<History> {
+    let (name, flag) = (query.history, if query.is_standby { "--standby-history" } else { "--history" });
     let names: Vec<_> =
         all.iter().map(|h| format!("{} (cluster {}, since {})", h.name, h.cluster, h.began)).collect();
     let names = names.join(", ");
     all.retain(|history| name.is_none_or(|name| history.name == name));
     let why = match all.pop() {
         Some(history) if all.is_empty() => return Ok(history),
-        Some(_) => format!("the backup has several histories: {names}; choose one by --history"),
+        Some(_) => format!("the backup has several histories: {names}; choose one by {flag}"),
         None => format!("there is no history {:?}; there are: {names}", name.unwrap_or_default()),
     };
     Err(unusable(root.place(), &why))
@@ -284,7 +288,7 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
 
     let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
     let download = Download::new(&bucket, &ids, query.until).await?;
-    let points = stream::iter(&groups).map(|group| locate(&bucket, &download, group));
+    let points = stream::iter(&groups).map(|group| locate(&bucket, &download, group, query));
     let points: Vec<_> = points.buffered(CONCURRENT_LISTINGS).collect().await;
     let (mut located, mut empty, mut failed) = (Vec::new(), Vec::new(), Vec::new());
     for (group, point) in groups.into_iter().zip(points) {
@@ -386,9 +390,15 @@ async fn locate(
     bucket: &Bucket,
     download: &Download,
     group: &SavedGroup,
+    query: Query<'_>,
 ) -> anyhow::Result<Option<RestorePoint>> {
     download.locate(group.id).await.map_err(|error| match error {
         PlanError::Bucket(error) => anyhow::Error::new(error).context(group.name.clone()),
+        // An earlier time for the whole restore would set the other keyspaces back too.
+        PlanError::Gap { last } if query.keyspace.is_none() && !group.is_log => {
+            let advice = gap_message(&last, &format!("--keyspace {} --at", group.name));
+            unusable(bucket.place(), &format!("{}: {advice}", group.name))
+        }
         other => unusable(bucket.place(), &format!("{}: {other}", group.name)),
     })
 }

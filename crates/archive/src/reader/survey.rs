@@ -184,29 +184,36 @@ impl Inventory {
 fn ranges(chain: &Chain) -> Vec<Range> {
     let (mut ranges, mut after_gap) = (Vec::<Range>::new(), false);
     for link in &chain.links {
-        // A full copy that follows a compaction during an outage lacks the revisions before that compaction.
         let piece = link.piece;
-        let is_bridged = || {
+        if !link.is_reachable {
+            after_gap = true;
+            continue;
+        }
+        // A new leader may upload changes again that its predecessor has uploaded, and contiguous incremental backups are merged
+        // into one link. A link of the predecessor can then start inside a longer one, and look unreachable although no
+        // revision is missing. A later full copy is no gap either if such a longer link spans it.
+        let is_bridged = |range: &Range| {
             let mut incremental =
                 chain.links.iter().filter(|other| other.is_reachable && other.piece.kind != Kind::Whole);
-            incremental.any(|other| other.piece.after < piece.at && piece.at <= other.piece.at)
+            incremental.any(|other| other.piece.after <= range.last.at && piece.at <= other.piece.at)
         };
-        let skips = |range: &Range| range.last.revision + 1 < piece.compact_revision && !is_bridged();
-        let follows_compaction = !after_gap && piece.kind == Kind::Whole && ranges.last().is_some_and(skips);
-        if follows_compaction {
-            after_gap = true;
-            // A restore into a blank keyspace skips revisions that never existed.
-            ranges
-                .pop_if(|range| range.last.revision == 1 && piece.compact_revision > SAFE_BUMP.cast_signed());
+        // A full copy that follows a compaction during an outage lacks the revisions before that compaction.
+        let skips = |range: &Range| range.last.revision + 1 < piece.compact_revision;
+        let follows_missing = std::mem::take(&mut after_gap);
+        // A restorable incremental backup extends the current range even if unrestorable ones precede it, because it does not
+        // depend on them. Only a full copy starts a new range.
+        let continues = |range: &&mut Range| {
+            piece.kind != Kind::Whole || !(follows_missing || skips(range)) || is_bridged(range)
+        };
+        if let Some(range) = ranges.last_mut().filter(continues) {
+            range.last = piece;
+            continue;
         }
-        match ranges.last_mut() {
-            _ if !link.is_reachable => after_gap = true,
-            // A restorable incremental backup extends the current range even if unrestorable ones precede it,
-            // because it does not depend on them. Only a full copy after a gap starts a new range.
-            Some(range) if !after_gap || link.piece.kind != Kind::Whole => range.last = link.piece,
-            _ => ranges.push(Range { first: piece, last: piece, follows_compaction }),
-        }
-        after_gap &= !link.is_reachable;
+        let follows_compaction = !follows_missing && !ranges.is_empty();
+        // A restore into a blank keyspace skips revisions that never existed.
+        let follows_restore = follows_compaction && piece.compact_revision > SAFE_BUMP.cast_signed();
+        ranges.pop_if(|range| follows_restore && range.last.revision == 1);
+        ranges.push(Range { first: piece, last: piece, follows_compaction });
     }
     ranges
 }
@@ -266,4 +273,35 @@ pub async fn verify_batches(bucket: &Bucket, group: Option<u64>) -> Result<Check
         }
     }
     Ok(checked)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Kind::{Changes, Complete, Whole};
+    use super::*;
+    use crate::format::piece::tests::piece;
+
+    /// Returns the first and last revision of each range, for pieces in the order in which [`Inventory::load`] finds them.
+    fn ranges_of(pieces: &[(Kind, u64, u64)]) -> Vec<(i64, i64)> {
+        let mut spans = Spans::default();
+        for &(kind, after, at) in pieces {
+            spans.add(Span::new(piece(kind, after, at), 1, None), 0);
+        }
+        let chain = Chain::new(spans.spans.iter().map(Span::as_piece).collect());
+        ranges(&chain).iter().map(|range| (range.first.revision, range.last.revision)).collect()
+    }
+
+    #[test]
+    fn changes_that_two_leaders_have_uploaded_leave_no_gap() {
+        // The first store leads again, and continues from its own last upload.
+        let first_store = [(Whole, 0, 10), (Changes, 10, 20), (Complete, 20, 40)];
+        let second_store = [(Complete, 20, 35), (Whole, 0, 35)];
+        assert_eq!(ranges_of(&[&first_store[..], &second_store].concat()), [(10, 40)]);
+    }
+
+    #[test]
+    fn missing_changes_leave_a_gap_even_if_later_ones_span_the_next_full_copy() {
+        let pieces = [(Whole, 0, 10), (Complete, 20, 25), (Whole, 0, 30), (Complete, 25, 40)];
+        assert_eq!(ranges_of(&pieces), [(10, 10), (30, 40)]);
+    }
 }

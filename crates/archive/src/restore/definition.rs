@@ -1,13 +1,14 @@
 //! Gives an existing keyspace a saved definition.
 
 use anyhow::Context as _;
+use pontoon_node::meta::missing_settings;
 use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::placement_client::PlacementClient;
 use pontoon_proto::v1::{
-    AddCertificatesRequest, CloseKeyspaceRequest, KeyspaceLimits, KeyspaceSettings, NewKeyspace,
-    SetKeyspaceRequest, SetLimitsRequest,
+    AddCertificatesRequest, CloseKeyspaceRequest, KeyspaceLimits, NewKeyspace, SetKeyspaceRequest,
+    SetLimitsRequest,
 };
 
 use crate::session::Store;
@@ -37,7 +38,9 @@ impl Definer<'_> {
             self.close(&name).await.context("the keyspace must be closed, or restored with --open")?;
         }
         if let Some(settings) = settings {
-            self.add_settings(&name, settings, &existing.settings.clone().unwrap_or_default()).await?;
+            for change in missing_settings(settings, &existing.settings.clone().unwrap_or_default()) {
+                self.set(SetKeyspaceRequest { name: name.clone(), ..change }).await?;
+            }
         }
         if limits != existing.limits {
             let request = SetLimitsRequest { name, change: limits };
@@ -89,27 +92,6 @@ impl Definer<'_> {
         let closed =
             self.0.in_time(OperatorsClient::new(self.0.channel.clone()).close_keyspace(request)).await;
         closed.map(drop).map_err(|status| self.0.refusal(&status))
-    }
-
-    /// Adds the settings that a keyspace lacks.
-    async fn add_settings(
-        &self,
-        name: &str,
-        saved: KeyspaceSettings,
-        existing: &KeyspaceSettings,
-    ) -> anyhow::Result<()> {
-        let KeyspaceSettings { leader_zone, aliases, auto_compaction } = saved;
-        let empty = SetKeyspaceRequest { name: name.to_owned(), ..SetKeyspaceRequest::default() };
-        if existing.auto_compaction.is_none() && auto_compaction.is_some() {
-            self.set(SetKeyspaceRequest { auto_compaction, ..empty.clone() }).await?;
-        }
-        if leader_zone != existing.leader_zone {
-            self.set(SetKeyspaceRequest { leader_zone: Some(leader_zone), ..empty.clone() }).await?;
-        }
-        for alias in aliases.into_iter().filter(|alias| !existing.aliases.contains(alias)) {
-            self.set(SetKeyspaceRequest { add_aliases: vec![alias], ..empty.clone() }).await?;
-        }
-        Ok(())
     }
 
     /// Changes a setting. An unknown zone, or an alias that another keyspace has, only causes a warning.

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use pontoon_cluster::random_id;
+use pontoon_kv::EtcdError;
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::RestoreCommand;
@@ -436,16 +437,14 @@ impl<'a> Restore<'a> {
     /// Deletes the partly restored keyspace after a failure, if its unfinished restore belongs to this
     /// attempt. Returns the error to report.
     async fn roll_back(&self, why: &Status) -> anyhow::Error {
+        let is_not_empty = why.message() == EtcdError::NotEmpty.message();
         let (why, name) = (self.store.refusal(why), self.name);
         if name == DEFAULT_KEYSPACE && self.look().await.is_ok_and(|found| found.restore.is_some()) {
             return anyhow!("{why}; run the same command again to continue");
         }
         let rolled_back = async {
             let found = self.look().await?;
-            if found.restore.is_none()
-                && !found.awaits_restore
-                && why.to_string().contains("only a new keyspace")
-            {
+            if found.restore.is_none() && !found.awaits_restore && is_not_empty {
                 self.announce(0).await?;
             }
             let Some(unfinished) = found.restore.filter(|r| r.attempt == self.attempt) else {

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
-use pontoon_node::meta::AUDIT_NAME;
+use pontoon_node::meta::{AUDIT_NAME, stored_definition};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
@@ -118,7 +118,14 @@ pub(crate) async fn describe_possibly_stale(
                 let (name, replicas, closed) = (keyspace.name, keyspace.replicas_wanted, keyspace.closed);
                 (
                     keyspace.id,
-                    NewKeyspace { name, replicas, limits, closed, settings: keyspace.settings, certificates },
+                    stored_definition(NewKeyspace {
+                        name,
+                        replicas,
+                        limits,
+                        closed,
+                        settings: keyspace.settings,
+                        certificates,
+                    }),
                 )
             },
         ));

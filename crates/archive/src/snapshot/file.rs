@@ -11,7 +11,7 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 pub(crate) const MAGIC: [u8; 4] = *pontoon_kv::SNAPSHOT_MAGIC;
 
 /// A snapshot's length, excluding the checksum, is a multiple of this size.
-pub(crate) const BLOCK_BYTES: u64 = 512;
+pub(crate) const BLOCK_BYTES: u64 = pontoon_kv::SNAPSHOT_BLOCK_BYTES;
 
 /// A snapshot's revision is within this many leading bytes.
 pub(crate) const HEAD_BYTES: usize = 64;

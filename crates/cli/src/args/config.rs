@@ -24,6 +24,15 @@ pub(crate) const ENV_PREFIX: &str = "PONTOON_";
 /// `bench`; in a store's file it is more likely a mistake for a `listen-*` flag.
 const COMMAND_LINE_ONLY: [&str; 5] = ["help", "version", "config", "exit-with-parent", "listen"];
 
+/// The former names of flags, each with the id of the arguments that had it. Its variable and its key keep setting these
+/// arguments, and no others with the same new name.
+const FORMER_NAMES: [(&str, &str); 4] = [
+    ("backup-key", "encryption_key"),
+    ("expires-in", "expires_in"),
+    ("rename", "rename"),
+    ("watch", "watch"),
+];
+
 /// The global flags that `serve` uses. The others configure commands that call a store.
 const GLOBALS_OF_SERVE: [&str; 3] = ["log", "log-format", "failure-test"];
 
@@ -69,6 +78,7 @@ pub(crate) fn read(
 ) -> Result<[Layer; 2], UsageError> {
     let mut flags = BTreeSet::new();
     collect_flags(command, &mut flags);
+    let aliases = &[aliases, &FORMER_NAMES.map(|(name, _)| name.to_owned())].concat();
     let file = config_file(sources).map(|path| read_file(&path, &flags, aliases)).transpose()?;
     let from_variable = |flag: &String| {
         let source = variable(flag);
@@ -255,7 +265,10 @@ fn set_defaults(command: Command, settings: &Layer) -> Command {
             // Enumerated values are case-insensitive, whatever their source.
             let is_word = argument.get_action().takes_values() && !argument.get_possible_values().is_empty();
             let argument = if is_word { argument.ignore_case(true) } else { argument };
-            let Some(setting) = argument.get_long().and_then(|long| settings.get(long)) else {
+            let former = FORMER_NAMES.iter().find(|(_, id)| argument.get_id() == id).map(|(name, _)| *name);
+            let Some(setting) =
+                argument.get_long().into_iter().chain(former).find_map(|name| settings.get(name))
+            else {
                 return argument;
             };
             let is_switch = matches!(argument.get_action(), ArgAction::SetTrue);
@@ -288,6 +301,21 @@ mod tests {
                         .value_parser(units::election_timeout),
                 ),
         )
+    }
+
+    #[test]
+    fn the_variable_of_a_former_name_sets_only_the_flags_that_had_it() {
+        let lifetime =
+            |id: &'static str| Command::new(id).arg(Arg::new(id).long("valid-for").alias("expires-in"));
+        let command = Command::new("pontoon").subcommands([lifetime("expires_in"), lifetime("valid_for")]);
+        let env = |name: &str| (name == "PONTOON_EXPIRES_IN").then(|| "1h".to_owned());
+        let layers = read(&command, &Sources { args: &[], env: &env }, &[]).expect("no file");
+        let (command, _) = apply(command, layers);
+        let value = |id: &str| {
+            let matches = command.clone().get_matches_from(["pontoon", id]);
+            matches.subcommand_matches(id).and_then(|matches| matches.get_one::<String>(id)).cloned()
+        };
+        assert_eq!((value("expires_in").as_deref(), value("valid_for")), (Some("1h"), None));
     }
 
     /// Parses `serve ARGS` with this environment and this file.

@@ -73,7 +73,11 @@ fn spelling(argument: &Arg) -> String {
         None => argument.get_id().as_str().to_uppercase(),
     };
     let Some(long) = argument.get_long() else { return format!("`{value}`") };
-    let value = if argument.get_action().takes_values() { format!(" {value}") } else { String::new() };
+    let value = match argument.get_action().takes_values() {
+        true if argument.is_require_equals_set() => format!("[={value}]"),
+        true => format!(" {value}"),
+        false => String::new(),
+    };
     let short = argument.get_short().map(|short| format!("`-{short}`"));
     let aliases =
         argument.get_visible_aliases().unwrap_or_default().into_iter().map(|alias| format!("`--{alias}`"));

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::LocalBoxFuture;
-use pontoon_cluster::{Endpoint, UsageError, one_line};
+use pontoon_cluster::{Endpoint, Failover, UsageError, one_line};
 use pontoon_proto::metadata::STALE;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_tls::{Certificate, ClientTls, TlsError};
@@ -272,17 +272,16 @@ pub(crate) async fn failover<T>(
     endpoints: &[Endpoint],
     mut attempt: impl AsyncFnMut(&Endpoint, StoreChannel) -> anyhow::Result<Attempt<T>>,
 ) -> anyhow::Result<T> {
-    let mut failures = Vec::new();
-    for address in endpoints {
-        match dialer.channel(address).await {
-            Ok(channel) => match attempt(address, channel).await? {
-                Attempt::Done(result) => return Ok(result),
-                Attempt::TryNext(reason) => failures.push(format!("{address}: {reason}")),
-            },
-            Err(error) => failures.push(error.to_string()),
+    let connect =
+        |at: usize| async move { dialer.channel(&endpoints[at]).await.map_err(|error| error.to_string()) };
+    let mut pass = Failover::new(endpoints.len(), 0);
+    while let Some((at, channel)) = pass.connect(connect).await {
+        match attempt(&endpoints[at], channel).await? {
+            Attempt::Done(result) => return Ok(result),
+            Attempt::TryNext(reason) => pass.failed(format!("{}: {reason}", endpoints[at])),
         }
     }
-    Err(Unanswered(failures.join("; ")).into())
+    Err(Unanswered(pass.reasons()).into())
 }
 
 /// The reason why a stream that [`follow`] runs has ended.

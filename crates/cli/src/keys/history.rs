@@ -145,7 +145,7 @@ async fn print(args: HistoryArgs, global: &Global) -> anyhow::Result<u8> {
         }
         if !records_authors {
             note(
-                "this keyspace does not record authors; `pontoon keyspace limit NAME --record-authors` turns that on",
+                "this keyspace does not record authors; `pontoon keyspace set NAME --record-authors` turns that on",
             );
         }
     }

@@ -29,7 +29,7 @@ pub(crate) struct WatchArgs {
     #[arg(long)]
     prefix: bool,
     /// Start at this revision, which must not be compacted; 0 watches new changes only
-    #[arg(visible_alias = "rev")]
+    #[arg(alias = "rev")]
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
     revision: i64,
     /// Exit after N changes

@@ -1,12 +1,16 @@
 //! Bulk commands: `keyspace create`, `delete`, `undelete` and `describe` with `--from`. An interrupted command can be run again.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use pontoon_proto::metadata::ALLOW_FEWER_STORES;
+use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS};
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{CreateManyRequest, DescribeManyRequest, KeyspaceOutcome, NewKeyspace};
+use pontoon_proto::v1::{
+    CreateManyRequest, DescribeManyRequest, DescribeManyResponse, KeyspaceOutcome, NewKeyspace,
+};
+use prost::Message as _;
 use serde::Serialize;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -16,6 +20,7 @@ use crate::connect::{Retry, StoreChannel, ask_any};
 use crate::health::Names;
 use crate::keyspace::limits::Limits;
 use crate::keyspace::list_file;
+use crate::keyspace::setting_flags::Values;
 use crate::output::{Hex, note};
 use crate::placed::Placed;
 use crate::progress::Progress;
@@ -157,7 +162,12 @@ impl Tally {
 
     fn add(&mut self, outcomes: Vec<KeyspaceOutcome>) {
         self.summary.add(outcomes);
-        let (count, total) = (self.summary.count(), self.total);
+        self.show(self.summary.count());
+    }
+
+    /// Shows that `count` keyspaces are done.
+    fn show(&mut self, count: usize) {
+        let total = self.total;
         self.progress.at(count as u64, total as u64, &format!("{count} of {total} keyspaces"));
     }
 
@@ -168,23 +178,81 @@ impl Tally {
 }
 
 /// Creates the keyspaces of a list. `flags` has the settings for entries that do not have their own.
-pub(crate) async fn create(from: &Path, flags: NewKeyspace, global: &Global) -> anyhow::Result<()> {
+pub(crate) async fn create(from: &Path, flags: &Values, global: &Global) -> anyhow::Result<()> {
     let entries = list_file::read(from)?;
-    let allow_fewer_stores = entries.iter().all(|entry| entry.is_output);
-    let requests = entries.chunks(BATCH).map(|batch| CreateManyRequest {
-        keyspaces: batch.iter().map(|entry| entry.definition(&flags)).collect(),
-    });
-    let requests: Vec<_> = requests.collect();
+    // The output of another cluster may have more replicas than this one has stores, and zones that it lacks.
+    let is_output = entries.iter().all(|entry| entry.is_output);
+    let definitions = list_file::definitions(from, &entries, flags)?;
+    let requests: Vec<_> =
+        definitions.chunks(BATCH).map(|batch| CreateManyRequest { keyspaces: batch.to_vec() }).collect();
     let call = async |channel, requests| {
         let mut request = Request::new(requests);
-        if allow_fewer_stores {
-            request.metadata_mut().insert(ALLOW_FEWER_STORES, MetadataValue::from_static("1"));
-        }
+        let mode = if is_output { ALLOW_FEWER_STORES } else { STRICT_SETTINGS };
+        request.metadata_mut().insert(mode, MetadataValue::from_static("1"));
         KeyspacesClient::new(channel).create_many(request).await
     };
     let mut tally = Tally::new(entries.len());
-    send_all(global, &requests, call, |response| tally.add(response.outcomes)).await?;
+    let mut outcomes = Vec::new();
+    send_all(global, &requests, call, |response| {
+        outcomes.extend(response.outcomes);
+        tally.show(outcomes.len());
+    })
+    .await?;
+    verify_settings(&definitions, &mut outcomes, global).await?;
+    tally.add(outcomes);
     tally.finish(global, ["created", "existed already"])
+}
+
+/// Turns the outcome of each keyspace that lacks a listed setting into a failure. A store does not compare the settings of an
+/// existing keyspace, and may omit an alias that is taken.
+async fn verify_settings(
+    definitions: &[NewKeyspace],
+    outcomes: &mut [KeyspaceOutcome],
+    global: &Global,
+) -> anyhow::Result<()> {
+    let done = definitions.iter().zip(outcomes).filter(|(_, outcome)| outcome.error.is_empty());
+    let done: Vec<_> =
+        done.filter_map(|(definition, outcome)| Some((definition.settings.as_ref()?, outcome))).collect();
+    let names: Vec<_> = done.iter().map(|(_, outcome)| outcome.name.clone()).collect();
+    let found = describe_all(&names, global).await?.keyspaces.into_iter().filter_map(|one| one.keyspace);
+    let found: BTreeMap<_, _> =
+        found.map(|keyspace| (keyspace.name, keyspace.settings.unwrap_or_default())).collect();
+    for (wanted, outcome) in done {
+        let Some(actual) = found.get(&outcome.name) else { continue };
+        let mut both = actual.clone();
+        // The settings are in place if merging them into the actual ones changes nothing.
+        both.auto_compaction = wanted.auto_compaction.or(actual.auto_compaction);
+        both.merge(wanted.encode_to_vec().as_slice())?;
+        both.aliases.sort_unstable();
+        both.aliases.dedup();
+        if both != *actual {
+            let state = if outcome.unchanged {
+                "exists already, and has other settings"
+            } else {
+                "is created, but lacks the aliases that are taken"
+            };
+            outcome.error = format!("{:?} {state} (`pontoon keyspace set` changes them)", outcome.name);
+        }
+    }
+    Ok(())
+}
+
+async fn describe_all(names: &[String], global: &Global) -> anyhow::Result<DescribeManyResponse> {
+    let mut all = DescribeManyResponse::default();
+    for names in names.chunks(BATCH) {
+        let mut pages = ask_any(global, Retry::Always, async |channel| {
+            KeyspacesClient::new(channel)
+                .max_decoding_message_size(usize::MAX)
+                .describe_many(DescribeManyRequest { names: names.to_vec() })
+                .await
+        })
+        .await?;
+        while let Some(page) = pages.message().await.context("the store ended the stream")? {
+            all.missing.extend(page.missing);
+            all.keyspaces.extend(page.keyspaces);
+        }
+    }
+    Ok(all)
 }
 
 #[derive(Serialize)]
@@ -203,23 +271,12 @@ struct DescribedRow {
 /// Describes the keyspaces of a list.
 pub(crate) async fn describe(from: &Path, global: &Global) -> anyhow::Result<()> {
     let names: Vec<_> = list_file::read(from)?.into_iter().map(|keyspace| keyspace.name).collect();
-    let mut described = Described { keyspaces: Vec::new(), missing: Vec::new() };
-    for names in names.chunks(BATCH) {
-        let mut pages = ask_any(global, Retry::Always, async |channel| {
-            KeyspacesClient::new(channel)
-                .max_decoding_message_size(usize::MAX)
-                .describe_many(DescribeManyRequest { names: names.to_vec() })
-                .await
-        })
-        .await?;
-        while let Some(page) = pages.message().await.context("the store ended the stream")? {
-            described.missing.extend(page.missing);
-            described.keyspaces.extend(page.keyspaces.into_iter().map(|one| DescribedRow {
-                keyspace: one.keyspace.unwrap_or_default().into(),
-                limits: one.limits.unwrap_or_default().into(),
-            }));
-        }
-    }
+    let DescribeManyResponse { keyspaces, missing } = describe_all(&names, global).await?;
+    let keyspaces = keyspaces.into_iter().map(|one| DescribedRow {
+        keyspace: one.keyspace.unwrap_or_default().into(),
+        limits: one.limits.unwrap_or_default().into(),
+    });
+    let described = Described { keyspaces: keyspaces.collect(), missing };
     let stores = Names::ask(global).await;
     global.output.print(&described, |all| {
         let missing = all.missing.iter().map(|name| format!("\nthere is no keyspace {name:?}"));

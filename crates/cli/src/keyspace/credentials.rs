@@ -10,16 +10,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use pontoon_cluster::{HostPort, UsageError, keyspace_name};
-use pontoon_proto::v1::operators_client::OperatorsClient;
-use pontoon_proto::v1::{
-    AddCertificatesRequest, CreateClosedKeyspaceRequest, ListStoresRequest, StoreState, StoreSummary,
-};
+use pontoon_proto::v1::{AddCertificatesRequest, ListStoresRequest, NewKeyspace, StoreState, StoreSummary};
 use pontoon_tls::Summary;
 use pontoon_tls::issue::{Issued, pinned};
 use serde::Serialize;
 
 use crate::Global;
-use crate::connect::{Retry, ask, ask_any};
+use crate::connect::{Retry, ask};
 use crate::keyspace::certificates::{self, Row};
 use crate::output::note;
 use crate::setup::init;
@@ -66,7 +63,7 @@ pub(crate) struct CredentialsArgs {
     #[arg(long, value_name = "USER", value_parser = common_name)]
     common_name: Option<String>,
     /// The certificate's lifetime
-    #[arg(long, value_name = "D", default_value = "365d", value_parser = init::lifetime)]
+    #[arg(long, alias = "expires-in", value_name = "D", default_value = "365d", value_parser = init::lifetime)]
     valid_for: Duration,
     /// Print the endpoints as NAME.STORE.DOMAIN, as covered by `pontoon init --domain` [default: the stores' client addresses]
     #[arg(long, value_name = "DOMAIN", value_parser = init::domain)]
@@ -198,11 +195,8 @@ async fn ensure_keyspace(args: &CredentialsArgs, global: &Global) -> anyhow::Res
             "the keyspace {name} is open to other clients; `pontoon keyspace close {name}` closes it"
         )),
         None if args.create => {
-            let request = CreateClosedKeyspaceRequest { name: name.clone(), replicas: 0 };
-            let created = ask_any(global, Retry::IfNotConnected, async |line| {
-                OperatorsClient::new(line).create_closed_keyspace(request.clone()).await
-            });
-            created.await?;
+            let definition = NewKeyspace { name: name.clone(), closed: true, ..NewKeyspace::default() };
+            super::definition::create(definition, global).await?;
         }
         None => bail!("there is no keyspace {name:?}; --create creates it"),
     }

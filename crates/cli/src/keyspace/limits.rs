@@ -1,12 +1,7 @@
-//! `pontoon keyspace limit`, and limits in `create` and `describe`.
+//! The limits of a keyspace and their usage, for output.
 
-use clap::{Args, ValueEnum};
-use pontoon_cluster::UsageError;
 use pontoon_proto::v1::limits_client::LimitsClient;
-use pontoon_proto::v1::{
-    CreateWithinRequest, GetLimitsRequest, GetLimitsResponse, Keyspace, KeyspaceLimits, KeyspaceUse,
-    ServiceClass, SetLimitsRequest,
-};
+use pontoon_proto::v1::{GetLimitsRequest, GetLimitsResponse, KeyspaceLimits, KeyspaceUse, ServiceClass};
 use serde::Serialize;
 use tonic::Code;
 
@@ -14,83 +9,6 @@ use crate::Global;
 use crate::connect::{Retry, ask_any};
 use crate::output::table;
 use crate::units;
-
-/// The limit flags of a keyspace.
-#[derive(Args, Clone, Copy, Debug)]
-#[command(next_help_heading = "Keyspace limits (`none` removes a limit)")]
-pub(crate) struct LimitArgs {
-    /// Storage quota for the keys and values of all uncompacted revisions, such as `500MiB`
-    #[arg(long, value_name = "SIZE", value_parser = units::limit_size)]
-    storage: Option<u64>,
-    /// Request rate limit, such as `500/s` or `2k/s`
-    #[arg(long, value_name = "N/s", value_parser = units::limit_rate)]
-    requests: Option<u64>,
-    /// Burst size of the request rate limit [default: one second's worth]
-    #[arg(long, value_name = "N", value_parser = units::limit_number)]
-    requests_burst: Option<u64>,
-    /// Bandwidth limit for requests and responses, such as `10MiB/s`
-    #[arg(long, value_name = "SIZE/s", value_parser = units::limit_size_rate)]
-    traffic: Option<u64>,
-    /// Burst size of the bandwidth limit [default: one second's worth]
-    #[arg(long, value_name = "SIZE", value_parser = units::limit_size)]
-    traffic_burst: Option<u64>,
-    /// Maximum response size, such as `16MiB`
-    #[arg(long, value_name = "SIZE", value_parser = units::limit_size)]
-    list: Option<u64>,
-    /// Maximum number of watchers
-    #[arg(long, value_name = "N", value_parser = units::limit_number)]
-    watches: Option<u64>,
-    /// Maximum number of leases
-    #[arg(long, value_name = "N", value_parser = units::limit_number)]
-    leases: Option<u64>,
-    /// Maximum number of client connections
-    #[arg(long, value_name = "N", value_parser = units::limit_number)]
-    connections: Option<u64>,
-    /// Service class, which sets the weight in fair queueing: `gold`, `standard` or `background`
-    #[arg(long, value_name = "CLASS", value_enum, hide_possible_values = true)]
-    class: Option<Class>,
-    /// Record the identity and time of each write, for `pontoon history`; `=false` stops that
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(hide_possible_values = true)]
-    record_authors: Option<bool>,
-}
-
-/// A service class.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Class {
-    Gold,
-    Standard,
-    Background,
-}
-
-impl From<LimitArgs> for KeyspaceLimits {
-    fn from(args: LimitArgs) -> Self {
-        Self {
-            storage_bytes: args.storage,
-            requests_per_second: args.requests,
-            requests_burst: args.requests_burst,
-            bytes_per_second: args.traffic,
-            bytes_burst: args.traffic_burst,
-            list_bytes: args.list,
-            watches: args.watches,
-            leases: args.leases,
-            connections: args.connections,
-            record_authors: args.record_authors,
-            class: args.class.map(|class| match class {
-                Class::Gold => ServiceClass::Gold.into(),
-                Class::Standard => ServiceClass::Standard.into(),
-                Class::Background => ServiceClass::Background.into(),
-            }),
-        }
-    }
-}
-
-impl LimitArgs {
-    /// Whether no limit flag is set.
-    pub(crate) fn are_none(self) -> bool {
-        KeyspaceLimits::from(self) == KeyspaceLimits::default()
-    }
-}
 
 /// The limits of a keyspace; `null` means that the limit is not set.
 #[derive(Serialize)]
@@ -106,6 +24,7 @@ pub(crate) struct Limits {
     connections: Option<u64>,
     /// The keyspace's service class in fair queueing: `gold`, `standard` or `background`.
     class: &'static str,
+    /// A setting that scripts for releases before 0.2.0 read here.
     #[serde(skip_serializing_if = "Option::is_none")]
     record_authors: Option<bool>,
 }
@@ -190,7 +109,6 @@ impl Limits {
             ("limit: watches", self.watches.map(|n| format!("{n}{}", count(|t| t.watches)))),
             ("limit: leases", self.leases.map(|n| format!("{n}{}", count(|t| t.leases)))),
             ("limit: connections", self.connections.map(|n| format!("{n}{}", count(|t| t.connections)))),
-            ("record authors", self.record_authors.map(|on| on.to_string())),
         ];
         let class = Some(self.class).filter(|class| *class != "standard").map(str::to_owned);
         let rows = [("class", class)].into_iter().chain(rows);
@@ -200,21 +118,6 @@ impl Limits {
         }
         rows
     }
-}
-
-/// Creates a keyspace with limits.
-pub(crate) async fn create(
-    name: String,
-    replicas: u32,
-    args: LimitArgs,
-    global: &Global,
-) -> anyhow::Result<Keyspace> {
-    let request = CreateWithinRequest { name, replicas, limits: Some(args.into()) };
-    let answer = ask_any(global, Retry::IfNotConnected, async |channel| {
-        LimitsClient::new(channel).create_within(request.clone()).await
-    })
-    .await?;
-    Ok(answer.keyspace.unwrap_or_default())
 }
 
 /// Returns a keyspace's limits and usage. Both are empty if the store predates limits.
@@ -231,38 +134,17 @@ pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<GetLimitsR
     .await
 }
 
-/// Changes a keyspace's limits and returns the resulting limits.
-pub(crate) async fn set(name: &str, args: LimitArgs, global: &Global) -> anyhow::Result<KeyspaceLimits> {
-    let request = SetLimitsRequest { name: name.to_owned(), change: Some(args.into()) };
-    let answer = ask_any(global, Retry::Always, async |channel| {
-        LimitsClient::new(channel).set_limits(request.clone()).await
-    })
-    .await?;
-    Ok(answer.limits.unwrap_or_default())
-}
-
-/// Changes a keyspace's limits and prints the resulting limits.
-pub(crate) async fn limit(name: String, args: LimitArgs, global: &Global) -> anyhow::Result<()> {
+/// Prints the result of `keyspace limit`.
+pub(crate) fn print(name: String, limits: KeyspaceLimits, global: &Global) -> anyhow::Result<()> {
     #[derive(Serialize)]
     struct Limited {
         name: String,
         limits: Limits,
     }
-    if args.are_none() {
-        return Err(UsageError::new(format!(
-            "no limit to change for {name:?}; give one, such as --requests 500/s; `pontoon keyspace limit --help` lists \
-             the flags, and `pontoon keyspace describe {name}` shows the current limits"
-        ))
-        .into());
-    }
-    let limits = set(&name, args, global).await?;
-    // A store of an earlier release silently ignores `record_authors`, so check that it took effect.
-    if args.record_authors == Some(true) && !limits.record_authors() {
-        anyhow::bail!("the store is of an earlier version that cannot record authors; upgrade all stores");
-    }
     let limited = Limited { name, limits: limits.into() };
     global.output.print(&limited, |limited| {
-        let rows = limited.limits.rows(None);
+        let mut rows = limited.limits.rows(None);
+        rows.extend(limits.record_authors.map(|on| ("record authors", on.to_string())));
         if rows.is_empty() {
             return format!("keyspace {} has no limits of its own", limited.name);
         }

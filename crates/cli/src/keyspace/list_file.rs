@@ -5,9 +5,14 @@ use std::io::Read as _;
 use std::path::Path;
 
 use pontoon_cluster::UsageError;
+use pontoon_node::meta::stored_definition;
+use pontoon_proto::v1::NewKeyspace;
 
 pub(crate) use self::entry::Entry;
+use self::entry::without_comment;
 use crate::args::text_file;
+use crate::keyspace::setting_flags::Values;
+use crate::output::note;
 
 mod csv;
 mod entry;
@@ -37,22 +42,63 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, UsageError> {
             "{shown} is a workbook or a ZIP archive; save the sheet as CSV"
         )));
     }
-    let entries = parse(&decode(bytes)).map_err(|why| UsageError::new(format!("{shown}: {why}")))?;
+    let mut warnings = Vec::new();
+    let entries = decode(bytes).and_then(|text| parse(&text, &mut warnings));
+    let entries = entries.map_err(|why| UsageError::new(format!("{shown}: {why}")))?;
+    for warning in warnings {
+        note(&format!("warning: {shown}: {warning}"));
+    }
     if entries.is_empty() {
         return Err(UsageError::new(format!("{shown} lists no keyspace; write one name per line")));
     }
     Ok(entries)
 }
 
-/// Decodes a list, falling back to lossy UTF-8 because Excel saves CSV in the system's code page. Names and
-/// settings are ASCII, so that affects only comments and values that are invalid anyway.
-fn decode(bytes: Vec<u8>) -> String {
-    text_file::decode(bytes.clone())
-        .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace("\r\n", "\n").replace('\r', "\n"))
+/// Returns the definitions of a list's keyspaces, in their stored form. `flags` has the settings that an entry lacks.
+///
+/// # Errors
+/// A definition is invalid, or two have the same alias. The message names the line.
+pub(crate) fn definitions(
+    path: &Path,
+    entries: &[Entry],
+    flags: &Values,
+) -> Result<Vec<NewKeyspace>, UsageError> {
+    let (mut definitions, mut errors, mut owners) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for Entry { name, location, values, .. } in entries {
+        let definition = match flags.and(values).definition(name) {
+            Ok(definition) => stored_definition(definition),
+            Err(error) => {
+                errors.push(format!("{location}: {error}"));
+                continue;
+            }
+        };
+        for alias in definition.settings.iter().flat_map(|settings| &settings.aliases) {
+            let (owner, first) = *owners.entry(alias.clone()).or_insert((name, location));
+            if owner != name {
+                errors.push(format!(
+                    "{location}: {owner:?} in {first} has the alias {alias} too; give it to one keyspace"
+                ));
+            }
+        }
+        definitions.push(definition);
+    }
+    unless_any(errors, definitions).map_err(|why| UsageError::new(format!("{}: {why}", path.display())))
 }
 
-fn parse(text: &str) -> Result<Vec<Entry>, String> {
-    deduplicate(csv::entries(text)?.unwrap_or_else(|| names_and_json(text)))
+/// Decodes a list, falling back to lossy UTF-8 because Excel saves CSV in the system's code page. Names and
+/// settings are ASCII, so that affects only comments and values that are invalid anyway.
+fn decode(bytes: Vec<u8>) -> Result<String, String> {
+    let lossy = |_| String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
+    let text = text_file::decode(bytes.clone()).unwrap_or_else(lossy);
+    if text.contains('\0') {
+        return Err("it is not text in UTF-8 or UTF-16, or it is truncated; save it as UTF-8".to_owned());
+    }
+    // Concatenated files have a byte-order mark in the middle. An unknown line end would hide the rows after a comment.
+    Ok(text.replace('\u{feff}', "").replace(['\r', '\u{85}', '\u{2028}', '\u{2029}'], "\n"))
+}
+
+fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Vec<Entry>, String> {
+    deduplicate(csv::entries(text, warnings)?.unwrap_or_else(|| names_and_json(text)))
 }
 
 /// Parses a sequence of names, one per line, and of JSON values, which may span lines.
@@ -66,21 +112,20 @@ fn names_and_json(text: &str) -> Vec<Located> {
         }
         let location = format!("line {line}");
         let length = if start.starts_with(['{', '[']) {
-            let mut values = serde_json::Deserializer::from_str(start).into_iter();
-            match values.next() {
-                Some(Ok(value)) => found.extend(json::entries(&value, &location)),
+            match json::first_value(start) {
+                Ok((value, length)) => {
+                    found.extend(json::entries(&value, &location));
+                    length
+                }
                 // Stop at invalid JSON: the parser cannot tell where the value ends, so the rest of the file
                 // cannot be checked.
-                invalid => {
-                    let error = invalid.and_then(Result::err);
-                    let line = line + error.as_ref().map_or(0, |error| error.line().saturating_sub(1));
-                    let why = error.map(|error| error.to_string()).unwrap_or_default();
+                Err(error) => {
+                    let (line, why) = (line + error.line().saturating_sub(1), error.to_string());
                     let why = why.split(" at line ").next().unwrap_or_default();
                     found.push((format!("line {line}"), Err(format!("invalid JSON: {why}"))));
                     return found;
                 }
             }
-            values.byte_offset()
         } else {
             let text = start.split('\n').next().unwrap_or_default();
             found.extend(name_line(text).map(|entry| (location, entry)));
@@ -94,20 +139,20 @@ fn names_and_json(text: &str) -> Vec<Located> {
 /// Parses a line with one name; `None` for a comment.
 fn name_line(line: &str) -> Option<Result<Entry, String>> {
     const SEPARATORS: [char; 3] = [',', ';', '\t'];
-    let name = line.split('#').next().unwrap_or_default().trim().trim_end_matches(SEPARATORS).trim();
+    let name = without_comment(line).trim_end_matches(SEPARATORS).trim();
     if name.contains(SEPARATORS) {
         return Some(Err(format!(
             "{name:?} has several columns; write one name per line, or add a header row such as `name,replicas`"
         )));
     }
-    let name = name.trim_matches('"');
+    let name = name.strip_prefix('"').and_then(|name| name.strip_suffix('"')).unwrap_or(name).trim();
     (!name.is_empty()).then(|| Entry::named(name))
 }
 
 /// Drops repeated entries, and rejects repetitions whose settings differ.
 fn deduplicate(found: Vec<Located>) -> Result<Vec<Entry>, String> {
     let (mut entries, mut errors) = (Vec::<Entry>::new(), Vec::new());
-    let mut seen = BTreeMap::new();
+    let mut seen = BTreeMap::<_, usize>::new();
     for (location, entry) in found {
         let entry = match entry {
             Ok(entry) => entry,
@@ -120,18 +165,23 @@ fn deduplicate(found: Vec<Located>) -> Result<Vec<Entry>, String> {
         let key = (entry.name.clone(), entry.id);
         match seen.get(&key) {
             None => {
-                seen.insert(key, (location, entries.len()));
-                entries.push(entry);
+                seen.insert(key, entries.len());
+                entries.push(Entry { location, ..entry });
             }
-            Some((_, index)) if entries[*index] == entry => {}
-            Some((first, _)) => errors.push(format!(
-                "{location}: {:?} is listed with other settings in {first}; keep one of the two",
-                entry.name
+            Some(&index) if entry.agrees_with(&entries[index]) => {}
+            Some(&index) => errors.push(format!(
+                "{location}: {:?} is listed with other settings in {}; keep one of the two",
+                entry.name, entries[index].location
             )),
         }
     }
+    unless_any(errors, entries)
+}
+
+/// Returns `value` if there are no errors, and otherwise a message with the first errors.
+fn unless_any<T>(mut errors: Vec<String>, value: T) -> Result<T, String> {
     if errors.is_empty() {
-        return Ok(entries);
+        return Ok(value);
     }
     let more = errors.len().saturating_sub(ERRORS_SHOWN_MAX);
     errors.truncate(ERRORS_SHOWN_MAX);
@@ -141,9 +191,17 @@ fn deduplicate(found: Vec<Located>) -> Result<Vec<Entry>, String> {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::{KeyspaceLimits, NewKeyspace, ServiceClass};
+    use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
 
     use super::*;
+
+    fn parse(text: &str) -> Result<Vec<Entry>, String> {
+        super::parse(&decode(text.into())?, &mut Vec::new())
+    }
+
+    fn defined(text: &str, flags: &Values) -> Result<Vec<NewKeyspace>, String> {
+        definitions(Path::new("list"), &parse(text)?, flags).map_err(|error| error.to_string())
+    }
 
     fn names(text: &str) -> Result<Vec<String>, String> {
         Ok(parse(text)?.into_iter().map(|entry| entry.name).collect())
@@ -168,13 +226,42 @@ mod tests {
             "sep=;\nreplicas;name;# notes\n3;a;\"two\nlines; \"\"quoted\"\"\"\n1;b;\n",
             "name\treplicas\t\na\t3.0\t\n# a comment\nb\n",
             ",name\n0,a\n1,b\n",
+            "\u{feff}name,replicas\r\na,3\r\n\u{feff}name,replicas\r\nb,3",
+            "# old Mac\ra\rb",
+            "# pasted\u{2028}a\u{2028}b",
+            "#ticket,name\n\"#12\",a\n13,b\n# the end\n",
+            "{\"keyspaces\": [\"a\"], \"deleted\": [{\"keyspace\": \"b\"}]}",
         ] {
             assert_eq!(names(text), Ok(vec!["a".to_owned(), "b".to_owned()]), "{text}");
         }
         assert_eq!(names("a\nname\n"), Ok(vec!["a".to_owned(), "name".to_owned()]));
         assert_eq!(names("{\"name\": \"name\"}"), Ok(vec!["name".to_owned()]));
+        assert_eq!(names("a,\nname,\n"), Ok(vec!["a".to_owned(), "name".to_owned()]));
+        assert_eq!(names("name\nname\na\n"), Ok(vec!["name".to_owned(), "a".to_owned()]));
+        assert_eq!(names("name,closed\nname,no\n"), Ok(vec!["name".to_owned()]));
+        assert!(decode(b"\xff\xfea\0\n\0b".to_vec()).expect_err("truncated").contains("save it as UTF-8"));
         assert_eq!(names("\n# nothing\n"), Ok(vec![]));
-        assert_eq!(names(&decode(b"name;# f\xfcr\r\na;M\xfcller\r\n".to_vec())), Ok(vec!["a".to_owned()]));
+        assert_eq!(
+            names(&decode(b"name;# f\xfcr\r\na;M\xfcller\r\n".to_vec()).expect("text")),
+            Ok(vec!["a".to_owned()])
+        );
+    }
+
+    #[test]
+    fn a_skipped_line_that_might_be_a_keyspace_causes_a_warning() {
+        for (text, expected) in [
+            ("keyspace\na\n", &["line 1 is read as a header"][..]),
+            ("Tenant-A\nname,replicas\nb,3\n", &["line 1 is skipped as a title"]),
+            ("sep=;\n# ours\n;\nName;Replicas\nb;3\n", &[]),
+        ] {
+            let mut warnings = Vec::new();
+            assert_eq!(super::parse(text, &mut warnings).expect(text).len(), 1);
+            assert_eq!(warnings.len(), expected.len(), "{text}: {warnings:?}");
+            assert!(
+                warnings.iter().zip(expected).all(|(warning, start)| warning.starts_with(start)),
+                "{warnings:?}"
+            );
+        }
     }
 
     #[test]
@@ -204,9 +291,10 @@ mod tests {
             r#"{"name": "a", "replicas": 1, "closed": false, "limits": {"watches": 10, "leases": "none", "class": "standard"}} b"#,
             "name,replicas,closed,watches,leases,class\na,1,FALSE,10,none,Standard\nb,,,,,\n",
         ] {
-            let entries = parse(text).expect(text);
-            let definitions: Vec<_> = entries.iter().map(|entry| entry.definition(&flags)).collect();
-            assert_eq!(definitions, [a.clone(), b.clone()], "{text}");
+            let values = &parse("name,replicas,closed,storage,leases,class\nx,3,yes,1GiB,5,gold")
+                .expect("valid")[0]
+                .values;
+            assert_eq!(defined(text, values).expect(text), [a.clone(), b.clone()], "{text}");
         }
     }
 
@@ -215,9 +303,9 @@ mod tests {
         for text in [
             r#"{"name": "a", "leader_zone": "z", "aliases": ["x.svc", "y.svc"], "auto_compaction": "5m"}"#,
             "name,leader zone,aliases,auto compaction\na,z,x.svc y.svc,5m\n",
+            r#"{"name": "a", "leaderZone": "z", "compaction": "5m", "settings": {"aliases": "X.svc, y.svc."}}"#,
         ] {
-            let settings =
-                parse(text).expect(text)[0].definition(&NewKeyspace::default()).settings.expect(text);
+            let settings = defined(text, &Values::default()).expect(text).remove(0).settings.expect(text);
             assert_eq!(
                 (settings.leader_zone.as_str(), settings.aliases.join(" ").as_str()),
                 ("z", "x.svc y.svc")
@@ -250,13 +338,36 @@ mod tests {
             ("a,3\nb,3\n", "add a header row"),
             ("name,clsoed\na,true\n", "unknown column \"clsoed\""),
             ("name,storage,storage_bytes\na,1,2\n", "are the same setting"),
-            ("name,watches\na,1,000\n", "line 2: the value \"000\" has no column"),
+            ("name,watches\na,1,000\n", "line 2: the row has more cells than the header"),
+            ("name,watches,leases\na,1,500,\n", "\"1,500\" may be one number"),
+            ("name,watches\na,1,x\n", "line 2: the value \"x\" has no column"),
+            ("a\nb\nname,replicas\nc,3\n", "line 1: a keyspace is above the header in line 3"),
+            ("a,3\nname;replicas\nc;3\n", "line 1: a keyspace is above the header"),
+            ("name\na\nname\nb\n", "line 3: it may repeat the header"),
+            ("#ticket,name\n#12,a\n13,b\n", "line 2: it may be a comment or a row"),
+            ("shop#2\n", "line 1: invalid name \"shop#2\""),
+            ("name,replicas\nshop#2,3\n", "line 2: invalid name \"shop#2\""),
+            ("name,#note\na,\"5 inch\nb,\nc,\"big\" one\n", "line 2: text follows a closing quote"),
+            ("name,watches\na,0\n", "line 2: watches is \"0\": a limit of 0"),
+            ("name,storage\na,1GiB\nb,8\n", "line 3: the limit for storage is"),
+            ("name,requests burst\na,5\n", "line 2: requests-burst has no effect"),
+            ("name,leader zone\na,zone a\n", "line 2: \"zone a\" is not a zone name"),
+            ("name,alias\na,https://a.svc\n", "line 2: \"https://a.svc\" cannot be an alias"),
+            ("name,alias\na,x.svc\nb,X.svc\n", "line 3: \"a\" in line 2 has the alias x.svc too"),
+            (
+                "{\"name\": \"a\",\n\"name\": \"b\"}",
+                "line 2: invalid JSON: an object has the field \"name\" twice",
+            ),
+            (r#"{"name": "a", "keyspace": "b"}"#, "two names"),
+            (r#"{"name": "a", "watches": 1, "limits": {"watches": 2}}"#, "another value"),
+            (r#"{"closed": true, "keyspaces": ["a"]}"#, "outside the list"),
+            (r#"{"name": "a", "id": "1", "term": 1, "clsoed": true}"#, "unknown field"),
             ("name,closed\n\na,maybe\n", "line 3: closed"),
             ("name,id\na,1.00E+03\n", "hex digits"),
             ("name,replicas\n,3\n", "the name is missing"),
             ("name,replicas\n\"a,3\nb,3\n", "line 2: a quote is not closed"),
         ] {
-            let error = parse(bad).expect_err(bad);
+            let error = defined(bad, &Values::default()).expect_err(bad);
             assert!(error.contains(why), "{bad}: {error}");
         }
     }

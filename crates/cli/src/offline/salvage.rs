@@ -12,9 +12,9 @@ use anyhow::Context as _;
 use clap::Args;
 use pontoon_cluster::recovery::Stopped;
 use pontoon_cluster::{UsageError, one_line};
+use pontoon_kv::SnapshotWriter;
 use pontoon_kv::repair::{LostKeys, StoppedEngine, StoppedState};
 use pontoon_node::meta::{Registry, RegistryMachine};
-use ring::digest;
 use serde::Serialize;
 
 use super::damage::{Names, file_list, name_of, open};
@@ -38,11 +38,11 @@ pub(crate) struct SalvageArgs {
     dir: PathBuf,
 
     /// The directory for the exported files, one for each keyspace or log; created if it is missing
-    #[arg(long, value_name = "DIR", alias = "out")]
+    #[arg(long, value_name = "DIR", aliases = ["out", "out-dir"])]
     to: PathBuf,
 
     /// Export only this keyspace or log; may be repeated [default: all]
-    #[arg(long = "only", value_name = "NAME")]
+    #[arg(long = "only", alias = "keyspace", value_name = "NAME")]
     only: Vec<String>,
 }
 
@@ -253,36 +253,6 @@ fn write_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> anyhow::Result<
     written().with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Frames a keyspace as `keyspace save` does: padded to whole blocks, and followed by its SHA-256.
-struct SnapshotFile<'a> {
-    out: &'a mut dyn Write,
-    bytes: usize,
-    sum: digest::Context,
-}
-
-impl SnapshotFile<'_> {
-    const BLOCK_BYTES: usize = 512;
-
-    fn finish(mut self) -> io::Result<()> {
-        let padding = self.bytes.next_multiple_of(Self::BLOCK_BYTES) - self.bytes;
-        self.write_all(&vec![0; padding])?;
-        self.out.write_all(self.sum.finish().as_ref())
-    }
-}
-
-impl Write for SnapshotFile<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.out.write(bytes)?;
-        self.sum.update(&bytes[..written]);
-        self.bytes += written;
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
 /// Writes the readable part of a state to `out`, and describes what it lacks.
 fn read_state(
     engine: &StoppedEngine,
@@ -298,7 +268,7 @@ fn read_state(
         })?;
         return Ok(());
     }
-    let mut file = SnapshotFile { out, bytes: 0, sum: digest::Context::new(&digest::SHA256) };
+    let mut file = SnapshotWriter::new(out);
     match engine.export_keyspace(state, &mut file) {
         Ok(salvaged) => {
             file.finish()?;

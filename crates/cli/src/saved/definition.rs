@@ -3,10 +3,10 @@
 use clap::Args;
 use pontoon_archive::Overrides;
 
-use crate::keyspace::limits::LimitArgs;
+use crate::keyspace::setting_flags::{RESTORE, SettingFlags};
 
 /// The flags that override a saved definition.
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct DefinitionArgs {
     /// The number of replicas [default: as saved, or three]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
@@ -21,15 +21,15 @@ pub(crate) struct DefinitionArgs {
     open: bool,
 
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: SettingFlags<RESTORE>,
 }
 
 impl DefinitionArgs {
-    pub(crate) fn overrides(self) -> Overrides {
+    pub(crate) fn overrides(&self) -> Overrides {
         Overrides {
             replicas: self.replicas,
             closed: (self.closed || self.open).then_some(self.closed),
-            limits: (!self.limits.are_none()).then(|| self.limits.into()),
+            limits: self.limits.0.limits(),
         }
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct JoinArgs {
     advertise_peer: HostPort,
 
     /// The peer address of a cluster member; repeatable, but one is enough
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
+    #[arg(long, alias = "join", value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     remote: Vec<HostPort>,
 
     // Accepts `--remote A B` as ovsdb-tool does, with the directory before or after the flags.

@@ -55,7 +55,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = host, requires = "renew")]
     drop_san: Vec<String>,
     /// The lifetime of the stores' and the admin's certificates [default: as before, or 365d]; the CAs last ten years
-    #[arg(long, value_name = "D", value_parser = lifetime)]
+    #[arg(long, alias = "expires-in", value_name = "D", value_parser = lifetime)]
     valid_for: Option<Duration>,
     /// Add the stores to an existing --out-dir: they join the running cluster
     #[arg(long, conflicts_with_all = ["renew", "rotate_ca"])]

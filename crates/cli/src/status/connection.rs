@@ -133,6 +133,7 @@ pub(super) fn example() -> (Connection, serde_json::Value) {
         disk_waits_ms: 17,
         waits_for: Some("credit".into()),
         probe_interval_ms: 2000,
+        round_trip_us: None,
         last_error: Some("connection refused by h:2".into()),
         last_error_kind: Some("refused".into()),
     };

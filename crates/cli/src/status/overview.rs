@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use pontoon_cluster::BuildInfo;
 use pontoon_cluster::diagnosis::{Problem, Severity};
 use pontoon_proto::v1::{GroupRate, HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
 
@@ -186,6 +187,20 @@ pub(crate) fn busiest(health: &HealthResponse) -> Vec<(&StoreHealth, &GroupRate)
     all
 }
 
+/// Formats the stores' version, or each version with its number of stores during an upgrade.
+fn versions(health: &HealthResponse) -> Option<String> {
+    let mut counts = BTreeMap::new();
+    for report in &health.reports {
+        *counts.entry(BuildInfo::from_semver(&report.version)).or_insert(0) += 1;
+    }
+    if counts.len() < 2 {
+        return counts.keys().next().map(|build| format!("version {build}"));
+    }
+    let all = health.reports.len();
+    let each: Vec<_> = counts.iter().map(|(build, count)| format!("{build} on {count} of {all}")).collect();
+    Some(format!("versions: {}", each.join(", ")))
+}
+
 fn groups(health: &HealthResponse, paint: Paint) -> String {
     let plural = |n: u64, one: &str| if n == 1 { format!("1 {one}") } else { format!("{n} {one}s") };
     let mut line = match (health.keyspaces, health.logs) {
@@ -214,6 +229,9 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
         let _ = write!(line, "; most writes: {}", busy.join(", "));
     }
     let mut text = paint.wrapped("", &line, 2);
+    if let Some(line) = versions(health) {
+        let _ = write!(text, "\n{}", paint.wrapped("", &line, 2));
+    }
     let sizes = health.reports.iter().filter_map(|report| Some((&report.name, report.size?)));
     if let Some((name, size)) = sizes.max_by_key(|(_, size)| size.physical_bytes) {
         let _ = write!(
@@ -232,7 +250,7 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
                 let ago = humantime::format_duration(Duration::from_secs(pass.ended_ms_ago / 1000));
                 format!("scrub: every store has completed a pass within the last {ago}")
             }
-            None => format!("scrub: {name} has not completed a pass since it started"),
+            None => format!("scrub: {name} has not completed a pass yet"),
         };
         let _ = write!(text, "\n{}", paint.wrapped("", &line, 2));
     }
@@ -274,6 +292,7 @@ mod tests {
         let report = |id| StoreHealth {
             store: id,
             name: format!("pontoon-{id}"),
+            version: "0.2.0+1f0c3a9be412".into(),
             leaders: 3334,
             volumes: vec![Volume { directory: "/d".into(), total_bytes: 900 << 30, free_bytes: 700 << 30 }],
             latencies: vec![latency("write", 12_345), latency("read", 950), latency("sync", 8_000)],
@@ -321,6 +340,16 @@ mod tests {
             "{page}"
         );
         assert!(page.contains("next: start at least 1 of them") && page.contains("DOWN"), "{page}");
+    }
+
+    #[test]
+    fn the_overview_shows_the_progress_of_an_upgrade() {
+        let mut health = health(3, 0);
+        assert!(page(&health, &[], PAINT).contains("\nversion 0.2.0 (1f0c3a9be412)"));
+        health.reports[0].version = "0.1.0".into();
+        assert!(
+            page(&health, &[], PAINT).contains("\nversions: 0.1.0 on 1 of 3, 0.2.0 (1f0c3a9be412) on 2 of 3")
+        );
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub(crate) struct KickArgs {
 #[derive(Args, Debug)]
 pub(crate) struct MovesArgs {
     /// Keep printing the list until all moves have finished
-    #[arg(long)]
+    #[arg(long = "follow", alias = "watch")]
     watch: bool,
 }
 

@@ -61,20 +61,24 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
     for replica in &mut group.replicas {
         replica.followers.sort_by_key(|follower| facts.name(follower.store));
     }
-    let mut failures = traffic::of_group(&facts, &group);
+    let problems = problems(health);
+    let mut failures = traffic::of_group(&facts, &group, &problems);
     let cause = cause(&facts, &group);
-    // An outage explains all failed requests. Slowness explains those that the stores fail, but not those that a limit or a
-    // wrong credential causes.
-    let is_explained = |failure: &Problem| {
+    // An outage explains all failed requests. Slowness explains those that the stores fail, but not those that a limit, a wrong
+    // credential or the outage of one store causes.
+    let is_explained = |traffic::Failures { problem, local_outage }: &traffic::Failures<'_>| {
         cause.as_ref().is_some_and(|cause| {
             cause.severity == Severity::Down
-                || failure.severity == Severity::Note
-                || !traffic::is_caused_by_tenant(failure.name)
+                || problem.severity == Severity::Note
+                || (local_outage.is_none() && !traffic::is_caused_by_tenant(problem.name))
         })
     };
-    let cause = match failures.iter().position(|failure| !is_explained(failure)) {
-        Some(at) => Some(failures.remove(at)),
-        None => cause,
+    let (cause, local_outage) = match failures.iter().position(|failure| !is_explained(failure)) {
+        Some(at) => {
+            let failure = failures.remove(at);
+            (Some(failure.problem), failure.local_outage)
+        }
+        None => (cause, None),
     };
     let (cause, nearly_full) = match (cause, groups::nearly_full(&facts, &group)) {
         (Some(cause), Some(nearly_full)) if cause.severity != Severity::Note => {
@@ -83,21 +87,24 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
         (note, Some(nearly_full)) => (Some(nearly_full), note),
         (cause, None) => (cause, None),
     };
-    let others = failures.into_iter().chain(nearly_full).map(|other| other.what);
+    let others =
+        failures.into_iter().map(|failure| failure.problem).chain(nearly_full).map(|other| other.what);
     let cause = cause.map(|cause| cause.because(others));
     let stores = facts.names(group.stores.iter().copied());
-    let concerns = |problem: &Problem| {
+    let concerns = |problem: &&Problem| {
         problem.groups.is_empty()
+            && Some(*problem) != local_outage
             && problem.stores.iter().any(|store| stores.contains(store))
             && cause.as_ref().is_none_or(|cause| cause.name != problem.name)
     };
-    let also = problems(health).into_iter().filter(concerns).collect();
+    let also = problems.iter().filter(concerns).cloned().collect();
     let state = cause.as_ref().map(|cause| cause.severity).filter(|severity| *severity != Severity::Note);
     Some(Explanation { group: group.group, state, cause, also })
 }
 
 fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 17] = [
+    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 19] = [
+        groups::fenced,
         no_majority,
         |facts, group| {
             super::damage::of_group(facts, group).filter(|problem| problem.severity == Severity::Down)
@@ -106,6 +113,7 @@ fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         groups::broken_everywhere,
         no_disks,
         no_leader,
+        groups::not_promoted,
         restored,
         groups::corrupt,
         groups::full,

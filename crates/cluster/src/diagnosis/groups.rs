@@ -2,12 +2,14 @@
 
 use pontoon_proto::v1::{GroupHealth, MemberStatus, ReplicaHealth};
 
-use super::facts::{Facts, counted, size, titled};
+use super::facts::{Facts, counted, size, time, titled};
 use super::quorum::some_of;
 use super::{Problem, Severity, damage};
 
 /// A keyspace is reported as nearly full from this percentage of its quota.
 const NEARLY_FULL_PERCENT: u128 = 80;
+/// The entry of `ReplicaHealth.alarms` for a keyspace that a standby has taken over.
+pub const FENCED_ALARM: &str = "FENCED";
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let groups = &facts.health.unwell;
@@ -185,6 +187,26 @@ pub(super) fn failed(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> 
     };
     let severity = if all { Severity::Down } else { Severity::Risk };
     Some(Problem::new("replica-failed", severity, what, next).because(evidence).at(stores).of([&group.group]))
+}
+
+pub(super) fn fenced(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
+    representative(group).filter(|replica| has_alarm(replica, FENCED_ALARM))?;
+    let what = format!("{} is fenced, and rejects its clients: a standby has taken it over", titled(group));
+    let next = "point its clients at the standby; `pontoon standby cancel` at the standby ends an unfinished promotion";
+    Some(Problem::new("keyspaces-fenced", Severity::Down, what, next).of([&group.group]))
+}
+
+/// Detects the copy of a keyspace on a standby cluster.
+pub(super) fn not_promoted(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
+    representative(group)?.restore.as_ref().filter(|restore| restore.follows && !restore.given_up)?;
+    let standby = facts.health.reports.iter().find_map(|report| report.standby.as_ref())?;
+    let name = &group.group;
+    let what = format!("the keyspace {name} is a standby's copy, and rejects clients until it is promoted");
+    let evidence =
+        format!("this cluster follows {}, and is {} behind", standby.place, time(standby.behind_ms));
+    let next =
+        format!("point its clients at the primary, or serve it here: `pontoon standby promote {name}`");
+    Some(Problem::new("not-promoted", Severity::Down, what, next).because([evidence]).of([name]))
 }
 
 pub(super) fn restored(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {

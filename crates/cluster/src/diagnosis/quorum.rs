@@ -225,16 +225,36 @@ fn cut_off(facts: &Facts<'_>, missing: &[u64], problems: &mut Vec<Problem>) {
     if pairs.is_empty() {
         return;
     }
-    let mut stores: Vec<_> = pairs.iter().map(|(_, to)| *to).collect();
-    stores.sort_unstable();
-    stores.dedup();
-    let names = facts.names(stores);
+    let distinct = |mut stores: Vec<u64>| {
+        stores.sort_by_key(|id| facts.name(*id));
+        stores.dedup();
+        facts.names(stores)
+    };
+    // If all broken links have one store in common, that store is cut off, and not its peers.
+    let isolated = [pairs[0].0, pairs[0].1].into_iter().find_map(|store| {
+        let peer = |&(from, to): &(u64, u64)| {
+            (from == store).then_some(to).or_else(|| (to == store).then_some(from))
+        };
+        let peers = distinct(pairs.iter().map(peer).collect::<Option<_>>()?);
+        (peers.len() > 1).then(|| (facts.name(store), peers))
+    });
     let evidence = pairs.iter().take(6).map(|(from, to)| {
         let address = facts.store(*to).map_or("", |store| store.address.as_str());
         format!("{} does not reach {} at {address}", facts.name(*from), facts.name(*to))
     });
-    let (verb, pronoun) = if names.len() == 1 { ("responds", "it") } else { ("respond", "them") };
-    let what = format!("{} {verb} to clients, but some other stores cannot reach {pronoun}", listed(&names));
+    let (what, names) = match isolated {
+        Some((name, peers)) => {
+            (format!("{name} responds to clients, but is cut off from {}", listed(&peers)), vec![name])
+        }
+        None => {
+            let names = distinct(pairs.iter().map(|(_, to)| *to).collect());
+            let (verb, pronoun) = if names.len() == 1 { ("responds", "it") } else { ("respond", "them") };
+            (
+                format!("{} {verb} to clients, but some other stores cannot reach {pronoun}", listed(&names)),
+                names,
+            )
+        }
+    };
     let next = "check the network and --advertise-peer between them; `pontoon status --wide` has the last error of each connection";
     problems.push(Problem::new("store-cut-off", Severity::Risk, what, next).because(evidence).at(names));
 }

@@ -6,6 +6,7 @@ use pontoon_proto::v1::{CertificateHealth, DiskHealth, FollowingBackup, Latency,
 
 use super::facts::{Facts, counted, entries, listed, size, time};
 use super::{Problem, Severity, damage, security};
+use crate::build_info::BuildInfo;
 use crate::placement::nearly_full_below;
 
 /// A sync that takes this long counts as hanging, and causes leadership transfers.
@@ -276,14 +277,15 @@ fn clocks(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
 }
 
 fn versions(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
-    let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for report in &facts.health.reports {
-        versions.entry(&report.version).or_default().push(report.name.clone());
+        let build = BuildInfo::from_semver(&report.version);
+        versions.entry(build.to_string()).or_default().push(report.name.clone());
     }
     let older = facts.health.silent.iter().filter(|other| other.older).map(|other| other.store);
     let older = facts.names(older);
     if !older.is_empty() {
-        versions.insert("an older version", older);
+        versions.insert("an older version".to_owned(), older);
     }
     if versions.len() < 2 {
         return;

@@ -221,8 +221,11 @@ fn clocks_versions_limits_and_lags() {
     assert_eq!(names(&health), ["clocks-differ"]);
     assert!(problems(&health)[0].evidence[0].contains("n3 is 5 seconds behind n1"));
     let mut health = cluster(3);
-    health.reports[2].version = "0.2.0".into();
+    health.reports[2].version = "0.2.0+1f0c3a9be412".into();
     assert_eq!(names(&health), ["versions-differ"]);
+    assert_eq!(problems(&health)[0].evidence[1], "0.2.0 (1f0c3a9be412): n3");
+    health.reports[..2].iter_mut().for_each(|report| report.version = "0.2.0+77d10e5a03bc".into());
+    assert_eq!(names(&health), ["versions-differ"], "two commits of one version");
     let mut health = cluster(3);
     health.reports[1].exposed = "the admin API is open on 10.0.0.2:2379".into();
     assert_eq!(names(&health), ["admin-api-open"]);

@@ -20,6 +20,8 @@ const RECOVERED_MS: u64 = 3000;
 const CLIENT_RISK_PERCENT: u64 = 5;
 /// A keyspace counts as down if the stores fail at least this percentage of its requests.
 const DOWN_PERCENT: u64 = 90;
+/// The problems of a store that fail the requests of its own clients, even while the other stores serve the keyspace.
+const LOCAL_OUTAGES: [&str; 4] = ["store-failed", "disk-hangs", "disk-full", "store-cut-off"];
 
 /// The reason why a request failed. Errors that are part of etcd's API, such as a compacted revision, are not failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,8 +39,10 @@ pub enum FailureCause {
     Login,
     /// The caller lacks a permission, or may not use the keyspace.
     Denied,
-    /// A client certificate that was refused in the TLS handshake, or revoked later.
+    /// A client certificate that was missing or refused in the TLS handshake, or revoked later.
     Certificate,
+    /// The client refused the store's certificate in the TLS handshake.
+    StoreCertificate,
     /// The store shed the request, because a shared pool or queue was full.
     Overload,
     /// No store with free disk space leads the keyspace.
@@ -71,6 +75,7 @@ impl FailureCause {
         Self::Login,
         Self::Denied,
         Self::Certificate,
+        Self::StoreCertificate,
         Self::Overload,
         Self::DiskFull,
         Self::NoLeader,
@@ -90,6 +95,7 @@ impl FailureCause {
             Self::Login => "login",
             Self::Denied => "denied",
             Self::Certificate => "certificate",
+            Self::StoreCertificate => "store-certificate",
             Self::Overload => "overload",
             Self::DiskFull => "disk-full",
             Self::NoLeader => "no-leader",
@@ -107,7 +113,9 @@ impl FailureCause {
     fn side(self) -> Side {
         match self {
             Self::RateLimit | Self::KeyspaceLimit | Self::Quota => Side::Limits,
-            Self::TooLarge | Self::Login | Self::Denied | Self::Certificate => Side::Client,
+            Self::TooLarge | Self::Login | Self::Denied | Self::Certificate | Self::StoreCertificate => {
+                Side::Client
+            }
             _ => Side::Stores,
         }
     }
@@ -119,7 +127,7 @@ impl FailureCause {
             Self::TooLarge => "requests-too-large",
             Self::Login => "logins-refused",
             Self::Denied => "access-denied",
-            Self::Certificate => "certificates-refused",
+            Self::Certificate | Self::StoreCertificate => "certificates-refused",
             Self::Overload => "requests-shed",
             _ => "requests-fail",
         }
@@ -155,11 +163,17 @@ impl FailureCause {
                 "check the roles of the clients' users, and that their certificates or tokens belong to this keyspace".to_owned(),
             ),
             Self::Certificate => (
-                "client certificates are refused as expired, revoked or untrusted",
+                "client certificates are refused as missing, expired, revoked or untrusted",
                 format!(
                     "`pontoon keyspace certificates list {keyspace}` shows the accepted ones, and `pontoon keyspace credentials \
                      {keyspace}` issues a new one; the store's log has each client's address"
                 ),
+            ),
+            Self::StoreCertificate => (
+                "clients reject the store's certificate",
+                "give the clients the cluster's current ca.pem, and check that the certificate names the host that they dial: \
+                 `pontoon init --renew --san HOST` adds a name"
+                    .to_owned(),
             ),
             Self::Overload => (
                 "a store is overloaded and answers \"too many requests\"",
@@ -246,7 +260,16 @@ impl Failing<'_> {
         self.stores.iter().map(|(.., count)| count).sum()
     }
 
-    fn problem(&self, health: &HealthResponse) -> Problem {
+    /// Returns the problem among `problems` that explains the failures on the store that has most of them.
+    fn local_outage<'p>(&self, problems: &'p [Problem]) -> Option<&'p Problem> {
+        let (store, ..) = self.stores.iter().max_by_key(|(.., count)| *count)?;
+        let is_there = |problem: &&Problem| problem.stores.iter().any(|name| name == store);
+        let found = |name: &&str| problems.iter().filter(is_there).find(|problem| problem.name == *name);
+        LOCAL_OUTAGES.iter().find_map(found).filter(|_| self.cause.side() == Side::Stores)
+    }
+
+    /// Describes the failures. If one of the cluster's `problems` causes them, the description and the advice are its own.
+    fn problem(&self, health: &HealthResponse, problems: &[Problem]) -> Problem {
         let (count, requests) = (self.count(), Traffic::of(health, self.keyspace_id).requests);
         let percent = count * 100 / requests.max(count);
         let severity = match self.cause.side() {
@@ -254,7 +277,10 @@ impl Failing<'_> {
             Side::Stores if percent >= DOWN_PERCENT => Severity::Down,
             _ => Severity::Risk,
         };
-        let (why, next) = self.cause.advice(self.keyspace);
+        let (why, next) = match self.local_outage(problems) {
+            Some(outage) => (outage.what.as_str(), outage.next.clone()),
+            None => self.cause.advice(self.keyspace),
+        };
         let share = if percent == 0 { "less than 1".to_owned() } else { percent.to_string() };
         let what = format!("{share} % of the requests to the keyspace {} fail: {why}", self.keyspace);
         let evidence = self.stores.iter().map(|(store, traffic, count)| {
@@ -292,7 +318,7 @@ fn failing(health: &HealthResponse) -> Vec<Failing<'_>> {
             }
         }
     }
-    let mut found: Vec<_> = found.into_values().filter(|failing| failing.count() >= FAILURES_MIN).collect();
+    let mut found: Vec<_> = found.into_values().collect();
     found.sort_by_key(|failing| Reverse(failing.count()));
     found
 }
@@ -309,8 +335,11 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         })
     };
     let mut by_cause: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for failing in failing(facts.health).into_iter().filter(|failing| !is_explained(failing)) {
-        by_cause.entry(failing.cause).or_default().push(failing.problem(facts.health));
+    for failing in failing(facts.health)
+        .into_iter()
+        .filter(|failing| failing.count() >= FAILURES_MIN && !is_explained(failing))
+    {
+        by_cause.entry(failing.cause).or_default().push(failing.problem(facts.health, problems));
     }
     problems.extend(by_cause.into_iter().filter_map(|(cause, found)| merge(cause, found)));
 }
@@ -341,8 +370,25 @@ fn merge(cause: FailureCause, mut problems: Vec<Problem>) -> Option<Problem> {
     )
 }
 
-/// Returns the problems of a keyspace's requests, most frequent first.
-pub(super) fn of_group(facts: &Facts<'_>, group: &GroupHealth) -> Vec<Problem> {
+/// The ongoing failures of a keyspace's requests that have one cause.
+pub(super) struct Failures<'p> {
+    pub(super) problem: Problem,
+    /// The problem of a store that causes them.
+    pub(super) local_outage: Option<&'p Problem>,
+}
+
+/// Returns the failures of a keyspace's requests, most frequent first. `problems` are those of the cluster.
+pub(super) fn of_group<'p>(
+    facts: &Facts<'_>,
+    group: &GroupHealth,
+    problems: &'p [Problem],
+) -> Vec<Failures<'p>> {
     let failing = failing(facts.health).into_iter().filter(|failing| failing.keyspace_id == group.group_id);
-    failing.map(|failing| failing.problem(facts.health)).collect()
+    // A client that waits for each timeout has only one or two failures in the window. They suffice if an outage explains them.
+    let failing = failing.filter(|it| it.count() >= FAILURES_MIN || it.local_outage(problems).is_some());
+    let describe = |failing: Failing<'_>| Failures {
+        problem: failing.problem(facts.health, problems),
+        local_outage: failing.local_outage(problems),
+    };
+    failing.map(describe).collect()
 }

@@ -1,13 +1,15 @@
 //! RPCs between the stores' peer listeners, separate from the links that carry Raft.
 
+use std::io;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use pontoon_platform::net::TcpStream;
-use pontoon_platform::thread::is_simulated;
+use pontoon_platform::net::connect_with;
 use pontoon_tls::ClientTls;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
+use tower::Service;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -20,24 +22,29 @@ pub(crate) fn channel(address: &str, tls: Option<ClientTls>) -> Option<Channel> 
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE);
-    Some(if is_simulated() {
-        simulated_channel(&endpoint)
-    } else {
-        pontoon_tls::lazy_channel(&endpoint, tls)
-    })
+    Some(endpoint.connect_with_connector_lazy(connector(tls)))
 }
 
 /// Connects to a store's peer listener.
 pub(crate) async fn connect(endpoint: Endpoint, tls: Option<ClientTls>) -> Result<Channel, Error> {
-    if is_simulated() { Ok(simulated_channel(&endpoint)) } else { pontoon_tls::channel(endpoint, tls).await }
+    endpoint.connect_with_connector(connector(tls)).await
 }
 
-/// Returns a channel over the simulated network, which has no TLS.
-fn simulated_channel(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(tower::service_fn(|uri: Uri| async move {
-        let address = uri.authority().map_or("", |authority| authority.as_str());
-        TcpStream::connect(address).await.map(TokioIo::new)
-    }))
+fn connector(
+    tls: Option<ClientTls>,
+) -> impl Service<
+    Uri,
+    Response = TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin>,
+    Error = io::Error,
+    Future: Send,
+> + Send {
+    tower::service_fn(move |uri: Uri| {
+        let tls = tls.clone();
+        async move {
+            let address = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+            connect_with(&address, pontoon_tls::dial(&address, tls.as_ref())).await.map(TokioIo::new)
+        }
+    })
 }
 
 /// Refuses a call that is meant for another cluster.

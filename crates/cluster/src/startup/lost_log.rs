@@ -23,7 +23,9 @@ const QUARANTINE: &str = "damaged";
 
 /// Returns whether the error proves a loss of data. An operator can fix the other errors without a loss, for example
 /// by mounting the right disk.
-fn is_lost(error: &OpenError) -> bool {
+#[doc(hidden)]
+#[must_use]
+pub fn is_lost(error: &OpenError) -> bool {
     match error {
         OpenError::Damaged { .. }
         | OpenError::MissingFile { .. }

@@ -1,13 +1,16 @@
-//! The connections of one store to its peers, and the state of its flow control.
+//! The connections of one store to its peers, the state of its flow control, and the latency between all stores.
+
+use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use futures_util::future::join_all;
 use pontoon_proto::v1::{self as api, ConnectionDirection, ConnectionLane};
 use serde::Serialize;
 
 use super::{ApiRequest, ApiResult, Json, Site, id};
 use crate::error::ApiError;
-use crate::rpc;
+use crate::rpc::{self, Caller};
 
 #[derive(Serialize)]
 pub(super) struct Links {
@@ -117,6 +120,65 @@ fn peer(store: &api::StoreSummary, status: &api::ClusterStatus) -> Peer {
     }
 }
 
+async fn status_of(
+    site: &Site,
+    caller: &Caller,
+    store: &api::StoreSummary,
+) -> Result<api::ClusterStatus, ApiError> {
+    let service = site.connect(caller, store).await?;
+    let request = caller.admin(api::StatusRequest::default());
+    match rpc::with_timeout(async { rpc::admin(&service).status(request).await }).await?.into_inner().view {
+        Some(api::status_response::View::Cluster(status)) => Ok(status),
+        _ => Err(ApiError::new(StatusCode::BAD_GATEWAY, "the store's response has no cluster status")),
+    }
+}
+
+/// One row of the latency matrix: the links that a store has dialled.
+#[derive(Serialize)]
+pub(super) struct LatencyRow {
+    id: String,
+    name: String,
+    zone: String,
+    /// The links by the peer's id; `None` if this store did not respond.
+    links: Option<BTreeMap<String, Latency>>,
+}
+
+#[derive(Serialize)]
+struct Latency {
+    connected: bool,
+    round_trip_us: Option<u64>,
+}
+
+pub(super) async fn latencies(State(site): State<Site>, req: ApiRequest) -> ApiResult<Vec<LatencyRow>> {
+    let mut stores = site.stores(&req.caller).await?;
+    stores.retain(|store| store.state() != api::StoreState::Left);
+    stores.sort_by(|a, b| (&a.zone, &a.name).cmp(&(&b.zone, &b.name)));
+    let mut statuses = join_all(stores.iter().map(|store| status_of(&site, &req.caller, store))).await;
+    // Every store refuses a caller who may not see the cluster's status. That caller must not see the stores' names either.
+    if statuses.iter().all(Result::is_err)
+        && let Some(Err(error)) = statuses.pop()
+    {
+        return Err(error);
+    }
+    let links = |status: api::ClusterStatus| {
+        let dialled = status.connections.iter().filter(|one| {
+            (one.direction(), one.lane()) == (ConnectionDirection::Out, ConnectionLane::Control)
+        });
+        dialled
+            .map(|one| {
+                (id(one.store), Latency { connected: one.connected, round_trip_us: one.round_trip_us })
+            })
+            .collect()
+    };
+    let rows = stores.into_iter().zip(statuses).map(|(store, status)| LatencyRow {
+        id: id(store.store),
+        name: store.name,
+        zone: store.zone,
+        links: status.ok().map(links),
+    });
+    Ok(Json(rows.collect()))
+}
+
 pub(super) async fn links(State(site): State<Site>, req: ApiRequest) -> ApiResult<Links> {
     let own = site.console.0.parts.store;
     let wanted = req.query.store("store")?.unwrap_or(own);
@@ -124,13 +186,7 @@ pub(super) async fn links(State(site): State<Site>, req: ApiRequest) -> ApiResul
     let Some(source) = stores.iter().find(|store| store.store == wanted) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "there is no such store in this cluster"));
     };
-    let service = site.connect(&req.caller, source).await?;
-    let request = req.caller.admin(api::StatusRequest::default());
-    let response =
-        rpc::with_timeout(async { rpc::admin(&service).status(request).await }).await?.into_inner();
-    let Some(api::status_response::View::Cluster(status)) = response.view else {
-        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "the store's response has no cluster status"));
-    };
+    let status = status_of(&site, &req.caller, source).await?;
     let flow = status.flow.as_ref().map(|flow| Flow {
         mode: flow.mode.clone(),
         regular_limit_bytes: flow.regular_limit_bytes,

@@ -31,7 +31,7 @@ pub(super) struct Settings {
 
 impl From<api::Keyspace> for Settings {
     fn from(keyspace: api::Keyspace) -> Self {
-        let api::KeyspaceSettings { leader_zone, aliases, auto_compaction } =
+        let api::KeyspaceSettings { leader_zone, aliases, auto_compaction, .. } =
             keyspace.settings.unwrap_or_default();
         let retention = match auto_compaction.map(|own| (own.period_ms, own.revisions)) {
             None => Retention::Default,
@@ -69,15 +69,28 @@ pub(super) async fn change(State(site): State<Site>, req: ApiRequest, body: Byte
         Some(Retention::PeriodMs(period_ms)) => Some(api::AutoCompaction { period_ms, revisions: 0 }),
         Some(Retention::Revisions(revisions)) => Some(api::AutoCompaction { period_ms: 0, revisions }),
     };
-    let request = api::SetKeyspaceRequest {
-        name,
-        replicas,
-        leader_zone,
-        add_aliases,
-        remove_aliases,
+    let fields = [
+        replicas.map(|_| "replicas"),
+        leader_zone.as_ref().map(|_| "settings.leader_zone"),
+        retention.as_ref().map(|_| "settings.auto_compaction"),
+    ];
+    let fields: Vec<_> = fields.into_iter().flatten().map(str::to_owned).collect();
+    if fields.is_empty() && add_aliases.is_empty() && remove_aliases.is_empty() {
+        return Ok(site.changed());
+    }
+    let settings = api::KeyspaceSettings {
+        leader_zone: leader_zone.unwrap_or_default(),
         auto_compaction,
-        default_auto_compaction: retention == Some(Retention::Default),
+        ..Default::default()
     };
-    rpc::placement(site.service()).set_keyspace(req.caller.admin(request)).await?;
+    let definition = api::NewKeyspace {
+        name,
+        replicas: replicas.unwrap_or(0),
+        settings: Some(settings),
+        ..Default::default()
+    };
+    let request =
+        api::UpdateKeyspaceRequest { definition: Some(definition), fields, add_aliases, remove_aliases };
+    rpc::keyspaces(site.service()).update_keyspace(req.caller.admin(request)).await?;
     Ok(site.changed())
 }

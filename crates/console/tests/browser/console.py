@@ -7,11 +7,13 @@ import os
 import pathlib
 import re
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
 import time
 import traceback
+import unittest
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -25,10 +27,17 @@ ROOT = pathlib.Path(__file__).resolve().parents[4]
 PAGES = ["#/", f"#/store?id={mock_store.STORES[0][0]}", "#/keyspaces", "#/keyspace?name=default", "#/keys?keyspace=default", "#/moves", "#/links",
          "#/backups", "#/audit", "#/operators"]
 TESTS = []
+SLOW = []
 
 
 def test(function):
     TESTS.append(function)
+    return function
+
+
+def slow(function):
+    """Leaves a test out of `--quick`."""
+    SLOW.append(function)
     return function
 
 
@@ -158,6 +167,15 @@ def pages_work_with_the_keyboard_alone(browser, _):
 
 
 @test
+def the_latency_matrix_shows_slow_and_broken_links(browser, _):
+    _, url = site("ill")
+    with Visit(browser) as page:
+        page.goto(url + "#/links")
+        expect(page.locator(".matrix td")).to_have_text(["·", "140 ms", "down", "410 µs", "·", "down", "no response"])
+        expect(page.locator(".matrix .warn")).to_have_text("140 ms")
+
+
+@test
 def unknown_routes_and_the_skip_link_do_no_harm(browser, _):
     _, url = site()
     with Visit(browser) as page:
@@ -240,13 +258,14 @@ def a_login_is_asked_for_kept_in_the_tab_and_ends_visibly(browser, shots):
 class Cluster:
     """Three real stores."""
 
-    def __init__(self, pontoon, keyspaces=12):
+    def __init__(self, pontoon, keyspaces=12, secure=False):
         self.pontoon = pontoon
         self.dir = tempfile.TemporaryDirectory(prefix="pontoon-console-")
         # The third store's ports are 30,000 higher, which is still below the ephemeral range.
         base = 1100 + os.getpid() % 1600
         log = pathlib.Path(self.dir.name) / "dev.log"
         command = [pontoon, "dev", "--output", "json", "--base-port", str(base), "--data-dir", f"{self.dir.name}/data", "--keyspaces", str(keyspaces)]
+        command += ["--secure"] if secure else []
         with log.open("w") as errors:
             self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors, text=True)
         text = ""
@@ -271,10 +290,15 @@ class Cluster:
     def put(self, key, value, keyspace="default"):
         return self.post("/v3/kv/put", {"key": mock_store.b64(key), "value": mock_store.b64(value)}, keyspace)
 
+    def access(self):
+        """Returns the flags by which a command reaches the cluster, as its admin if it is secure."""
+        config = self.summary["admin_config"]
+        return ["--config", config] if config else ["--endpoints", self.stores[0]["client"]]
+
     def run(self, *words, token=None):
         """Runs a `pontoon` command, with an operator's token if one is given."""
         environment = {**os.environ, **({"PONTOON_TOKEN": token} if token else {})}
-        command = [self.pontoon, "--timeout", "60s", "--endpoints", self.stores[0]["client"], *words]
+        command = [self.pontoon, "--timeout", "60s", *self.access(), *words]
         return subprocess.run(command, env=environment, check=True, capture_output=True, text=True).stdout
 
     def kill(self, store):
@@ -375,27 +399,41 @@ def real_operators_log_in_until_their_token_is_revoked(browser, shots, pontoon):
 
 
 @test
-def real_link_of_the_command_logs_in_and_shows_failures(browser, shots, pontoon):
-    cluster = Cluster(pontoon, 0)
+def real_secure_cluster_opens_with_one_command_and_explains_itself(browser, shots, pontoon):
+    cluster = Cluster(pontoon, 2, secure=True)
     try:
-        token = cluster.run("operator", "add", "ann", "--role", "admin").split()[-1]
-        cluster.run("keyspace", "limit", "default", "--requests", "2/s", token=token)
-        command = [pontoon, "--endpoints", cluster.stores[0]["client"], "console", "--no-browser", "--session", "5m"]
-        with subprocess.Popen(command, env={**os.environ, "PONTOON_TOKEN": token}, stdout=subprocess.PIPE, text=True) as console:
-            try:
-                with Visit(browser) as page:
-                    page.goto(console.stdout.readline().strip())
-                    is_up(page)
-                    assert "login=" not in page.url
-                    for n in range(100):
-                        with contextlib.suppress(urllib.error.HTTPError):
-                            cluster.put(f"k{n}", "v")
-                    page.goto(page.url.split("#")[0] + "#/keyspace?name=default")
-                    expect(page.locator("main")).to_contain_text("over its rate limit")
-                    if shots:
-                        page.screenshot(path=shots / "real-rate-limited.png", full_page=True)
-            finally:
-                console.terminate()
+        cluster.run("keyspace", "limit", "ks-1", "--requests", "1/s")
+        files = pathlib.Path(cluster.dir.name) / "tenant"
+        cluster.run("keyspace", "credentials", "ks-1", "--out-dir", str(files))
+        tls = ssl.create_default_context(cafile=files / "ca.pem")
+        tls.load_cert_chain(files / "client.pem", files / "client.key")
+        put = urllib.request.Request(f"https://{cluster.stores[0]['client']}/v3/kv/put", json.dumps({"key": mock_store.b64("k")}).encode())
+        command = [pontoon, *cluster.access(), "console", "--no-browser", "--session", "10m"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console, contextlib.ExitStack() as stack:
+            stack.callback(console.terminate)
+            page = stack.enter_context(Visit(browser))
+            page.goto(console.stdout.readline().strip())
+            is_up(page)
+            assert "login=" not in page.url
+            url, store = page.url.split("#")[0], json.loads(cluster.run("store", "list", "--output=json"))["stores"][1]["store"]
+            for _ in range(30):
+                with contextlib.suppress(urllib.error.HTTPError):
+                    urllib.request.urlopen(put, timeout=10, context=tls).close()
+            pages = {
+                "keyspace?name=ks-1": ["over its rate limit", "reads", "writes", "Watchers", "Size", "p99", "Failures"],
+                f"store?id={store}": ["CPU", "Disk writes/s", "Network/s"],
+                "audit": ["admin changed the definition of ks-1."],
+                "links": ["Latency"],
+            }
+            for route, texts in pages.items():
+                page.goto(f"{url}#/{route}")
+                for text in texts:
+                    expect(page.locator("main")).to_contain_text(text)
+                if shots:
+                    page.screenshot(path=shots / f"secure-{route.split('?')[0]}.png", full_page=True)
+            expect(page.locator(".matrix td", has_text=re.compile(r"\d\s[µm]?s"))).to_have_count(6)
+            cluster.kill(2)
+            expect(page.locator(".matrix .critical")).to_have_text(["down", "down", "no response"])
     finally:
         cluster.stop()
 
@@ -523,6 +561,7 @@ def report_load_time(browser, url, shown):
 
 
 @test
+@slow
 def real_keyspaces_by_the_thousand(browser, shots, pontoon, keyspaces):
     """Three real stores search and sort the list."""
     began = time.monotonic()
@@ -582,8 +621,10 @@ def real_owners_find_their_keyspaces(browser, shots, pontoon):
 
 
 @test
+@slow
 def real_daily_work_under_the_production_profile(browser, shots, pontoon):
-    assert not production.missing_tools(), f"install {production.missing_tools()}; see production.py"
+    if missing := production.missing_tools():
+        raise unittest.SkipTest(f"install {missing}; see production.py")
     daily_work.test(browser, shots, pontoon)
 
 
@@ -593,6 +634,7 @@ def main():
     options.add_argument("--shots", type=pathlib.Path, help="the directory for screenshots")
     options.add_argument("--keyspaces", default=10_000, type=int, help="the number of keyspaces in the test of a large cluster")
     options.add_argument("--only", default="", help="run only the tests whose name contains this")
+    options.add_argument("--quick", action="store_true", help="leave out the slow tests")
     given = options.parse_args()
     if given.shots:
         given.shots.mkdir(parents=True, exist_ok=True)
@@ -602,24 +644,27 @@ def main():
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=os.environ["PONTOON_BROWSER"], args=["--no-sandbox"])
         for function in TESTS:
-            if given.only not in function.__name__:
+            if given.only not in function.__name__ or (given.quick and function in SLOW):
                 continue
             needs = [browser, given.shots, given.pontoon, given.keyspaces][: function.__code__.co_argcount]
-            if len(needs) > 2 and not given.pontoon.is_file():
-                print(f"skipped {function.__name__}: there is no {given.pontoon}; build it, or name it by --pontoon", flush=True)
-                skipped += 1
-                continue
             began = time.monotonic()
             try:
+                if len(needs) > 2 and not given.pontoon.is_file():
+                    raise unittest.SkipTest(f"there is no {given.pontoon}; build it, or name it by --pontoon")
                 function(*needs)
                 passed += 1
                 print(f"ok      {function.__name__} ({time.monotonic() - began:.1f} s)", flush=True)
+            except unittest.SkipTest as reason:
+                skipped += 1
+                print(f"skipped {function.__name__}: {reason}", flush=True)
             except Exception:  # noqa: BLE001 (any error fails this test, and the others still run)
                 failed += 1
                 traceback.print_exc()
                 print(f"FAILED  {function.__name__}", flush=True)
         browser.close()
     print(f"{passed} passed, {failed} failed, {skipped} skipped")
+    if skipped and os.environ.get("PONTOON_REQUIRE_ALL") == "1":
+        sys.exit("PONTOON_REQUIRE_ALL=1 allows no skipped test")
     sys.exit(failed > 0)
 
 

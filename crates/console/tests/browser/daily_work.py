@@ -186,7 +186,7 @@ def visit_every_page(it: Session) -> None:
         expect(it.main).not_to_contain_text(re.compile("no response|unknown"))
         it.check_layout(name)
     it.open("audit")
-    for call in ["CreateMany", "SetKeyspace", "AddCertificates", "RevokeCertificate", "DrainStore"]:
+    for call in ["CreateMany", "UpdateKeyspace", "AddCertificates", "RevokeCertificate", "DrainStore"]:
         expect(it.main.locator("tr", has_text=call).first).to_contain_text("admin")
     certificate = it.cluster.json("keyspace", "certificates", "list", "shop")["certificates"][0]["id"]
     expect(it.main.locator("tr", has_text="AddCertificates")).to_contain_text(certificate)

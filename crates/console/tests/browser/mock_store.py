@@ -204,6 +204,12 @@ class World:
         return {"works": works, "stores": [{"id": STORES[2][0], "name": "n3", "state": "leaving", "replicas": 41}], "moves": moves, "total": 41, "leftovers": 3,
                 "snapshots": [{"from": "n1", "to": "n2", "groups": 2, "entries": 120_000}], "restores": [{"name": "ledger-d", "pieces": 812, "revision": 99_120, "given_up": False, "follows": False}]}
 
+    def latencies(self, query):
+        stores = STORES[: 1 if self.scene == "empty" else 3]
+        down = STORES[2][0] if self.scene == "ill" else None
+        links = {i: {"connected": i != down, "round_trip_us": None if i == down else 410 + 140_000 * k} for k, (i, _) in enumerate(stores)}
+        return [{"id": i, "name": name, "zone": f"eu-{k + 1}", "links": None if i == down else links} for k, (i, name) in enumerate(stores)]
+
     def links(self, query):
         peers = []
         for k, (i, name) in enumerate(STORES[1:]):

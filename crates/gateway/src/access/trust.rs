@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use pontoon_cluster::diagnosis::FailureCause;
+use pontoon_cluster::hosts;
+use pontoon_kv::keyspace::{HostMeaning, keyspace_of_host};
 use pontoon_node::meta::{CertificateRecord, Registry};
 use pontoon_raft_core::types::GroupId;
-use pontoon_tls::{Accepted, KeyspaceTrust, Sha256, Summary};
+use pontoon_tls::{Accepted, KeyspaceTrust, RefusedHandshake, Sha256, Summary};
 use tokio::sync::watch;
 
 use super::policy::Policy;
@@ -55,14 +57,32 @@ impl KeyspaceTrust for RegistryTrust {
         self.0.changes()
     }
 
-    /// Counts a failure for the keyspace that lists the certificate or its CA, or that the certificate names.
-    fn refused(&self, certificate: &Summary) {
+    /// Counts a failure for the keyspace of the client's certificate, or else for the one whose host name the client dialled.
+    fn refused(&self, handshake: &RefusedHandshake) {
         let Some(outcomes) = self.0.outcomes.get() else { return };
         let registry = self.0.registry();
-        let mut digests = [&certificate.key].into_iter().chain(&certificate.issuer_digests);
-        let listed =
-            digests.find_map(|digest| Some(GroupId(registry.credentials.find(digest, 1).first()?.group)));
-        let named = || certificate.keyspaces.iter().find_map(|name| Some(registry.group_named(name)?.id()));
-        outcomes.record(listed.or_else(named), Outcome::Failed(FailureCause::Certificate), Instant::now());
+        let keyspace = (handshake.certificate.as_ref().and_then(|it| keyspace_of_certificate(&registry, it)))
+            .or_else(|| dialled_keyspace(&registry, handshake.server_name.as_deref()?));
+        let cause =
+            if handshake.by_client { FailureCause::StoreCertificate } else { FailureCause::Certificate };
+        outcomes.record(keyspace, Outcome::Failed(cause), Instant::now());
     }
+}
+
+/// Returns the keyspace that lists the certificate or its CA, or that the certificate names.
+fn keyspace_of_certificate(registry: &Registry, certificate: &Summary) -> Option<GroupId> {
+    let mut digests = [&certificate.key].into_iter().chain(&certificate.issuer_digests);
+    let listed =
+        digests.find_map(|digest| Some(GroupId(registry.credentials.find(digest, 1).first()?.group)));
+    listed.or_else(|| certificate.keyspaces.iter().find_map(|name| Some(registry.group_named(name)?.id())))
+}
+
+/// Returns the keyspace that a host name selects explicitly.
+fn dialled_keyspace(registry: &Registry, host: &str) -> Option<GroupId> {
+    let group = match hosts::meaning(registry, host) {
+        Some(HostMeaning::Keyspace(name)) => registry.group_named(&name),
+        Some(_) => None,
+        None => registry.group_named(keyspace_of_host(host)?),
+    };
+    Some(group?.id())
 }

@@ -84,7 +84,7 @@ impl prometheus_client::collector::Collector for Measured {
         )?;
         let help = "Time that state machines took to apply a batch of committed entries";
         histogram(encoder.encode_descriptor("apply_seconds", help, None, kind)?, &self.node.apply_times())?;
-        let help = "Round-trip time of probes on idle connections (out)";
+        let help = "Round-trip time of probes on connections to other stores";
         let mut family = encoder.encode_descriptor("peer_link_probe_seconds", help, None, kind)?;
         for (store, lane, times) in self.node.transport().round_trips() {
             let labels = [("store", format!("{:016x}", store.0)), ("lane", lane.to_string())];

@@ -1,7 +1,9 @@
-//! The standard `process_*` metrics that come from `/proc/self/stat`. `metrics.rs` has resident memory and open files.
+//! `pontoon_build_info`, and the standard `process_*` metrics that come from `/proc/self/stat`. `metrics.rs` has resident
+//! memory and open files.
 
 use std::fs::read_to_string;
 
+use pontoon_cluster::BuildInfo;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -23,6 +25,20 @@ fn field(stat: &str, number: usize) -> Option<f64> {
 
 fn boot_time_seconds() -> Option<f64> {
     read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()
+}
+
+/// Reports the binary's version and commit as labels.
+#[derive(Debug)]
+pub(super) struct BuildMetric;
+
+impl Collector for BuildMetric {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let build = BuildInfo::current();
+        let labels = [("version", build.version), ("commit", build.commit.unwrap_or("unknown"))];
+        let help = "Always 1; the labels have the binary's version and commit";
+        let mut family = encoder.encode_descriptor("pontoon_build_info", help, None, MetricType::Gauge)?;
+        ConstGauge::new(1_i64).encode(family.encode_family(&labels)?)
+    }
 }
 
 /// Collects CPU time, thread count and virtual memory. A metric is omitted if the kernel does not report it.

@@ -5,24 +5,21 @@ use std::io;
 
 use bytes::Bytes;
 use pontoon_node::state_machine::SnapshotReader;
-use ring::digest::{Context, SHA256};
 
 use crate::error::StoreError;
 use crate::mvcc::state::Keyspace;
-
-const BLOCK_BYTES: u64 = 512;
+use crate::snapshot_file::SnapshotWriter;
 
 /// A reader that streams one snapshot of a keyspace in the format of `pontoon keyspace save`.
 pub struct SavedState {
     image: Box<dyn SnapshotReader>,
-    /// The running SHA-256. `None` after the checksum has been returned.
-    sum: Option<Context>,
-    bytes: u64,
+    /// `None` after the checksum has been returned.
+    file: Option<SnapshotWriter<io::Sink>>,
 }
 
 impl std::fmt::Debug for SavedState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SavedState").field("bytes", &self.bytes).finish_non_exhaustive()
+        f.debug_struct("SavedState").field("file", &self.file).finish_non_exhaustive()
     }
 }
 
@@ -32,17 +29,11 @@ impl SavedState {
     /// # Errors
     /// The engine fails.
     pub fn read(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(mut sum) = self.sum.take() else { return Ok(None) };
-        if let Some(bytes) = self.image.read()? {
-            sum.update(&bytes);
-            self.bytes += bytes.len() as u64;
-            self.sum = Some(sum);
-            return Ok(Some(bytes));
-        }
-        let mut end = vec![0; (self.bytes.next_multiple_of(BLOCK_BYTES) - self.bytes) as usize];
-        sum.update(&end);
-        end.extend_from_slice(sum.finish().as_ref());
-        Ok(Some(end.into()))
+        let Some(mut file) = self.file.take() else { return Ok(None) };
+        let Some(bytes) = self.image.read()? else { return Ok(Some(file.trailer().into())) };
+        file.record(&bytes);
+        self.file = Some(file);
+        Ok(Some(bytes))
     }
 }
 
@@ -52,7 +43,7 @@ impl Keyspace {
     /// # Errors
     /// The engine fails, or this replica lost its state and has not fetched it again yet.
     pub fn saved(&self) -> Result<SavedState, StoreError> {
-        Ok(SavedState { image: Box::new(self.image()?), sum: Some(Context::new(&SHA256)), bytes: 0 })
+        Ok(SavedState { image: Box::new(self.image()?), file: Some(SnapshotWriter::new(io::sink())) })
     }
 
     /// Whether the keyspace's own authentication (`etcdctl auth enable`) is on.

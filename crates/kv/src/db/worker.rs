@@ -118,10 +118,7 @@ impl Worker {
     }
 
     pub(super) fn run(mut self) {
-        if !thread::is_simulated() {
-            // If the checkpoint thread's priority cannot be lowered, it runs at the normal one.
-            let _ = rustix::process::setpriority_process(None, NICE);
-        }
+        thread::lower_priority(NICE);
         while !self.shared.requests().stop {
             let pause = self.guarded(Self::step).unwrap_or(IDLE_POLL);
             thread::park_timeout(pause);

@@ -8,7 +8,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use pontoon_platform::fs::{self, File};
-use pontoon_platform::thread;
 
 /// The marker file that exists while the engine's directory is being created.
 const MARK: &str = "CREATING";
@@ -29,7 +28,7 @@ pub(crate) struct Creation(PathBuf);
 impl Creation {
     /// Creates `dir` if needed, and begins a creation in it. Returns `None` if it already holds a complete database.
     pub(crate) fn begin(dir: &Path) -> io::Result<Option<Self>> {
-        make_directory(dir)?;
+        fs::make_directory(dir)?;
         let mark = dir.join(MARK);
         let is_half_made = fs::exists(&mark)?;
         let mut is_empty = true;
@@ -63,14 +62,6 @@ impl Creation {
         fs::remove_file(self.0.join(MARK))?;
         sync(&self.0)
     }
-}
-
-/// Creates a directory durably, unless it exists.
-pub(crate) fn make_directory(dir: &Path) -> io::Result<()> {
-    if !thread::is_simulated() {
-        return pontoon_storage::disk::make_directory(dir);
-    }
-    if fs::exists(dir)? { Ok(()) } else { fs::create_dir(dir) }
 }
 
 pub(crate) fn sync(dir: &Path) -> io::Result<()> {

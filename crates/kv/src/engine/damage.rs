@@ -420,7 +420,7 @@ impl Damage {
         self.ledger().last_scrub = Some(pass);
     }
 
-    /// The last complete pass of the scrub since the engine was opened. Does not block.
+    /// The last pass that was [recorded](Self::note_scrub). Does not block.
     #[must_use]
     pub fn last_scrub(&self) -> Option<ScrubPass> {
         self.ledger().last_scrub

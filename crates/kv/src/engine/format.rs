@@ -20,6 +20,9 @@ const VERSION: &str = "version";
 const CURRENT: &str = "pontoon tables 2";
 const FJALL: &str = "pontoon tables 1, engine 3";
 
+/// fjall keeps each table in a subdirectory of this one, named by a number. Table 0 holds the names of the others.
+pub(crate) const FJALL_TABLES: &str = "keyspaces";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Current,
@@ -50,6 +53,22 @@ pub(crate) fn read(dir: &Path) -> Result<Format, StoreError> {
             );
             Err(io::Error::new(io::ErrorKind::Unsupported, what).into())
         }
+    }
+}
+
+/// Fails unless the directory has the current format, and no files of a fjall database are left in it.
+#[cfg(any(test, not(feature = "fjall-migration")))]
+pub(crate) fn require_current(dir: &Path) -> Result<(), StoreError> {
+    let format = read(dir)?;
+    // This error must not count as damage, or the caller would quarantine intact files.
+    if fs::exists(dir.join(FJALL_TABLES))? {
+        let what = "it has the format of an earlier release: enable the feature `fjall-migration` of pontoon-kv \
+                    to convert it";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, what).into());
+    }
+    match format {
+        Format::Current => Ok(()),
+        Format::Fjall(_) => Err(StoreError::damaged(format!("its file {MARKER} is missing or outdated"))),
     }
 }
 
@@ -116,7 +135,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, StoreError> {
             Err(TryLockError::Error(error)) => return Err(error.into()),
         }
     }
-    Err(fjall::Error::Locked.into())
+    Err(StoreError::locked())
 }
 
 #[cfg(test)]
@@ -140,6 +159,17 @@ mod tests {
         std::fs::write(dir.path().join(MARKER), format!("{newer}\n{sum:08x}\n")).unwrap();
         let error = read(dir.path()).unwrap_err();
         assert!(!error.is_damage() && error.to_string().contains("a newer version"), "{error}");
+    }
+
+    #[test]
+    fn a_build_without_the_migration_names_the_feature_and_reports_no_damage() {
+        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+        for old in ["no-list", "tables-1", "tables-1-flushed"] {
+            let error = require_current(&golden.join(old)).unwrap_err();
+            assert!(!error.is_damage() && error.to_string().contains("`fjall-migration`"), "{old}: {error}");
+        }
+        require_current(&golden.join("tables-2")).unwrap();
+        assert!(require_current(tempfile::tempdir().unwrap().path()).unwrap_err().is_damage());
     }
 
     #[test]

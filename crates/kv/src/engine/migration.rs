@@ -32,8 +32,21 @@ use crate::mvcc::slot::{self, SlotMeta, SlotState};
 const BATCH_BYTES: usize = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Brings `dir` to the current format if it has the old one, and locks it.
+pub(crate) fn upgrade_and_lock(
+    dir: &Path,
+    limits: db::Options,
+) -> Result<pontoon_platform::fs::File, StoreError> {
+    if let Format::Fjall(list) = format::read(dir)? {
+        migrate(dir, list.as_deref(), limits)?;
+    }
+    let lock = format::lock(dir)?;
+    remove_old_files(dir)?;
+    Ok(lock)
+}
+
 /// Copies the fjall database in `dir` and commits the new format. `list` is the list of tables in `TABLES`.
-pub(crate) fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Result<(), StoreError> {
+fn migrate(dir: &Path, list: Option<&str>, limits: db::Options) -> Result<(), StoreError> {
     inventory::check(dir, list)?;
     let last_batch = journal::prepare(dir)?;
     // fjall panics on damaged files, so treat a panic as an error.
@@ -153,8 +166,8 @@ fn write_copy(dir: &Path, source: &Source, limits: db::Options) -> Result<(u64, 
 }
 
 /// Deletes fjall's files from a directory whose migration is committed, if they are still there.
-pub(crate) fn remove_old_files(dir: &Path) -> io::Result<()> {
-    let tables = dir.join(inventory::TABLES_DIRECTORY);
+fn remove_old_files(dir: &Path) -> io::Result<()> {
+    let tables = dir.join(format::FJALL_TABLES);
     if !pontoon_platform::fs::exists(&tables)? {
         return Ok(());
     }

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use pontoon_platform::fs;
 
-use crate::engine::creation::{DAMAGED, make_directory, sync};
+use crate::engine::creation::{DAMAGED, sync};
 use crate::error::StoreError;
 
 /// The marker file with which an earlier release asks the next start to verify all database pages.
@@ -28,7 +28,7 @@ const FIRST: &str = "version";
 /// An I/O error. The call may be retried.
 pub(crate) fn move_files(dir: &Path) -> io::Result<()> {
     let quarantine_dir = dir.join(DAMAGED);
-    make_directory(&quarantine_dir)?;
+    fs::make_directory(&quarantine_dir)?;
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         names.push(entry?.file_name());

@@ -14,9 +14,9 @@ use pontoon_raft_core::types::GroupId;
 use crate::check::Limits;
 use crate::db::{self, Batch, Database, Snapshot, Survey, Table, is_page_error};
 use crate::engine::creation::Creation;
-use crate::engine::format::{self, Format};
+use crate::engine::format;
 use crate::engine::group_commit::SharedBatch;
-use crate::engine::{layout, migration, quarantine};
+use crate::engine::{layout, quarantine};
 use crate::error::StoreError;
 use crate::limits::low_priority::LowPriority;
 use crate::limits::responses::ResponsePools;
@@ -190,11 +190,10 @@ impl Tables {
 
 fn open_existing(dir: &Path, limits: db::Options) -> Result<(File, Database), StoreError> {
     let is_suspect = quarantine::marked(dir)?;
-    if let Format::Fjall(list) = format::read(dir)? {
-        migration::migrate(dir, list.as_deref(), limits)?;
-    }
-    let lock = format::lock(dir)?;
-    migration::remove_old_files(dir)?;
+    #[cfg(feature = "fjall-migration")]
+    let lock = crate::engine::migration::upgrade_and_lock(dir, limits)?;
+    #[cfg(not(feature = "fjall-migration"))]
+    let lock = format::require_current(dir).and_then(|()| format::lock(dir))?;
     format::check_version(dir)?;
     let db = Database::open(dir, limits)?;
     // The engine needs the table `meta` to open, and other pages are isolated when they are first read.

@@ -242,7 +242,8 @@ impl StateMachine for LogMachine {
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
         self.usable()?;
-        Ok(Box::new(self.shared.unguarded_image().map_err(|e| machine_error(self.meta.group, e))?))
+        let reader = self.shared.unguarded_image().map_err(|e| machine_error(self.meta.group, e))?;
+        Ok(Box::new(reader.with_size_hint(self.meta.written_bytes)))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {

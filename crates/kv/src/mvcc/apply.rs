@@ -343,10 +343,10 @@ impl KeyspaceMachine {
         if control.restore().is_some() && !matches!(command, Command::Restore(_)) {
             return Err(EtcdError::Restoring.into());
         }
-        // A write that was in flight when the keyspace was fenced. Its retry gets the reason.
+        // A write that was in flight when the keyspace was fenced.
         if control.fences().next().is_some() && !matches!(command, Command::Alarm(_) | Command::Quota { .. })
         {
-            return Err(EtcdError::NotLeader.into());
+            return Err(EtcdError::Fenced.into());
         }
         let writer = &mut self.writer;
         auth::authorize_command(&control.auth, caller, command, &mut |lease| writer.attached_now(lease))?;
@@ -531,7 +531,8 @@ impl StateMachine for KeyspaceMachine {
         self.usable()?;
         let read_snapshot = self.shared.unguarded_read_snapshot();
         let reader = read_snapshot.and_then(|read_snapshot| KeyspaceSource::image(&read_snapshot));
-        Ok(Box::new(reader.map_err(|e| machine_error(self.writer.meta.group, e))?))
+        let reader = reader.map_err(|e| machine_error(self.writer.meta.group, e))?;
+        Ok(Box::new(reader.with_size_hint(self.shared.size_bytes())))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {

@@ -121,6 +121,7 @@ pub(crate) struct SnapshotEncoder<S> {
     frames: u64,
     crc: u32,
     buffer: BytesMut,
+    size_hint: Option<u64>,
     /// Keeps the database open while the snapshot is being read.
     _tables: Arc<Tables>,
 }
@@ -130,7 +131,12 @@ impl<S: Source> SnapshotEncoder<S> {
         let mut buffer = BytesMut::with_capacity(SNAPSHOT_CHUNK_BYTES_MAX * 2);
         header.put(&mut buffer);
         let crc = crc32c::crc32c(&buffer);
-        Self { source, ended: false, frames: 0, crc, buffer, _tables: Arc::clone(tables) }
+        Self { source, ended: false, frames: 0, crc, buffer, size_hint: None, _tables: Arc::clone(tables) }
+    }
+
+    /// Sets the result of [`SnapshotReader::size_hint`].
+    pub(crate) fn with_size_hint(self, bytes: u64) -> Self {
+        Self { size_hint: Some(bytes), ..self }
     }
 
     /// Encodes the snapshot's next record, or its trailer, into the output buffer.
@@ -157,6 +163,10 @@ impl<S: Source> SnapshotReader for SnapshotEncoder<S> {
         }
         let len = self.buffer.len().min(SNAPSHOT_CHUNK_BYTES_MAX);
         Ok(Some(self.buffer.split_to(len).freeze()))
+    }
+
+    fn size_hint(&self) -> Option<u64> {
+        self.size_hint
     }
 }
 

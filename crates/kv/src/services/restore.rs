@@ -15,7 +15,6 @@ use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::auth::random;
-use super::snapshot::BLOCK_BYTES;
 use super::{EtcdServices, blocking};
 use crate::auth::Access;
 use crate::check;
@@ -28,6 +27,7 @@ use crate::mvcc::records::Version;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
 use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
+use crate::snapshot_file::BLOCK_BYTES;
 
 /// Records are batched into log entries of up to this size.
 const CHUNK_BYTES: usize = 512 * 1024;

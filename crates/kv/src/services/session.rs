@@ -13,7 +13,7 @@ use super::EtcdServices;
 use crate::auth::{Access, Caller};
 use crate::command::{of_caller, with_author};
 use crate::consensus::Consensus;
-use crate::error::{EtcdError, outcome};
+use crate::error::EtcdError;
 use crate::keyspace::{self, FoundKeyspace, HiddenKeyspace};
 use crate::mvcc::author::{self, ClientIdentity};
 use crate::mvcc::control::Control;
@@ -150,20 +150,12 @@ impl Session {
     }
 }
 
-/// The error of a keyspace that a standby has taken over.
-pub(super) fn fenced() -> Status {
-    let status = Status::unavailable(
-        "pontoon: the keyspace is fenced, because its standby was promoted; connect to that cluster",
-    );
-    outcome::mark(status, outcome::NOT_EXECUTED)
-}
-
 /// Checks that the keyspace is neither being restored nor fenced.
 pub(super) fn check_serves(control: &Control) -> Result<(), Status> {
     if control.restore().is_some() {
         return Err(EtcdError::Restoring.status());
     }
-    if control.fences().next().is_some() { Err(fenced()) } else { Ok(()) }
+    if control.fences().next().is_some() { Err(EtcdError::Fenced.status()) } else { Ok(()) }
 }
 
 /// Unix time in seconds by the store's clock. Only the expiry of tokens depends on it.

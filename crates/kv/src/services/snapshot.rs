@@ -17,7 +17,7 @@ use pontoon_measure::works::Work;
 use pontoon_node::state_machine::SnapshotReader as _;
 use pontoon_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use pontoon_proto::metadata::{KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON};
-use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use ring::digest::SHA256_OUTPUT_LEN;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,6 +27,7 @@ use tonic::{Code, Status};
 use super::session::Session;
 use crate::etcd;
 use crate::limits::shares::Permit;
+use crate::snapshot_file::SnapshotWriter;
 
 /// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
 pub(super) const SNAPSHOTS_MAX: usize = 5;
@@ -43,9 +44,6 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// The longest time that a snapshot waits for the removal of compacted versions that the engine had deferred.
 pub(super) const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// The length of a snapshot stream without its trailing hash is a multiple of this.
-pub(super) const BLOCK_BYTES: u64 = 512;
 
 /// The size of one gRPC message when the snapshot is sent as an etcd database.
 const BLOB_BYTES: usize = 256 * 1024;
@@ -79,7 +77,7 @@ struct Sender {
     runtime: Handle,
     header: Option<ResponseHeader>,
     version: &'static str,
-    hash: Context,
+    file: SnapshotWriter<io::Sink>,
     sent: u64,
     /// The total length of the snapshot stream. It is only an estimate for Pontoon's own format, which is
     /// produced in a single pass.
@@ -98,7 +96,7 @@ impl Sender {
 
     fn blob(&mut self, blob: Bytes, remaining_bytes: u64) -> Result<(), ()> {
         self.sent += blob.len() as u64;
-        self.hash.update(&blob);
+        self.file.record(&blob);
         self.work.at(self.sent, self.estimate.max(self.sent), "bytes");
         let (header, version) = (self.header, self.version.to_owned());
         self.give(Ok(SnapshotResponse { header, remaining_bytes, blob, version }))
@@ -124,15 +122,19 @@ impl Sender {
         let written = etcd::write(&read_snapshot, compacted, &mut blobs, Some(layout)).map(drop);
         match written {
             _ if blobs.left => Err(()),
-            Ok(()) => self.sum(),
+            Ok(()) => self.finish(),
             Err(e) => self.fail(&e),
         }
     }
 
-    /// Sends the SHA-256 of all preceding bytes, which ends every snapshot stream.
-    fn sum(&mut self) -> Result<(), ()> {
-        let sum = self.hash.clone().finish();
-        self.blob(Bytes::copy_from_slice(sum.as_ref()), 0)
+    /// Ends the stream. The checksum is a message of its own, as in etcd.
+    fn finish(&mut self) -> Result<(), ()> {
+        let mut checksum = Bytes::from(self.file.trailer());
+        let padding = checksum.split_to(checksum.len() - SHA256_OUTPUT_LEN);
+        if !padding.is_empty() {
+            self.blob(padding, SHA256_OUTPUT_LEN as u64)?;
+        }
+        self.blob(checksum, 0)
     }
 
     fn image(mut self, session: &Session) -> Result<(), ()> {
@@ -150,9 +152,7 @@ impl Sender {
                 Err(e) => return self.give(Err(Status::new(Code::Unavailable, e.to_string()))),
             }
         }
-        let padding = self.sent.next_multiple_of(BLOCK_BYTES) - self.sent;
-        self.blob(Bytes::from(vec![0; padding as usize]), SHA256_OUTPUT_LEN as u64)?;
-        self.sum()
+        self.finish()
     }
 }
 
@@ -197,7 +197,7 @@ pub(super) fn stream(
         runtime: Handle::current(),
         header,
         version,
-        hash: Context::new(&SHA256),
+        file: SnapshotWriter::new(io::sink()),
         sent: 0,
         estimate: session.size_bytes(),
         work: session.works().begin("save", session.group().0, ""),

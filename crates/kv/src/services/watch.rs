@@ -143,7 +143,7 @@ impl<C: Consensus> Stream<C> {
                     self.end(Status::unavailable("pontoon: this store no longer serves the keyspace; watch at another store"))
                         .await
                 }
-                () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(super::session::fenced()).await,
+                () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(EtcdError::Fenced.status()).await,
                 _ = leader.tick(), if self.needs_leader => self.check_leader().await,
                 _ = progress.tick() => self.notify_progress().await,
                 () = mailbox.notify.notified() => self.distribute().await,

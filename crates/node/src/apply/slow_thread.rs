@@ -15,7 +15,6 @@ use super::{Applier, Applying, Work, call};
 
 /// The nice value of the slow-apply thread, which gives it about a third of a normal thread's CPU share. With
 /// less, it would hold the locks that state machines share for too long.
-#[cfg(target_os = "linux")]
 const NICE: i32 = 5;
 
 /// A call that applies entries to a state machine counts as slow if it takes longer than this.
@@ -87,10 +86,8 @@ pub(super) fn start(
 ) -> std::io::Result<(Sender<Offloaded>, thread::JoinHandle<()>)> {
     let (queue, offloaded) = channel();
     let thread = thread::Builder::new().name(name).spawn(move || {
-        // Only Linux sets the priority per thread. If the call fails, the thread keeps the normal priority.
-        if is_low_priority && !thread::is_simulated() {
-            #[cfg(target_os = "linux")]
-            let _ = rustix::process::nice(NICE);
+        if is_low_priority {
+            thread::lower_priority(NICE);
         }
         while let Ok(Offloaded { mut applier, range, home }) = offloaded.recv() {
             let mut forward_to = None;

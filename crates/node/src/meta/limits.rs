@@ -5,6 +5,51 @@ use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
 use super::commands::{MetaReply, meta_command};
 use super::records::Registry;
 
+/// The lowest storage quota that a keyspace may be given, as for the store-wide setting. Below it, a single
+/// request could exceed the quota.
+const STORAGE_BYTES_MIN: u64 = 2 << 20;
+/// The lowest traffic rate limit. At a lower rate, one large request would block the keyspace for a long time.
+const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
+/// The lowest allowed limit on a keyspace's response size. It fits one key with a small value; a lower limit
+/// would reject every read.
+const LIST_BYTES_MIN: u64 = 4 << 10;
+
+/// Validates limits, or a change of them.
+///
+/// # Errors
+/// A limit is so low that it would reject ordinary requests.
+pub fn check_limits(limits: &KeyspaceLimits) -> Result<(), String> {
+    let rules = [
+        ("storage", limits.storage_bytes, STORAGE_BYTES_MIN),
+        ("traffic", limits.bytes_per_second, BYTES_PER_SECOND_MIN),
+        ("list", limits.list_bytes, LIST_BYTES_MIN),
+    ];
+    for (what, limit, min) in rules {
+        if limit.is_some_and(|limit| limit > 0 && limit < min) {
+            return Err(format!("the limit for {what} is {}KiB or more, or none", min >> 10));
+        }
+    }
+    Ok(())
+}
+
+/// Makes `change` set one field, such as `limits.watches`, to its value in `wanted`. Returns whether the field is a limit.
+pub(super) fn copy_limit(field: &str, wanted: &KeyspaceLimits, change: &mut KeyspaceLimits) -> bool {
+    match field.strip_prefix("limits.").unwrap_or_default() {
+        "storage_bytes" => change.storage_bytes = Some(wanted.storage_bytes()),
+        "requests_per_second" => change.requests_per_second = Some(wanted.requests_per_second()),
+        "requests_burst" => change.requests_burst = Some(wanted.requests_burst()),
+        "bytes_per_second" => change.bytes_per_second = Some(wanted.bytes_per_second()),
+        "bytes_burst" => change.bytes_burst = Some(wanted.bytes_burst()),
+        "list_bytes" => change.list_bytes = Some(wanted.list_bytes()),
+        "watches" => change.watches = Some(wanted.watches()),
+        "leases" => change.leases = Some(wanted.leases()),
+        "connections" => change.connections = Some(wanted.connections()),
+        "class" => change.set_class(wanted.class()),
+        _ => return false,
+    }
+    true
+}
+
 /// Applies `change` to `limit`: `None` keeps the limit, 0 removes it, and any other value replaces it.
 fn replace(limit: &mut Option<u64>, change: Option<u64>) {
     if let Some(change) = change {
@@ -86,6 +131,14 @@ mod tests {
     use super::super::commands::{MetaCommand, meta_command::Change};
     use super::super::records::{GroupKind, StoreRecord};
     use super::*;
+
+    #[test]
+    fn a_limit_that_would_refuse_everything_is_refused() {
+        let storage = |bytes| KeyspaceLimits { storage_bytes: Some(bytes), ..KeyspaceLimits::default() };
+        assert!(check_limits(&storage(0)).is_ok(), "none");
+        assert!(check_limits(&storage(STORAGE_BYTES_MIN)).is_ok());
+        assert!(check_limits(&storage(1)).expect_err("too little").contains("2048KiB or more"));
+    }
 
     #[test]
     fn a_change_keeps_the_limits_that_it_does_not_set() {

@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_platform::fs::{self, File};
 use pontoon_raft_core::types::LogIndex;
-use pontoon_storage::disk::{Disk as _, RealDisk};
 use pontoon_storage::{LogStore, NoteError};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -238,11 +237,10 @@ impl Files {
 
     /// Verifies one file on the disk, and returns its size.
     fn verify(&self, name: &str) -> Result<u64, String> {
-        if !pontoon_platform::thread::is_simulated() {
-            // If the eviction from the page cache fails, the read below still finds most damage.
-            let _ = RealDisk::new(&self.directory).and_then(|disk| disk.open(name)?.read_from_disk());
-        }
-        let bytes = fs::read(self.directory.join(name)).map_err(|error| error.to_string())?;
+        let path = self.directory.join(name);
+        // If the eviction from the page cache fails, the read below still finds most damage.
+        let _ = fs::evict(&path);
+        let bytes = fs::read(path).map_err(|error| error.to_string())?;
         match verify(&bytes) {
             Ok(_) => Ok(bytes.len() as u64),
             Err(Invalid::Damaged(what)) => Err(what.to_owned()),

@@ -31,7 +31,7 @@ pub use credential_changes::{KEYSPACE_CERTIFICATES_MAX, PutCertificates, UseJoin
 pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord};
 pub use group_record::{GroupKind, GroupRecord, ReplicaRecord, ReplicaState, Retirement, VOTERS_MAX};
 pub use groups::{Alike, GroupChange, Groups};
-pub use limits::kept_limits;
+pub use limits::{check_limits, kept_limits};
 pub use machine::RegistryMachine;
 pub use operators::{OperatorRecord, OperatorRole, Operators, TokenRecord, check_operator_name};
 pub use pages::Pages;
@@ -43,7 +43,9 @@ pub use records::{
 };
 pub use registry::{MAX_NAME_BYTES, check_group_name};
 pub use restores::{Promoted, Promotion, RestoreCommand, Standby};
-pub use settings::canonical_host;
+pub use settings::{
+    KeyspaceChange, canonical_host, check_definition, initial_settings, missing_settings, stored_definition,
+};
 pub use sites::{Site, Sites, check_zone};
 
 use pontoon_raft_core::types::GroupId;

@@ -1,9 +1,14 @@
-//! Changes a keyspace's replica count and settings: leader zone, host name aliases and automatic compaction.
+//! A keyspace's replica count and settings: their validation, and their mapping to the registry's commands.
+//!
+//! The commands are those that every release with keyspace settings applies, so that a cluster can run mixed versions.
 
-use pontoon_proto::v1::{KeyspaceSettings, SetKeyspaceRequest};
+use pontoon_proto::v1::{
+    KeyspaceLimits, KeyspaceSettings, NewKeyspace, SetKeyspaceRequest, UpdateKeyspaceRequest,
+};
 
 use super::DEFAULT_GROUP;
 use super::commands::{MetaReply, meta_command};
+use super::limits::{check_limits, copy_limit};
 use super::records::{GroupRecord, Registry};
 use super::sites::check_zone;
 
@@ -36,6 +41,129 @@ fn check_alias(alias: &str) -> Result<(), String> {
     Err(format!(
         "{alias:?} cannot be an alias; give a DNS name other than localhost, without a scheme, port or wildcard"
     ))
+}
+
+/// A change of a keyspace's definition, in the parts that the registry applies as one command each.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceChange {
+    /// The change of the replica count and the settings.
+    pub settings: Option<SetKeyspaceRequest>,
+    /// The change of the limits: an absent limit stays, and 0 removes one.
+    pub limits: Option<KeyspaceLimits>,
+    /// Whether the keyspace becomes closed (private) or open.
+    pub closed: Option<bool>,
+}
+
+impl KeyspaceChange {
+    /// Splits an update of a keyspace that has the aliases `current_aliases`.
+    ///
+    /// # Errors
+    /// The update names an unknown field.
+    pub fn new(update: &UpdateKeyspaceRequest, current_aliases: &[String]) -> Result<Self, String> {
+        let definition = update.definition.clone().unwrap_or_default();
+        let (settings, limits) =
+            (definition.settings.unwrap_or_default(), definition.limits.unwrap_or_default());
+        let unchanged = SetKeyspaceRequest { name: definition.name, ..SetKeyspaceRequest::default() };
+        let mut set = SetKeyspaceRequest {
+            add_aliases: update.add_aliases.clone(),
+            remove_aliases: update.remove_aliases.clone(),
+            ..unchanged.clone()
+        };
+        let mut change = Self::default();
+        for field in &update.fields {
+            match field.as_str() {
+                "replicas" => set.replicas = Some(definition.replicas),
+                "closed" => change.closed = Some(definition.closed),
+                "settings.leader_zone" => set.leader_zone = Some(settings.leader_zone.clone()),
+                "settings.aliases" => {
+                    set.remove_aliases.extend_from_slice(current_aliases);
+                    set.add_aliases.extend_from_slice(&settings.aliases);
+                }
+                "settings.auto_compaction" => {
+                    set.auto_compaction = settings.auto_compaction;
+                    set.default_auto_compaction = settings.auto_compaction.is_none();
+                }
+                "settings.record_authors" | "limits.record_authors" => {
+                    change.limits.get_or_insert_default().record_authors =
+                        Some(settings.record_authors || limits.record_authors());
+                }
+                _ if copy_limit(field, &limits, change.limits.get_or_insert_default()) => {}
+                _ => {
+                    return Err(format!(
+                        "{field:?} is not a field that can be changed; name `replicas`, `closed`, or a field of `limits` or \
+                         `settings`, such as `limits.watches`"
+                    ));
+                }
+            }
+        }
+        change.settings = Some(set).filter(|set| *set != unchanged);
+        Ok(change)
+    }
+}
+
+/// Returns the change that gives a new keyspace these settings, which are in their [stored form](stored_definition).
+#[must_use]
+pub fn initial_settings(settings: KeyspaceSettings) -> SetKeyspaceRequest {
+    let KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors: _ } = settings;
+    SetKeyspaceRequest {
+        leader_zone: Some(leader_zone),
+        add_aliases: aliases,
+        auto_compaction,
+        ..Default::default()
+    }
+}
+
+/// Returns one change for each setting of `saved` that `existing` lacks, so that each can be refused alone. Both are in their
+/// [stored form](stored_definition).
+#[must_use]
+pub fn missing_settings(saved: KeyspaceSettings, existing: &KeyspaceSettings) -> Vec<SetKeyspaceRequest> {
+    let KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors: _ } = saved;
+    let mut changes = Vec::new();
+    if existing.auto_compaction.is_none() && auto_compaction.is_some() {
+        changes.push(SetKeyspaceRequest { auto_compaction, ..Default::default() });
+    }
+    if leader_zone != existing.leader_zone {
+        changes.push(SetKeyspaceRequest { leader_zone: Some(leader_zone), ..Default::default() });
+    }
+    let aliases = aliases.into_iter().filter(|alias| !existing.aliases.contains(alias));
+    changes
+        .extend(aliases.map(|alias| SetKeyspaceRequest { add_aliases: vec![alias], ..Default::default() }));
+    changes
+}
+
+/// Returns a definition in the form that the registry and backups store, and that stores before 0.2.0 accept: the setting
+/// `record_authors` is in the field of `limits`.
+#[must_use]
+pub fn stored_definition(mut definition: NewKeyspace) -> NewKeyspace {
+    if definition.settings.as_mut().is_some_and(|settings| std::mem::take(&mut settings.record_authors)) {
+        definition.limits.get_or_insert_default().record_authors = Some(true);
+    }
+    definition.settings.take_if(|settings| *settings == KeyspaceSettings::default());
+    definition
+}
+
+/// Validates a definition's limits and settings, as far as that needs no cluster.
+///
+/// # Errors
+/// Returns the first invalid value and the rule that it breaks.
+pub fn check_definition(definition: &NewKeyspace) -> Result<(), String> {
+    definition.limits.as_ref().map_or(Ok(()), check_limits)?;
+    let Some(settings) = definition.settings.clone() else { return Ok(()) };
+    let configure =
+        meta_command::ConfigureGroup { group: 0, change: initial_settings(settings), restores: true };
+    Registry::default().changed_settings(&GroupRecord::default(), &configure).map(drop)
+}
+
+impl GroupRecord {
+    /// Returns the keyspace's settings as the admin API reports them; `None` if all are the defaults.
+    #[must_use]
+    pub fn reported_settings(&self) -> Option<KeyspaceSettings> {
+        let mut settings = self.settings.as_deref().cloned();
+        if self.limits.is_some_and(|limits| limits.record_authors()) {
+            settings.get_or_insert_default().record_authors = true;
+        }
+        settings
+    }
 }
 
 impl Registry {

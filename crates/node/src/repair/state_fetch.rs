@@ -19,12 +19,12 @@ use crate::shard::{Shard, mark};
 /// The time after which a replica repeats its request for a snapshot that has started to arrive but is not
 /// complete. That does not interrupt a slow transfer, because the sender starts no second one meanwhile.
 const SNAPSHOT_RECEIVE_TIMEOUT_MS: u64 = 60_000;
-/// A request holds the store's permit for this long, unless its transfer starts. A group that no leader can serve therefore
+/// A request holds its permit for this long, unless its transfer starts. A group that no leader can serve therefore
 /// delays the others only briefly.
 const REQUEST_PERMIT_MS: u64 = 250;
-/// Only one group per store may request a snapshot at a time. A waiting group retries after this many
-/// milliseconds times its position in the queue.
-const PERMIT_RETRY_MS: u64 = 10;
+/// A group that waits for a permit retries after this many milliseconds times its position in the queue. The queue thus
+/// advances by up to 250 groups a second.
+const PERMIT_RETRY_MS: u64 = 4;
 /// The interval between warnings that a replica has not yet recovered its lost state.
 const WARN_INTERVAL_MS: u64 = 60_000;
 
@@ -96,11 +96,16 @@ pub(crate) fn advance(
         lost.next_at = now + core.election_timer_ms() / 4;
         return;
     };
+    if let Some(at) = lost.back_off_until(snapshot_permit, now).filter(|at| now < *at) {
+        lost.next_at = at;
+        return;
+    }
     match snapshot_permit.take(group, now, now + REQUEST_PERMIT_MS) {
         Ok(()) => {
             let at_least = core.first_index().prev().max(*damaged);
             transport.want_state(leader.store, StateWanted { group, from: own, to: leader, at_least });
-            lost.next_at = now + lost.retry_delay_ms(leader);
+            lost.note_request(leader, now);
+            lost.next_at = now + REQUEST_PERMIT_MS;
         }
         Err(position) => lost.next_at = now + position as u64 * PERMIT_RETRY_MS,
     }
@@ -154,8 +159,8 @@ impl Shard {
     pub(crate) fn snapshot_started(&mut self, now: u64, group: GroupId) {
         let Some(host) = self.groups.get_mut(&group) else { return };
         if let Some(lost) = &mut host.lost {
-            self.snapshot_permit.seize(group, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
-            lost.next_at = now + SNAPSHOT_RECEIVE_TIMEOUT_MS;
+            self.snapshot_permit.start_transfer(group, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
+            (lost.requested_at, lost.next_at) = (None, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
         }
     }
 
@@ -165,7 +170,7 @@ impl Shard {
         let Some(host) = self.groups.get_mut(&group) else { return };
         if let Some(lost) = &mut host.lost {
             // The next group's transfer overlaps the activation of this one's snapshot.
-            self.snapshot_permit.leave(group);
+            self.snapshot_permit.end_transfer(group, now);
             lost.next_at = lost.next_at.min(now + SNAPSHOT_START_TIMEOUT_MS);
             mark(&mut self.dirty, host);
         }

@@ -183,6 +183,16 @@ pub fn create_dir(path: impl AsRef<Path>) -> io::Result<()> {
     either(|| std::fs::create_dir(&path), |fs| fs.create_dir(path.as_ref()))
 }
 
+/// Creates a directory durably, unless it exists. Outside a simulation it also creates missing ancestors.
+pub fn make_directory(dir: &Path) -> io::Result<()> {
+    either(|| os::make_directory(dir), |fs| if exists(dir)? { Ok(()) } else { fs.create_dir(dir) })
+}
+
+/// Evicts a file from the page cache, so that the next read comes from the disk. A simulation has no such cache.
+pub fn evict(path: &Path) -> io::Result<()> {
+    either(|| os::evict(path), |_| Ok(()))
+}
+
 /// Like [`std::fs::remove_file`].
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     either(|| std::fs::remove_file(&path), |fs| fs.remove(path.as_ref()))

@@ -9,6 +9,21 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::context::{self, Socket};
 
+/// Returns the connection that `dial` makes. A simulation connects to `address` on its own network instead.
+///
+/// # Errors
+/// The connection fails.
+pub async fn connect_with<S: Socket + 'static>(
+    address: &str,
+    dial: impl Future<Output = io::Result<S>>,
+) -> io::Result<Box<dyn Socket>> {
+    let simulated = context::environment().map(|environment| environment.connect(address));
+    match simulated {
+        Some(connecting) => connecting.await,
+        None => Ok(Box::new(dial.await?)),
+    }
+}
+
 /// Like [`tokio::net::TcpStream`]. A simulated connection has no socket addresses.
 #[derive(Debug)]
 pub struct TcpStream(Stream);

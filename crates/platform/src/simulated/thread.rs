@@ -90,10 +90,17 @@ pub fn is_current<T>(thread: &JoinHandle<T>) -> bool {
     }
 }
 
-/// Returns whether the caller runs in a simulation, where it must not change its thread's priority.
+/// Returns whether the caller runs in a simulation. Prefer a function of this crate that hides the difference.
 #[must_use]
 pub fn is_simulated() -> bool {
     context::is_active()
+}
+
+/// Adds `nice` to the calling thread's nice value, where the system permits that. A simulated thread has no priority.
+pub fn lower_priority(nice: i32) {
+    if !context::is_active() {
+        crate::os::lower_priority(nice);
+    }
 }
 
 /// Like [`std::thread::sleep`].

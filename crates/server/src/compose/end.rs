@@ -1,34 +1,23 @@
-//! The reasons why a store stops, and the resulting process outcome.
+//! The process outcome that results from the reason why a store stops.
 
 use pontoon_cluster::UsageError;
 use pontoon_cluster::restart::FatalError;
+use pontoon_cluster::runtime::End;
 use pontoon_node::lineage::Fenced;
 use pontoon_storage::Header;
 
 use crate::config::Config;
 
-/// The reason why a store stops.
-pub(super) enum End {
-    /// The store received a shutdown signal.
-    Signal,
-    /// The store is fenced: the cluster has permanently rejected its data directory.
-    Fenced(Fenced),
-    /// An essential component has failed.
-    Failed(String),
-}
-
-impl End {
-    /// Returns the process outcome. If the store was `leaving`, its removal is a success.
-    pub(super) fn outcome(self, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
-        match self {
-            Self::Signal => Ok(()),
-            Self::Failed(reason) => Err(FatalError(reason).into()),
-            Self::Fenced(why) if why.removed && leaving => {
-                tracing::info!(name = header.name, "has left the cluster");
-                Ok(())
-            }
-            Self::Fenced(why) => Err(fenced(config, header, &why)),
+/// Returns the process outcome. If the store was `leaving`, its removal is a success.
+pub(super) fn outcome(end: End, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
+    match end {
+        End::Signal => Ok(()),
+        End::Failed(reason) => Err(FatalError(reason).into()),
+        End::Fenced(why) if why.removed && leaving => {
+            tracing::info!(name = header.name, "has left the cluster");
+            Ok(())
         }
+        End::Fenced(why) => Err(fenced(config, header, &why)),
     }
 }
 

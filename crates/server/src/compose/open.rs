@@ -4,20 +4,20 @@
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
-use pontoon_cluster::data_dir::{check_not_etcd, found, founding_registry, open_parts, wrong_state};
+use pontoon_cluster::data_dir::{Bootstrap, check_not_etcd, founding_registry, open_parts, wrong_state};
+use pontoon_cluster::runtime::{DataDir, Identity, Opened};
 use pontoon_cluster::{
-    Endpoint, Granted, HostPort, JoinNote, StartupRetry, UsageError, advertised_address, establish, identity,
-    is_transient_bind_error, lost_log, random_id, random_u64, request_join_with_token, states,
+    Endpoint, HostPort, JoinNote, StartupRetry, UsageError, advertised_address, identity,
+    is_transient_bind_error, lost_log, random_id,
 };
 use pontoon_gateway::{ListenerConfig, Tls};
-use pontoon_kv::{Engine, EngineOptions};
-use pontoon_node::DriverStep;
-use pontoon_node::meta::{Registry, RegistryMachine, StoreRecord};
+use pontoon_kv::EngineOptions;
+use pontoon_node::meta::Registry;
 use pontoon_storage::{Header, LogStore, OpenError};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
@@ -151,10 +151,11 @@ pub(super) async fn join(
     log: LogStore,
     tls: &Tls,
     stop: &CancellationToken,
-) -> anyhow::Result<Option<(LogStore, Option<JoinNote>)>> {
-    let (log, mut note) = {
-        let config = config.clone();
-        tokio::task::spawn_blocking(move || to_join(&config, log)).await??
+) -> anyhow::Result<Option<(DataDir, Option<JoinNote>)>> {
+    let dir = DataDir { path: config.data_dir.clone(), log, failures: Arc::clone(&config.failures) };
+    let mut note = {
+        let (config, dir) = (config.clone(), dir.clone());
+        tokio::task::spawn_blocking(move || dir.prepare_join(&config)).await??
     };
     // A data directory that was prepared for joining records the store's peer address. Use that one if
     // `--advertise-peer` is a wildcard.
@@ -166,160 +167,85 @@ pub(super) async fn join(
     if let Some(note) = note.as_mut().filter(|note| note.granted.is_none()) {
         let client = config.advertise_client.to_string();
         let token = config.access.join_token()?;
-        let asked =
-            request_join_with_token(&config.data_dir, &client, tls.links.as_ref(), token.as_ref(), note);
+        let asked = dir.join(note, &client, tls.links.as_ref(), token.as_ref());
         let Some(let_in) = stop.run_until_cancelled(asked).await else { return Ok(None) };
         let_in?;
-        config.failures.around(DriverStep::NoteGranted, || note.save(&config.data_dir))?;
     }
-    Ok(Some((log, note)))
+    Ok(Some((dir, note)))
 }
 
-/// Returns the store's join state, if it is joining a cluster.
-fn to_join(config: &Config, log: LogStore) -> anyhow::Result<(LogStore, Option<JoinNote>)> {
-    let dir = &config.data_dir;
-    let mut note = JoinNote::load(dir)?;
-    if log.header().is_some() {
-        return Ok((log, note));
+/// Opens the parts of the data directory other than the Raft log, and determines the advertised peer address.
+pub(super) async fn contents(
+    config: &mut Config,
+    dir: DataDir,
+    note: Option<JoinNote>,
+) -> anyhow::Result<Opened> {
+    let options =
+        EngineOptions { answers_bytes_max: config.memory.answers_bytes, ..EngineOptions::default() }
+            .with_memory_budget(config.memory.budget);
+    let opened = {
+        let (config, client) = (config.clone(), config.advertise_client.to_string());
+        tokio::task::spawn_blocking(move || dir.open(&config, note, &client, &options)).await??
+    };
+    if config.advertise_peer.is_unspecified() {
+        // If the peer address is a wildcard, fall back to the address that the directory was initialised
+        // with, which peers can dial.
+        let made_with = opened.header.peer_address.parse::<HostPort>().ok().filter(|a| !a.is_unspecified());
+        config.advertise_peer = made_with.unwrap_or_else(|| {
+            advertised_address("--advertise-peer", &config.advertise_peer, Some(&config.advertise_client))
+        });
     }
-    if note.is_none() && !config.join.is_empty() {
-        let name = config.joining_name()?;
-        let remotes = config.join.iter().map(ToString::to_string).collect();
-        note = Some(JoinNote::new(random_id()?, name, config.advertise_peer.to_string(), None, remotes));
-    }
-    let Some(note) = &mut note else { return Ok((log, None)) };
-    if let Some(name) = config.name.as_ref().filter(|name| **name != note.name) {
-        return Err(UsageError::new(format!(
-            "--name is {name}, but {} was prepared to join as {}; give that name or another directory",
-            dir.display(),
-            note.name
-        ))
-        .into());
-    }
-    if note.granted.is_none() {
-        for remote in config.join.iter().map(ToString::to_string) {
-            if !note.remotes.contains(&remote) {
-                note.remotes.insert(0, remote);
-            }
-        }
-    }
-    if note.lineage == 0 {
-        note.lineage = pontoon_node::create_joining_lineage(&log, random_u64()?)
-            .context("cannot initialise the data directory")?;
-    }
-    // Persist the new store's identity before sending the join request, so that after a restart it asks to
-    // join under the same identity.
-    config.failures.around(DriverStep::NoteJoin, || note.save(dir))?;
-    Ok((log, Some(note.clone())))
+    Ok(opened)
 }
 
-/// Everything that lives in the data directory.
-pub(super) struct Opened {
-    pub(super) log: LogStore,
-    pub(super) engine: Engine,
-    pub(super) registry: watch::Receiver<Arc<Registry>>,
-    pub(super) machine: RegistryMachine,
-    pub(super) header: Header,
-    pub(super) own: StoreRecord,
-    /// The cluster's join response, if the store is joining a running cluster.
-    pub(super) granted: Option<Granted>,
-    /// Whether the local copy of the cluster's metadata (the registry) was lost, and must be fetched from
-    /// another store.
-    pub(super) registry_lost: bool,
-}
-
-impl Opened {
-    /// Opens the parts of the data directory other than the Raft log, and determines the advertised peer
-    /// address.
-    pub(super) async fn new(
-        config: &mut Config,
-        log: LogStore,
-        note: Option<JoinNote>,
-    ) -> anyhow::Result<Self> {
-        let mut opened = {
-            let config = config.clone();
-            tokio::task::spawn_blocking(move || Self::open(&config, log, note)).await??
-        };
-        if config.advertise_peer.is_unspecified() {
-            // If the peer address is a wildcard, fall back to the address that the directory was initialised
-            // with, which peers can dial.
-            let made_with =
-                opened.header.peer_address.parse::<HostPort>().ok().filter(|a| !a.is_unspecified());
-            config.advertise_peer = made_with.unwrap_or_else(|| {
-                advertised_address("--advertise-peer", &config.advertise_peer, Some(&config.advertise_client))
-            });
-            opened.own.peer_address = config.advertise_peer.to_string();
-        }
-        Ok(opened)
+impl Identity for Config {
+    fn name(&self) -> Option<&str> {
+        self.name.as_deref()
     }
 
-    /// Opens the directory's contents, initialising a new store if it is empty.
-    fn open(config: &Config, log: LogStore, note: Option<JoinNote>) -> anyhow::Result<Self> {
-        let dir = &config.data_dir;
-        if let (None, Some(note)) = (log.header(), &note) {
-            let client = config.advertise_client.to_string();
-            config
-                .failures
-                .around(DriverStep::Establish, || establish(dir, &log, note, &client))
-                .context("cannot initialise the data directory")?;
-        }
-        let known = log.header();
-        let is_known = known.is_some();
-        let mut registry_lost = false;
-        let (header, bootstrap) = match known {
-            Some(header) => {
-                registry_lost = !RegistryMachine::is_there(&dir.join("meta")).map_err(wrong_state)?;
-                let founding =
-                    if registry_lost { lost_registry(config, &header, &log)? } else { Registry::default() };
-                (header, founding)
-            }
-            None => Self::initialize(config, &log)?,
-        };
-        let (machine, registry) = RegistryMachine::open(&dir.join("meta"), bootstrap).map_err(wrong_state)?;
-        if is_known {
-            Self::check_known(config, &header, &registry.borrow())?;
-        }
-        let options =
-            EngineOptions { answers_bytes_max: config.memory.answers_bytes, ..EngineOptions::default() }
-                .with_memory_budget(config.memory.budget);
-        let engine = states::open(&dir.join("kv"), &options, &log)?;
-        let own = StoreRecord {
-            store: header.store.0,
-            name: header.name.clone(),
-            peer_address: config.advertise_peer.to_string(),
-            client_address: config.advertise_client.to_string(),
-            features: pontoon_transport::FEATURES,
-            // The remaining fields, the data directory's id and its count of starts, are filled in once the
-            // node has started.
-            ..StoreRecord::default()
-        };
-        let granted = note.and_then(|note| note.granted);
-        Ok(Self { log, engine, registry, machine, header, own, granted, registry_lost })
+    fn remotes(&self) -> Vec<String> {
+        self.join.iter().map(ToString::to_string).collect()
     }
 
-    /// Checks the flags against an initialised data directory. The directory's settings take precedence, but
-    /// it must not belong to another store.
-    fn check_known(config: &Config, header: &Header, registry: &Registry) -> anyhow::Result<()> {
-        if let Some(name) = config.name.as_ref().filter(|name| **name != header.name) {
+    fn joiner(&self) -> anyhow::Result<(u64, String, String)> {
+        Ok((random_id()?, self.joining_name()?, self.advertise_peer.to_string()))
+    }
+
+    fn founding(&self) -> anyhow::Result<(Bootstrap, Duration)> {
+        super::placement::check_empty(self)?;
+        Ok((self.bootstrap()?, self.election_timeout))
+    }
+
+    fn initial_registry(&self, header: &Header) -> anyhow::Result<Option<Registry>> {
+        if self.initial_cluster.is_empty() {
+            return Ok(None);
+        }
+        let named = Self { name: Some(header.name.clone()), ..self.clone() };
+        Ok(Some(founding_registry(&named.bootstrap()?, self.election_timeout)))
+    }
+
+    /// The directory's settings take precedence over the flags, but it must not belong to another store.
+    fn check(&self, header: &Header, registry: &Registry) -> anyhow::Result<()> {
+        if let Some(name) = self.name.as_ref().filter(|name| **name != header.name) {
             return Err(UsageError::new(format!(
                 "--name is {name}, but {} belongs to the store {}; a data directory always belongs to one \
                  store; give its name or another directory",
-                config.data_dir.display(),
+                self.data_dir.display(),
                 header.name
             ))
             .into());
         }
-        if !config.join.is_empty() {
+        if !self.join.is_empty() {
             tracing::info!("the data directory is initialised already: --join is ignored");
-        } else if !config.initial_cluster.is_empty() {
-            let named = Config { name: Some(header.name.clone()), ..config.clone() };
+        } else if !self.initial_cluster.is_empty() {
+            let named = Self { name: Some(header.name.clone()), ..self.clone() };
             let bootstrap = named.bootstrap()?;
-            if bootstrap.cluster != header.cluster && !names_a_grown_cluster(config, header, registry) {
+            if bootstrap.cluster != header.cluster && !names_a_grown_cluster(self, header, registry) {
                 return Err(UsageError::new(format!(
                     "--initial-cluster and --cluster-token mean the cluster {:016x}, but {} belongs to the cluster \
                      {:016x}; a store never changes its cluster; correct the flags or give another directory",
                     bootstrap.cluster,
-                    config.data_dir.display(),
+                    self.data_dir.display(),
                     header.cluster
                 ))
                 .into());
@@ -331,36 +257,6 @@ impl Opened {
         }
         Ok(())
     }
-
-    /// Initialises a new store's data directory. The Raft log's header is written last, so after a crash the
-    /// directory is initialised again.
-    fn initialize(config: &Config, log: &LogStore) -> anyhow::Result<(Header, Registry)> {
-        super::placement::check_empty(config)?;
-        let bootstrap = config.bootstrap()?;
-        let client = config.advertise_client.to_string();
-        let registry = found(&config.data_dir, log, &bootstrap, &client, config.election_timeout)?;
-        let header = log.header().context("the header was just written")?;
-        Ok((header, registry))
-    }
-}
-
-/// Returns a placeholder for a lost copy of the cluster's metadata (the registry). It has the addresses of
-/// the peers from which the real one is fetched.
-fn lost_registry(config: &Config, header: &Header, log: &LogStore) -> anyhow::Result<Registry> {
-    let named = Config { name: Some(header.name.clone()), ..config.clone() };
-    let initial = if config.initial_cluster.is_empty() {
-        RegistryMachine::initial(log).ok_or_else(|| {
-            UsageError::new(format!(
-                "the registry in {} is missing or damaged, so the other stores' addresses are unknown; start this \
-                 store with the cluster's original --initial-cluster, and it fetches the registry from them",
-                config.data_dir.join("meta").display()
-            ))
-        })?
-    } else {
-        founding_registry(&named.bootstrap()?, config.election_timeout)
-    };
-    tracing::error!("this store has lost its registry: fetching it from the other stores");
-    Ok(initial)
 }
 
 /// Returns whether `--initial-cluster` describes this cluster after its membership has changed: the cluster

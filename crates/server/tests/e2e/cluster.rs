@@ -239,14 +239,13 @@ impl Cluster {
             });
         }
         // The profile compacts so often that a fault can leave a gap in the restore points.
-        let is_gap =
-            |problem: &Value| problem.as_str().is_some_and(|it| it.contains("compacted before their upload"));
         let start = Instant::now();
         loop {
             let output =
                 self.command().args(["backup", "verify", &url, "--output=json"]).output().expect("runs");
             let listing: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            if listing["problems"].as_array().is_some_and(|problems| problems.iter().all(is_gap)) {
+            let count = |field: &str| listing[field].as_array().map(Vec::len);
+            if count("problems").is_some_and(|problems| count("compaction_gaps") == Some(problems)) {
                 return;
             }
             assert!(start.elapsed() < PATIENCE, "{}", String::from_utf8_lossy(&output.stderr));

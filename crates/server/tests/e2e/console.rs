@@ -126,7 +126,7 @@ async fn an_owner_finds_its_keyspaces_and_nothing_else() {
     for closed in ["keyspace?keyspace=tenant-b", "keys?keyspace=tenant-b"] {
         assert_eq!(ask(port, closed, &owner).0, 404, "{closed}");
     }
-    for closed in ["overview", "links"] {
+    for closed in ["overview", "links", "latencies"] {
         assert_eq!(ask(port, closed, &owner).0, 403, "{closed}");
     }
     assert!(pontoon(&cluster, &owner, &["explain", "tenant-a"]).starts_with("tenant-a takes writes"));

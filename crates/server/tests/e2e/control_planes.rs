@@ -53,8 +53,7 @@ fn external(yaml: &str) -> (Vec<&str>, Vec<(&str, &str)>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
-    if Command::new("curl").arg("--version").output().is_err() {
-        eprintln!("SKIPPED: there is no curl");
+    if !pontoon_testing::require_command(&["curl", "--version"], "curl") {
         return;
     }
     let page = page();

@@ -200,6 +200,21 @@ async fn the_scrub_repairs_two_copies_of_a_keyspace_that_no_client_reads() {
     cluster.kill_and_check();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_pass_of_the_scrub_outlives_a_restart() {
+    let mut cluster = Cluster::start(1, &[KEEP_HISTORY]);
+    let last_pass = |cluster: &Cluster| {
+        let has_passed =
+            |status: Option<&Value>| status.is_some_and(|it| it["stores"][0]["scrub"].is_object());
+        let status = cluster.run_until(0, &["status"], has_passed);
+        ["took_ms", "bytes"].map(|field| status["stores"][0]["scrub"][field].clone())
+    };
+    let before = last_pass(&cluster);
+    cluster.kill(0);
+    cluster.restart(0);
+    assert_eq!(last_pass(&cluster), before);
+}
+
 /// Each store learns only from its own read that the copy which it counted on is damaged too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_without_a_good_copy_keeps_serving_what_is_readable() {

@@ -81,6 +81,43 @@ fn dashboards_alerts_and_documentation_name_the_metrics_that_exist() {
 }
 
 #[test]
+fn the_binary_status_and_metrics_name_the_version_and_commit() {
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("BUILD_COMMIT"));
+    if !pontoon_testing::require(!commit.is_empty(), "a git checkout, or PONTOON_COMMIT") {
+        return;
+    }
+    let port = free_ports(1)[0];
+    let cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
+    let run = |args: &[&str]| {
+        let output = cluster.command().args(args).args(["--endpoints", &cluster.endpoint(0)]).output();
+        String::from_utf8(output.expect("the binary runs").stdout).expect("UTF-8")
+    };
+    for args in [&["--version"][..], &["version"], &["status"], &["status", "--wide"]] {
+        let text = run(args);
+        assert!(text.contains(&format!(" {version} ({commit})")), "{args:?}: {text}");
+    }
+    let status: serde_json::Value = serde_json::from_str(&run(&["status", "--output=json"])).expect("JSON");
+    assert!(status["stores"][0]["version"] == version && status["stores"][0]["commit"] == commit, "{status}");
+    let sample = format!(r#"pontoon_build_info{{version="{version}",commit="{commit}"}} 1"#);
+    assert!(get(port, "/metrics").lines().any(|line| line == sample));
+}
+
+#[test]
+fn the_chart_the_controller_and_the_changelog_have_the_workspaces_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    let locked = format!("name = \"pontoon-raft-core\"\nversion = \"{version}\"");
+    for (name, expected) in [
+        ("deploy/helm/pontoon/Chart.yaml", format!("\nversion: {version}\nappVersion: \"{version}\"\n")),
+        ("operator/Cargo.toml", format!("\nversion = \"{version}\"\n")),
+        ("operator/Cargo.lock", locked.replace("raft-core", "client")),
+        ("benches/raft-compare/Cargo.lock", locked),
+        ("CHANGELOG.md", format!("\n## {version}")),
+    ] {
+        assert!(file(name).contains(&expected), "{name} lacks {expected:?}");
+    }
+}
+
+#[test]
 fn deployments_use_flags_that_exist() {
     let help = Command::new(env!("CARGO_BIN_EXE_pontoon"))
         .args(["serve", "--help"])

@@ -2,27 +2,16 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Remote, retry};
 
-/// Whether `etcdctl` is installed. Without it these tests print a message and pass, unless the environment requires it, as in
-/// CI.
+/// Whether `etcdctl` is installed. Reports the test as skipped if not.
 pub(crate) fn available() -> bool {
-    let found = Command::new("etcdctl").arg("version").env("ETCDCTL_API", "3").output().is_ok();
-    if !found {
-        assert!(
-            std::env::var_os("PONTOON_REQUIRE_ETCDCTL").is_none(),
-            "etcdctl is required (Debian package etcd-client) and not there"
-        );
-        eprintln!(
-            "SKIPPED: there is no etcdctl (Debian package etcd-client), so the real client was not tried"
-        );
-    }
-    found
+    pontoon_testing::require_command(&["etcdctl", "version"], "etcdctl (Debian package etcd-client)")
 }
 
 /// Runs etcdctl and returns its standard output; panics with both outputs if it fails.

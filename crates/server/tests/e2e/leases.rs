@@ -78,17 +78,12 @@ async fn leases_outlive_their_leader_and_end_in_time() {
     }
 
     // Grant two short leases before the leader dies. Lease 10 is kept alive, and lease 11 is not.
-    grant(&cluster, others[0], 10, 3).await;
+    grant(&cluster, others[0], 10, 30).await;
     grant(&cluster, others[0], 11, 3).await;
-    let last = Instant::now();
-    assert_eq!(keep_alive(&cluster, &others, 10).await, 3);
+    assert_eq!(keep_alive(&cluster, &others, 10).await, 30);
     cluster.kill(leader);
-    // If this keep-alive arrives in time, the lease must still exist. The new leader restarts it with its full TTL.
-    let ttl = keep_alive(&cluster, &others, 10).await;
-    if last.elapsed() < Duration::from_secs(3) {
-        assert_eq!(ttl, 3, "the lease ended early");
-        assert!(is_there(&cluster, others[1], 10).await || last.elapsed() > Duration::from_secs(3));
-    }
+    assert_eq!(keep_alive(&cluster, &others, 10).await, 30, "the lease ended with its leader");
+    assert!(is_there(&cluster, others[1], 10).await);
     // Lease 11, which gets no keep-alives, expires and its key is deleted. Leases with a long TTL remain,
     // also across a restart of all stores.
     let start = Instant::now();

@@ -17,6 +17,7 @@ mod console_actions;
 mod control_planes;
 mod crash;
 mod damage;
+mod definition;
 mod deletion;
 mod deploy;
 #[path = "../dev.rs"]

@@ -79,6 +79,9 @@ async fn stores_stay_ready_without_a_registry_quorum_while_keyspaces_have_theirs
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_slow_syncs_hands_its_leadership_over() {
+    if !pontoon_testing::require_command(&["strace", "true"], "strace") {
+        return;
+    }
     let cluster = Cluster::start(3, &["--election-timeout", "5s"]);
     let leader = cluster.leader(&[0, 1, 2]).await;
     let mut strace = Command::new("strace");

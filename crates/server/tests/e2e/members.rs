@@ -346,14 +346,24 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
     cluster.add(4);
     cluster.spawn_joining(4, &[0]);
     cluster.wait_ready(4);
+    // Store 3 must survive to finish its leave, so another store has to be the leader.
+    let ids = [0, 1, 2, 4].map(|i| (i, json(&cluster, i, &["sid"])["store"].clone()));
+    until("store 1 leads", || run_at(&cluster, 1, &["take-leadership", "meta"]).status.success()).await;
     assert_eq!(json(&cluster, 3, &["leave", "--detach"])["state"], "leaving");
-    let meta = json(&cluster, 0, &["status", "--group", "meta"]);
-    let leader = (0..5).find(|i| i != &3 && json(&cluster, *i, &["sid"])["store"] == meta["leader"]);
-    if let Some(leader) = leader {
-        cluster.kill(leader);
-        load.progress(10).await;
-        cluster.restart(leader);
-    }
+    let mut leader = None;
+    until("replicas move under a leader that stays", || {
+        let is_moving =
+            json(&cluster, 0, &["moves"])["moves"].as_array().is_some_and(|moves| !moves.is_empty());
+        let meta = json(&cluster, 0, &["status", "--group", "meta"]);
+        leader = ids.iter().find(|(_, id)| *id == meta["leader"]).map(|(i, _)| *i);
+        is_moving && leader.is_some()
+    })
+    .await;
+    let leader = leader.expect("a leader");
+    cluster.kill(leader);
+    assert!(cluster.runs(3), "the leave ended before the leader died");
+    load.progress(10).await;
+    cluster.restart(leader);
     assert_eq!(cluster.wait_exit(3), Some(0), "{}", cluster.log(3));
     until("store 1 has applied the removal", || states(&cluster, 1).len() == 4).await;
     until("nothing moves", || json(&cluster, 1, &["moves"])["moves"].as_array().is_some_and(Vec::is_empty))

@@ -457,9 +457,10 @@ async fn a_read_only_directory_is_treated_as_a_full_disk() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_waits_for_random_numbers() {
     let slow = "-D -f -o /dev/null -e trace=getrandom -e inject=getrandom:delay_enter=300000:when=1..8";
-    let works = Command::new("sh").args(["-c", &format!("strace {slow} true")]).status();
-    if !works.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: there is no strace that can delay a call");
+    if !pontoon_testing::require_command(
+        &["sh", "-c", &format!("strace {slow} true")],
+        "strace with fault injection",
+    ) {
         return;
     }
     let home = tempfile::tempdir().expect("a directory");

@@ -182,7 +182,7 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     for store in 0..3 {
         cluster.kill(store);
         let Some(disk) = SmallDisk::mount(&cluster.data_dir(store).join("kv"), 256) else {
-            return eprintln!("skipped: mounting a tmpfs needs root");
+            return pontoon_testing::skip("root, to mount a tmpfs");
         };
         disks.push(disk);
     }

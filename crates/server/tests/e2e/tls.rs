@@ -159,8 +159,7 @@ async fn only_certificates_of_the_authority_are_served_and_bound_ones_for_their_
 async fn json_is_served_over_tls_and_its_users_log_in() {
     let is_there =
         Command::new("curl").arg("--version").output().is_ok_and(|o| text(&o.stdout).contains("HTTP2"));
-    if !is_there {
-        eprintln!("SKIPPED: there is no curl that speaks HTTP/2");
+    if !pontoon_testing::require(is_there, "curl with HTTP/2") {
         return;
     }
     let authority = Authority::new("ours");

@@ -55,7 +55,9 @@ fn permitted(unit: &str, groups: &BTreeMap<String, Vec<String>>) -> BTreeSet<Str
 /// lowers the priority of background work.
 #[test]
 fn the_unit_permits_every_system_call_of_a_store() {
-    let (Some(groups), Some(_)) = (groups(), output("strace", &["-f", "true"])) else { return };
+    let (Some(groups), Some(_)) = (groups(), output("strace", &["-f", "true"])) else {
+        return pontoon_testing::skip("strace and systemd-analyze (Debian packages strace and systemd)");
+    };
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/pontoon.service");
     let permitted = permitted(&std::fs::read_to_string(path).expect("the unit"), &groups);
     assert!(permitted.contains("pwrite64") && !permitted.contains("reboot"));

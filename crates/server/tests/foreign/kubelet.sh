@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
-# Installs the Helm chart in a real single-node Kubernetes cluster, then restarts, scales and wipes its pods.
-#     kubelet.sh PONTOON PONTOON-OPERATOR
-# Needs Docker on cgroup v1, gcc, openssl, helm, coredns, containerd, runc, the Kubernetes binaries in one directory, and the CNI
+# Installs the Helm chart in a real single-node Kubernetes cluster, then restarts, scales and wipes its pods. During upgrades and
+# evictions, a second kube-apiserver writes to a keyspace, and no write may stall or fail for longer than 2 s.
+#     kubelet.sh PONTOON PONTOON-OPERATOR [STAGE...]
+# The stages are gitops, upgrade and scale; by default, all run.
+# Needs Docker on cgroup v1, gcc, openssl, curl, helm, coredns, containerd, runc, the Kubernetes binaries in one directory, and the CNI
 # plugins in CNI_PATH (default: /usr/lib/cni). The images are built from PONTOON, and the cluster's own etcd is a Pontoon store too.
 # The node is a container without a network, which sees this machine's programs read-only. KEEP=1 keeps the logs.
 set -euo pipefail
@@ -33,16 +35,17 @@ if [[ ${1-} != --inside ]]; then
   # What containerd and the kubelet need to create namespaces, mounts and cgroups inside the container.
   rights=(--cap-add={SYS_ADMIN,NET_ADMIN,SYS_PTRACE,DAC_READ_SEARCH} --security-opt={seccomp,systempaths}=unconfined)
   docker run --name "$name" --hostname node "${rights[@]}" --network none --cgroupns private "${volumes[@]}" \
-    --env PATH --env CNI_PATH "$name" timeout 1500 "$script" --inside "$pontoon" "$work"
+    --env PATH --env CNI_PATH "$name" timeout 1500 "$script" --inside "$pontoon" "$work" "${@:3}"
   exit
 fi
 pontoon=$2
 cd "$3"
+stages=${*:4}
 export HOME=$PWD KUBECONFIG=$PWD/kubeconfig
 
 fail() {
   echo "FAILED: $*" >&2
-  tail -n 5 last.log >&2
+  tail -n 5 last.log >&2 || true
   kubectl get pods --all-namespaces --output wide >&2 || true
   kubectl get events --all-namespaces --field-selector type=Warning | tail -n 10 >&2 || true
   exit 1
@@ -89,6 +92,8 @@ prepare_node() {
   ip route add default dev node0
   echo "nameserver 10.99.0.1" >resolv.conf
   mount --bind resolv.conf /etc/resolv.conf
+  echo "127.0.0.1 localhost" >hosts
+  mount --bind hosts /etc/hosts
 }
 
 # Imports the directory $1 as the image $2, with the container configuration $3.
@@ -131,18 +136,22 @@ END
     "PONTOON_LISTEN_CLIENT=0.0.0.0:2379", "PONTOON_LISTEN_PEER=0.0.0.0:2380", "PONTOON_METRICS_LISTEN=0.0.0.0:2381"]}'
 }
 
+start_api_server() {
+  kube-apiserver --cert-dir pki --advertise-address 10.99.0.1 --token-auth-file tokens.csv \
+    --service-cluster-ip-range 10.97.0.0/24 --service-account-issuer https://kubernetes.default.svc \
+    --service-account-key-file accounts.key --service-account-signing-key-file accounts.key "$@" &
+}
+
 start_kubernetes() {
   "$pontoon" serve --data-dir etcd --listen-client 127.0.0.1:2379 --listen-peer 127.0.0.1:2380 >etcd.log 2>&1 &
   openssl genrsa -out accounts.key 2048 2>/dev/null
   echo 'test-token,admin,admin,system:masters' >tokens.csv
-  kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir pki --advertise-address 10.99.0.1 --token-auth-file tokens.csv \
-    --service-cluster-ip-range 10.97.0.0/24 --service-account-issuer https://kubernetes.default.svc \
-    --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
-    --kubelet-preferred-address-types InternalIP --feature-gates PodTopologyLabelsAdmission=true >apiserver.log 2>&1 &
+  start_api_server --etcd-servers http://127.0.0.1:2379 --kubelet-preferred-address-types InternalIP \
+    --feature-gates PodTopologyLabelsAdmission=true >apiserver.log 2>&1
   {
     kubectl config set-cluster test --server https://127.0.0.1:6443 --insecure-skip-tls-verify
     kubectl config set-credentials admin --token test-token
-    kubectl config set-context test --cluster test --user admin --namespace db
+    kubectl config set-context test --cluster test --user admin
     kubectl config use-context test
   } >/dev/null
   eventually kubectl get --raw /readyz
@@ -188,7 +197,12 @@ END
 }
 
 install_chart() {
-  helm upgrade --install pontoon "$chart" --namespace db --create-namespace --set image.tag=local,resources.requests.cpu=10m "$@" >/dev/null
+  helm upgrade --install pontoon "$chart" --namespace "$namespace" --set "$values" "$@" >/dev/null
+}
+
+# Deploys the chart as Argo CD does.
+apply_chart() {
+  helm template pontoon "$chart" --namespace "$namespace" --kube-version 1.34.0 --set "$values" "$@" | kubectl apply --filename - >/dev/null
 }
 
 in_pod() {
@@ -211,77 +225,113 @@ is_healthy() {
 
 # Runs a command outside the pods, through the Service's cluster IP, with the admin's Secret.
 through_service() {
-  "$pontoon" "$@" --endpoints pontoon.db.svc:2379 --cacert admin/ca.crt --cert admin/tls.crt --key admin/tls.key
+  "$pontoon" "$@" --endpoints "pontoon.$namespace.svc:${port:-2379}" --cacert admin/ca.crt --cert admin/tls.crt --key admin/tls.key
 }
 
 step() {
   echo "[${SECONDS}s] $*"
 }
 
-prepare_node
-start_containerd
-start_kubernetes
-for volume in 1 2 3 4 5 6; do add_volume $volume; done
+use_namespace() {
+  namespace=$1
+  kubectl create namespace "$namespace" >/dev/null
+  kubectl config set-context test --namespace "$namespace" >/dev/null
+}
 
-step "helm install of the earlier chart"
-chart=$PWD/deploy/helm/pontoon install_chart
-eventually is_healthy 3
-in_pod 0 store list
-in_pod 0 keyspace create tenant
-mkdir admin
-for file in ca.crt tls.crt tls.key; do
-  kubectl get secret pontoon-admin --output "go-template={{index .data \"$file\" | base64decode}}" >admin/$file
-done
-echo "$(kubectl get service pontoon --output 'jsonpath={.spec.clusterIP}') pontoon.db.svc" >hosts
-mount --bind hosts /etc/hosts
-eventually through_service put kept yes --keyspace tenant
+# Waits for a new release, and creates the keyspace `tenant` in it.
+create_tenant() {
+  eventually is_healthy 3
+  in_pod 0 keyspace create tenant
+  mkdir -p admin
+  for file in ca.crt tls.crt tls.key; do
+    kubectl get secret pontoon-admin --output "go-template={{index .data \"$file\" | base64decode}}" >admin/$file
+  done
+  echo "$(kubectl get service pontoon --output 'jsonpath={.spec.clusterIP}') pontoon.$namespace.svc" >>hosts
+  eventually through_service put kept yes --keyspace tenant
+}
 
-# Runs the command $2... while a client writes through the Service. $1 describes it.
+# Replaces the tenant's ConfigMap `probe`, or creates it if $1 is POST.
+write_config_map() {
+  local path=configmaps/probe
+  [[ $1 != POST ]] || path=configmaps
+  curl --silent --show-error --fail-with-body --insecure --noproxy '*' --max-time 10 --request "$1" \
+    --header 'Authorization: Bearer test-token' --header 'Content-Type: application/json' \
+    --data "{\"metadata\": {\"name\": \"probe\"}, \"data\": {\"at\": \"$EPOCHREALTIME\"}}" \
+    "https://127.0.0.1:7443/api/v1/namespaces/default/$path"
+}
+
+start_tenant_api_server() {
+  local files=$namespace-tenant
+  port=2382 through_service keyspace credentials tenant --out-dir "$files" >/dev/null
+  start_api_server --secure-port 7443 --etcd-servers "https://pontoon.$namespace.svc:2379" --etcd-cafile "$files/ca.pem" \
+    --etcd-certfile "$files/client.pem" --etcd-keyfile "$files/client.key" >"$files.log" 2>&1
+  tenant_api_server=$!
+  eventually write_config_map POST
+}
+
+# Runs the command $2... while the tenant's API server writes. $1 describes it. An outage lasts from the start of a write until the
+# next success, so a slow write counts too. A long one fails the run at its end.
 under_writes() {
   step "$1"
   "${@:2}" &
-  local procedure=$! written=0 failed=0
-  while kill -0 $procedure 2>/dev/null; do
-    if through_service put k v --keyspace tenant >>writes.log 2>&1; then written=$((written + 1)); else failed=$((failed + 1)); fi
+  local procedure=$! written=0 failed=0 since= outage_ms longest_ms=0 deadline=$((SECONDS + 600))
+  while kill -0 $procedure 2>/dev/null || [[ -n $since ]]; do
+    ((SECONDS < deadline)) || fail "$1: timed out"
+    since=${since:-${EPOCHREALTIME/./}}
+    if write_config_map PUT >write.log 2>&1; then
+      outage_ms=$(((${EPOCHREALTIME/./} - since) / 1000)) written=$((written + 1)) since=
+      ((outage_ms <= longest_ms)) || longest_ms=$outage_ms
+      ((outage_ms <= 1000)) || step "$(date +%T): an outage of $outage_ms ms has ended"
+    else
+      failed=$((failed + 1))
+      step "$(date +%T): $(tr -s '\n ' ' ' <write.log)"
+    fi
     sleep 0.2
   done
   wait $procedure || fail "$1"
-  echo "$written writes through the Service succeeded, and $failed failed"
-  ((failed == 0)) || fail "$(grep -v OK writes.log | head -n 3)"
+  step "$written writes succeeded and $failed failed; the longest outage was $longest_ms ms"
+  ((longest_ms <= 2000)) || long_outages+=("$1")
 }
-upgrade() {
-  install_chart
+
+# Deploys with the command $1..., and waits until all pods are replaced.
+roll_out() {
+  "$@"
   eventually is_rolled_out 3
 }
+
 # Evicts each pod as soon as the disruption budget allows, as node drains do.
 evict_in_turn() {
   for pod in pontoon-{0,1,2}; do
     printf '{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "%s"}}' "$pod" >eviction.json
-    eventually kubectl create --raw "/api/v1/namespaces/db/pods/$pod/eviction" --filename eviction.json
+    eventually kubectl create --raw "/api/v1/namespaces/$namespace/pods/$pod/eviction" --filename eviction.json
   done
   eventually is_healthy 3
 }
-under_writes "upgrade to this chart" upgrade
-under_writes "evictions" evict_in_turn
 
-step "scale out to four stores"
-install_chart --set replicas=4
-eventually is_healthy 4
-
-step "lose the volume of pontoon-1"
-old_store=$(in_pod 0 store list | awk '/pontoon-1 / { print }' | grep -o '[0-9a-f]\{16\}')
-kubectl delete pvc data-pontoon-1 --wait=false
-kubectl delete pod pontoon-1
-is_replaced() {
-  is_healthy 4 && ! in_pod 0 store list | grep "$old_store"
+gitops() {
+  step "helm template | kubectl apply"
+  use_namespace gitops
+  apply_chart
+  create_tenant
+  start_tenant_api_server
+  under_writes "no change, as a baseline" sleep 20
+  # The annotation restarts the pods, so new CAs would take effect.
+  under_writes "helm template | kubectl apply again" roll_out apply_chart --set podAnnotations.sync=second
+  kill -KILL "$tenant_api_server"
+  kubectl delete namespace gitops --timeout 240s
 }
-eventually is_replaced
-in_pod 0 store list
-[[ $(through_service get kept --keyspace tenant) == yes ]] || fail "the key is lost"
 
-step "Keyspace resources"
-install_chart --set replicas=4,operator.enabled=true
-kubectl create namespace team
+upgrade() {
+  step "helm install of the earlier chart"
+  use_namespace db
+  chart=$PWD/deploy/helm/pontoon install_chart
+  create_tenant
+  start_tenant_api_server
+  under_writes "upgrade to this chart" roll_out install_chart
+  under_writes "evictions" evict_in_turn
+  kill -KILL "$tenant_api_server"
+}
+
 # Applies the resource $1 with the spec $2, and writes its Secret to the directory $1.
 add_keyspace() {
   printf 'apiVersion: pontoon.dev/v1alpha1\nkind: Keyspace\nmetadata: {name: %s}\nspec: %s\n' "$1" "$2" |
@@ -295,20 +345,64 @@ add_keyspace() {
   service=$(kubectl get --namespace team "keyspace/$1" --output 'jsonpath={.status.keyspaceName}')
   echo "$(kubectl get service "$service" --output 'jsonpath={.spec.clusterIP}') $service.db.svc" >>hosts
 }
+
 with_secret() {
   "$pontoon" "${@:2}" --endpoints "$(<"$1/endpoints")" --cacert "$1/ca.crt" --cert "$1/tls.crt" --key "$1/tls.key"
 }
-add_keyspace first '{quota: 1Gi}'
-eventually with_secret first put kept yes
-add_keyspace copy '{source: {clone: {name: first}}}'
-kubectl get keyspaces --namespace team
 
-step "scale down to three stores, and out again"
-install_chart --set replicas=3,operator.enabled=true
-eventually is_healthy 3
-install_chart --set replicas=4,operator.enabled=true
-eventually is_healthy 4
-eventually with_secret copy get kept
-[[ $(<last.log) == yes ]] || fail "the clone's key is lost"
-kubectl delete namespace team --timeout 240s
+is_replaced() {
+  is_healthy 4 && ! in_pod 0 store list | grep "$1"
+}
+
+scale() {
+  if [[ ${namespace-} != db ]]; then
+    use_namespace db
+    install_chart
+    create_tenant
+  fi
+
+  step "scale out to four stores"
+  install_chart --set replicas=4
+  eventually is_healthy 4
+
+  step "lose the volume of pontoon-1"
+  local old_store
+  old_store=$(in_pod 0 store list | awk '/pontoon-1 / { print }' | grep -o '[0-9a-f]\{16\}')
+  kubectl delete pvc data-pontoon-1 --wait=false
+  kubectl delete pod pontoon-1
+  eventually is_replaced "$old_store"
+  in_pod 0 store list
+  [[ $(through_service get kept --keyspace tenant) == yes ]] || fail "the key is lost"
+
+  step "Keyspace resources"
+  install_chart --set replicas=4,operator.enabled=true
+  kubectl create namespace team
+  add_keyspace first '{quota: 1Gi}'
+  eventually with_secret first put kept yes
+  add_keyspace copy '{source: {clone: {name: first}}}'
+  kubectl get keyspaces --namespace team
+
+  step "scale down to three stores, and out again"
+  install_chart --set replicas=3,operator.enabled=true
+  eventually is_healthy 3
+  install_chart --set replicas=4,operator.enabled=true
+  eventually is_healthy 4
+  eventually with_secret copy get kept
+  [[ $(<last.log) == yes ]] || fail "the clone's key is lost"
+  kubectl delete namespace team --timeout 240s
+}
+
+values=image.tag=local,resources.requests.cpu=10m
+long_outages=()
+prepare_node
+start_containerd
+start_kubernetes
+for volume in {1..9}; do add_volume "$volume"; done
+for stage in ${stages:-gitops upgrade scale}; do
+  case $stage in
+    gitops | upgrade | scale) $stage ;;
+    *) fail "there is no stage $stage" ;;
+  esac
+done
+((${#long_outages[@]} == 0)) || fail "an outage lasted longer than 2 s during: ${long_outages[*]}"
 step "passed"

@@ -1,5 +1,5 @@
-//! Rewrites the cold tier (the sled database): when it is damaged, at the end of a scrub, and when its file is
-//! much larger than its contents. sled reuses free space but never returns it to the file system.
+//! Rewrites the cold tier (the sled database): when it is damaged, when a scrub cannot verify it otherwise, and when
+//! its file is much larger than its contents. sled reuses free space but never returns it to the file system.
 //!
 //! Only entries are read from the old database. All other contents come from the in-memory index, so damage to
 //! them is not carried over.

@@ -63,6 +63,13 @@ impl LenAndKind {
         self.0 & 3 == Kind::Configuration as u32
     }
 
+    /// Returns whether only a command can have this length. A no-op has no data, an election timer has 8 bytes, and a
+    /// configuration has 9, plus 16 for each member.
+    pub(crate) fn has_length_of_command_only(self) -> bool {
+        let data = self.encoded_len() - ENTRY_HEAD;
+        data != 0 && data != 8 && data % 16 != 9
+    }
+
     /// Returns the [`Entry::size_bytes`] of the entry without decoding it.
     pub(crate) fn size_bytes(self) -> u64 {
         let data = (self.encoded_len() - ENTRY_HEAD) as u64;

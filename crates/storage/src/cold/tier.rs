@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use pontoon_platform::sync::Mutex;
 
 use crate::cold::contents::Contents;
+use crate::cold::fingerprint::{Fingerprint, Hasher, Open};
 use crate::cold::plain::{self, PlainCold};
 use crate::cold::sled::{self, SledCold};
 use crate::cold::{self, Changes, Cold};
@@ -94,6 +95,16 @@ impl ColdLocation {
         }
     }
 
+    /// Starts to compute the fingerprint of the database with this generation number, which must exist.
+    pub(crate) fn hasher(&self, generation: u64, open: Open) -> io::Result<Hasher> {
+        let name = self.file_name(generation);
+        if self.disk.directory().is_none() {
+            return Hasher::new(generation, &*self.disk, vec![name], open);
+        }
+        let files = self.disk.subdirectory(&name)?;
+        Hasher::new(generation, &*files, files.list()?, open)
+    }
+
     /// Opens the sled database with this generation number (its rewrite count), or creates an empty one.
     pub(crate) fn open(&self, generation: u64) -> io::Result<Arc<dyn Cold>> {
         match self.path(generation) {
@@ -154,11 +165,18 @@ pub(crate) struct ColdTier {
     pub(crate) place: ColdLocation,
     current: RwLock<(u64, Arc<dyn Cold>)>,
     contents: Mutex<Contents>,
+    /// The fingerprint that the last rewrite has left; `None` if the database was written to since.
+    fingerprint: Mutex<Option<Fingerprint>>,
 }
 
 impl ColdTier {
     pub(crate) fn new(place: ColdLocation, generation: u64, cold: Arc<dyn Cold>, contents: Contents) -> Self {
-        Self { place, current: RwLock::new((generation, cold)), contents: Mutex::new(contents) }
+        Self {
+            place,
+            current: RwLock::new((generation, cold)),
+            contents: Mutex::new(contents),
+            fingerprint: Mutex::new(None),
+        }
     }
 
     /// Returns the current database. Hold it for one operation only: after a rewrite, the old database cannot
@@ -176,8 +194,17 @@ impl ColdTier {
         *self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {
+        *self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_fingerprint(&self, fingerprint: Option<Fingerprint>) {
+        *self.fingerprint.lock().unwrap_or_else(PoisonError::into_inner) = fingerprint;
+    }
+
     /// Applies `changes` to the sled database and updates the digest of its contents, in one atomic write.
     pub(crate) fn apply(&self, changes: Changes) -> io::Result<()> {
+        self.set_fingerprint(None);
         let cold = self.current();
         let mut contents = self.contents.lock().unwrap_or_else(PoisonError::into_inner);
         let next = apply_to(&*cold, *contents, changes)?;
@@ -197,6 +224,9 @@ impl ColdTier {
         cold: Arc<dyn Cold>,
         contents: Contents,
     ) -> (u64, Arc<dyn Cold>) {
+        let hasher = self.place.hasher(generation, |disk, name| disk.open(name));
+        // Without a fingerprint, the next scrub rewrites the database again.
+        self.set_fingerprint(hasher.and_then(|mut hasher| hasher.finish()).ok());
         *self.contents.lock().unwrap_or_else(PoisonError::into_inner) = contents;
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut *current, (generation, cold))

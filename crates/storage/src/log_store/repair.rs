@@ -31,7 +31,8 @@ impl LogStore {
     /// bytes read, or `None` when the pass is complete; the next call then starts another pass. Blocks on the
     /// disk.
     ///
-    /// A pass ends with a rewrite of the cold tier, which runs in the background at the rate of checkpoints.
+    /// A pass ends with a rewrite of the cold tier, unless its files are unchanged since the last one. The rewrite runs in
+    /// the background at the rate of checkpoints.
     pub fn scrub(&self, scrub: &mut Scrub, bytes_max: u64) -> Option<u64> {
         scrub::step(&self.inner.shared, scrub, bytes_max)
     }

@@ -1,4 +1,4 @@
-//! An independent encoder of the on-disk format, written from `docs/src/journal-format.md`. It builds
+//! An independent encoder of the on-disk format, written from `docs/src/contributing/journal-format.md`. It builds
 //! directories that the store would never write, and detects when the store and the specification diverge.
 
 /// The smallest size that the store allows for a journal segment.

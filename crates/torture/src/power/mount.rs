@@ -39,6 +39,8 @@ struct State {
     device: File,
     disk: Disk,
     power: Power,
+    /// Whether syncs block, as on a device that does not respond. Other requests are served, as from the page cache.
+    syncs_hang: bool,
     waiting: Vec<Request>,
     /// The permissions of the files and directories for which they were set explicitly, by inode number.
     modes: HashMap<u64, u32>,
@@ -56,6 +58,7 @@ impl State {
     fn take(&mut self, request: Request) {
         let result = match self.power {
             Power::Frozen => return self.waiting.push(request),
+            Power::On if self.syncs_hang && request.what == ask::FSYNC => return self.waiting.push(request),
             Power::On => self.answer(&request),
             Power::Off => Err(Errno::IO),
         };
@@ -256,6 +259,7 @@ impl Mount {
             device: device.try_clone()?,
             disk: Disk::new(rules),
             power: Power::On,
+            syncs_hang: false,
             waiting: Vec::new(),
             modes: HashMap::new(),
             lists: HashMap::new(),
@@ -299,6 +303,12 @@ impl Mount {
         for request in std::mem::take(&mut state.waiting) {
             state.take(request);
         }
+    }
+
+    /// Blocks or unblocks the syncs of a disk that has power.
+    pub(crate) fn set_syncs_hang(&self, hang: bool) {
+        lock(&self.state).syncs_hang = hang;
+        self.set_power(Power::On);
     }
 
     /// Limits the growth of all files to `bytes`, as if another program had filled the disk. `None` removes the limit.

@@ -27,7 +27,7 @@ struct Round {
 /// Runs all requested rounds of the power cut test, and returns whether all passed.
 pub(crate) async fn run(arguments: &PowerArguments) -> anyhow::Result<bool> {
     if let Some(why) = fuse_unavailable() {
-        println!("SKIPPED: {why}");
+        pontoon_testing::skip(&format!("a FUSE mount ({why})"));
         return Ok(true);
     }
     let seed = match arguments.seed {

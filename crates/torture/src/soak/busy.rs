@@ -58,9 +58,9 @@ pub(super) async fn overload(context: &Context) -> anyhow::Result<()> {
 
 /// Returns the writes per second that one client would reach at the latency of a quiet keyspace, and those that all clients reach.
 async fn flood(context: &Context) -> anyhow::Result<(f64, f64)> {
-    let identity = admin(context)?.shared();
+    let identity = admin(context).shared();
     let session = |keyspace, store| {
-        let mut session = Session::new(&context.stores.addresses, keyspace, &identity, &context.recorder);
+        let mut session = Session::new(&context.stores.hosts, keyspace, &identity, &context.recorder);
         session.switch_to(store);
         session
     };

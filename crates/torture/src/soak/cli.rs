@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::audit::Expected;
-use super::recorder::{Recorder, lock, retry};
+use super::recorder::{DEADLINE, Recorder, lock, retry};
 
 /// A command that runs longer is killed and counts as failed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,9 +40,13 @@ impl Launcher {
 
     /// Runs `program` with the space-separated arguments in `line`, and returns its standard output.
     pub(super) async fn output(&self, program: &Path, line: &str) -> anyhow::Result<String> {
+        self.output_within(COMMAND_TIMEOUT, program, line).await
+    }
+
+    async fn output_within(&self, timeout: Duration, program: &Path, line: &str) -> anyhow::Result<String> {
         let mut command = self.command(program)?;
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.args(line.split_whitespace()).output());
-        let output = output.await.with_context(|| format!("no exit within {COMMAND_TIMEOUT:?}"))??;
+        let output = tokio::time::timeout(timeout, command.args(line.split_whitespace()).output());
+        let output = output.await.with_context(|| format!("no exit within {timeout:?}"))??;
         let error = String::from_utf8_lossy(&output.stderr);
         // Output that is marked as stale counts as a failure, so that the caller retries.
         if !output.status.success() || error.contains("this output may be out of date") {
@@ -131,6 +135,17 @@ impl Cli {
         });
         let output = output.with_context(|| format!("pontoon {line}"))?;
         serde_json::from_str(&output).with_context(|| format!("pontoon {line} printed no JSON: {output}"))
+    }
+
+    /// Runs a command once that may take until [`DEADLINE`]. Dropping the future kills the command.
+    pub(super) async fn run_long(&self, line: &str) -> anyhow::Result<()> {
+        let (program, full) =
+            (lock(&self.program).clone(), format!("{line} --config cluster/admin/pontoon.toml"));
+        self.launcher
+            .output_within(DEADLINE, &program, &full)
+            .await
+            .map(drop)
+            .with_context(|| format!("pontoon {line}"))
     }
 
     /// Repeats a command until it succeeds.

@@ -1,6 +1,7 @@
 //! Creates tenants with their owners, etcd users and credentials, and rotates those credentials.
 
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,9 +14,8 @@ use pontoon_proto::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
 };
 use pontoon_tls::issue::Ca;
-use pontoon_tls::{Certificate, ClientTls};
 
-use super::cli::items;
+use super::cli::{Cli, items};
 use super::context::Context;
 use super::recorder::{Check, lock, retry};
 use super::session::{Credentials, Session};
@@ -24,9 +24,11 @@ use super::tenant::{Limits, Login, PREFIX, PREFIX_END, Tenant};
 use crate::client::CallError;
 
 /// The etcd role of a tenant's clients, and the name of the user that has a password.
-const CLIENT: &str = "apiserver";
+pub(super) const CLIENT: &str = "apiserver";
 const ROOT: &str = "root";
 const ROOT_PASSWORD: &str = "root-password";
+/// The directory of the client certificates that the test signs itself.
+pub(super) const CLIENTS_DIR: &str = "clients";
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 
 /// Retries a call to etcd's Auth service until it succeeds, or until its error shows that an earlier attempt
@@ -46,24 +48,57 @@ macro_rules! auth {
     };
 }
 
-/// Loads the certificate `STEM.pem` and its key, both relative to the run's directory.
-fn load(context: &Context, stem: &str) -> anyhow::Result<ClientTls> {
-    let [chain, key] = ["pem", "key"].map(|extension| context.dir.join(format!("{stem}.{extension}")));
-    Ok(ClientTls::load(context.dir.join("cluster/ca/ca.pem"), Some(Certificate { chain, key }))?)
+/// Issues a client certificate with the CA of the cluster in `dir`.
+pub(super) fn issue(dir: &Path, common_name: &str) -> anyhow::Result<Credentials> {
+    issue_with(
+        &Ca::open("pontoon-ca", &std::fs::read_to_string(dir.join("cluster/ca/ca.key"))?)?,
+        dir,
+        common_name,
+    )
 }
 
-/// Issues a client certificate with the cluster's CA.
-fn issue(context: &Context, common_name: &str) -> anyhow::Result<ClientTls> {
-    let ca = Ca::open("pontoon-ca", &std::fs::read_to_string(context.dir.join("cluster/ca/ca.key"))?)?;
-    let issued = ca.issue(common_name, &[], CERTIFICATE_LIFETIME)?;
-    std::fs::write(context.dir.join("cluster/client.pem"), issued.certificate)?;
-    std::fs::write(context.dir.join("cluster/client.key"), issued.key)?;
-    load(context, "cluster/client")
+pub(super) fn issue_with(ca: &Ca, dir: &Path, common_name: &str) -> anyhow::Result<Credentials> {
+    let (issued, stem) =
+        (ca.issue(common_name, &[], CERTIFICATE_LIFETIME)?, format!("{CLIENTS_DIR}/{common_name}"));
+    std::fs::create_dir_all(dir.join(CLIENTS_DIR))?;
+    std::fs::write(dir.join(format!("{stem}.pem")), issued.certificate)?;
+    std::fs::write(dir.join(format!("{stem}.key")), issued.key)?;
+    Ok(Credentials::of_files(dir, &stem))
+}
+
+/// Replaces all certificates of [`issue`] with ones of the current CA.
+pub(super) fn reissue_all(dir: &Path) -> anyhow::Result<()> {
+    for file in std::fs::read_dir(dir.join(CLIENTS_DIR))? {
+        if let Some(common_name) = file?.file_name().to_string_lossy().strip_suffix(".pem") {
+            issue(dir, common_name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs `keyspace credentials` with `flags`. Returns the new certificate, which later calls leave alone, and its id.
+pub(super) async fn issue_for_keyspace(
+    cli: &Cli,
+    dir: &Path,
+    keyspace: &str,
+    flags: &str,
+) -> anyhow::Result<(Credentials, String)> {
+    let out = format!("issued/{keyspace}");
+    let issued =
+        cli.run_until_success(&format!("keyspace credentials {keyspace} --out-dir {out} {flags}")).await?;
+    let id = issued["id"].as_str().context("`keyspace credentials` printed no id")?;
+    for extension in ["pem", "key"] {
+        std::fs::copy(
+            dir.join(format!("{out}/client.{extension}")),
+            dir.join(format!("{out}/{id}.{extension}")),
+        )?;
+    }
+    Ok((Credentials::of_files(dir, &format!("{out}/{id}")), id.to_owned()))
 }
 
 /// Returns credentials with the cluster admin's certificate and no etcd login.
-pub(super) fn admin(context: &Context) -> anyhow::Result<Credentials> {
-    Ok(Credentials { tls: load(context, "cluster/admin/admin")?, user: None, token: None })
+pub(super) fn admin(context: &Context) -> Credentials {
+    Credentials::admin(&context.dir)
 }
 
 /// Adds an etcd user with a role. With an empty password, the user logs in by certificate.
@@ -84,27 +119,37 @@ pub(super) async fn create_tenant(
     value_size: usize,
 ) -> anyhow::Result<Tenant> {
     let (cli, name) = (&context.cli, format!("tenant-{index}"));
-    let login = [Login::Certificate, Login::Password, Login::Token][index % 3];
+    // An earlier release may lack `keyspace credentials`.
+    let logins = &[Login::Issued, Login::Certificate, Login::Password, Login::Token]
+        [usize::from(!context.stores.binary(0).is_built())..];
+    let login = logins[index % logins.len()];
     let common_name = format!("{name}.0");
-    let root_user = (login != Login::Token).then(|| (ROOT.to_owned(), ROOT_PASSWORD.to_owned()));
+    let has_users = matches!(login, Login::Certificate | Login::Password);
+    let root_user = has_users.then(|| (ROOT.to_owned(), ROOT_PASSWORD.to_owned()));
     let user = (login == Login::Password).then(|| (CLIENT.to_owned(), "password-0".to_owned()));
     let tenant = Tenant {
         name: name.clone(),
         login,
-        identity: Credentials { tls: issue(context, &common_name)?, user: user.clone(), token: None }
-            .shared(),
-        root: Credentials { user: root_user, ..admin(context)? }.shared(),
+        identity: Credentials { user: user.clone(), ..issue(&context.dir, &common_name)? }.shared(),
+        root: Credentials { user: root_user, ..admin(context) }.shared(),
+        failures: Mutex::default(),
+        is_deleted: AtomicBool::new(false),
         limits: Mutex::new(vec![limits]),
         history: Mutex::default(),
         acknowledged: AtomicI64::new(0),
         writes: AtomicU64::new(0),
         next_value: AtomicU64::new(1),
         value_size,
-        addresses: context.stores.addresses.clone(),
+        addresses: context.stores.hosts.clone(),
         recorder: Arc::clone(&context.recorder),
     };
     let create = format!("keyspace create {name} {} {}", context.closed_flag, limits.flags());
     cli.change(("Create", &name), &create, async || cli.exists(&name).await).await?;
+    if login == Login::Issued {
+        let (issued, _) = issue_for_keyspace(cli, &context.dir, &name, "").await?;
+        *lock(&tenant.identity) = issued;
+        return Ok(tenant);
+    }
     let certificate =
         if login == Login::Token { String::new() } else { format!("--certificate {common_name}") };
     let add = format!("operator add {name} --role owner --owns {name} {certificate}");
@@ -113,7 +158,21 @@ pub(super) async fn create_tenant(
         replace_token(context, &tenant).await?;
         return Ok(tenant);
     }
-    let mut session = tenant.session_as(&admin(context)?.shared(), &name);
+    let (user, password) = user.unwrap_or((common_name, String::new()));
+    let session = |credentials: Credentials| tenant.session_as(&credentials.shared(), &name);
+    enable_logins(session, admin(context), &user, &password).await?;
+    Ok(tenant)
+}
+
+/// Enables etcd's authentication in a keyspace, with `root` and one `user` who may use [`PREFIX`]. `open` opens a session with
+/// that keyspace.
+pub(super) async fn enable_logins(
+    open: impl Fn(Credentials) -> Session,
+    admin: Credentials,
+    user: &str,
+    password: &str,
+) -> anyhow::Result<()> {
+    let mut session = open(admin.clone());
     for role in [ROOT, CLIENT] {
         auth!(session, role_add, AuthRoleAddRequest { name: role.into() })?;
     }
@@ -122,9 +181,8 @@ pub(super) async fn create_tenant(
     let grant = AuthRoleGrantPermissionRequest { name: CLIENT.into(), perm: Some(keys) };
     auth!(session, role_grant_permission, grant.clone())?;
     add_user(&mut session, ROOT, ROOT_PASSWORD, ROOT).await?;
-    let (user, password) = user.unwrap_or((common_name, String::new()));
-    add_user(&mut session, &user, &password, CLIENT).await?;
-    let mut root = tenant.session_as(&tenant.root, &name);
+    add_user(&mut session, user, password, CLIENT).await?;
+    let mut root = open(Credentials { user: Some((ROOT.to_owned(), ROOT_PASSWORD.to_owned())), ..admin });
     retry(async || {
         // Ignore the result of `AuthEnable`, because a retry is refused if an earlier attempt took effect.
         // The login of `root` below shows whether authentication is enabled.
@@ -134,10 +192,9 @@ pub(super) async fn create_tenant(
                 |c, request| async move { AuthClient::new(c).auth_enable(request).await },
             )
             .await;
-        Ok(root.get(PREFIX).await?)
+        Ok(root.get(PREFIX).await.map(drop)?)
     })
-    .await?;
-    Ok(tenant)
+    .await
 }
 
 /// The ids of an admin API user's tokens; `None` if there is no such user.
@@ -169,6 +226,13 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
     let (name, mut old) = (&tenant.name, lock(&tenant.identity).clone());
     let mut root = tenant.session_as(&tenant.root, name);
     match tenant.login {
+        Login::Issued => {
+            let (cli, old_file) = (&context.cli, old.certificate.as_deref().and_then(Path::file_name));
+            let old_id = old_file.context("the tenant has no certificate")?.to_string_lossy();
+            let (issued, _) = issue_for_keyspace(cli, &context.dir, name, "--renew").await?;
+            *lock(&tenant.identity) = issued;
+            cli.run_until_success(&format!("keyspace certificates revoke {name} {old_id}")).await?;
+        }
         Login::Token => replace_token(context, tenant).await?,
         Login::Password => {
             let password = format!("password-{generation}");
@@ -187,7 +251,7 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
         }
         Login::Certificate => {
             let common_name = format!("{name}.{generation}");
-            let tls = issue(context, &common_name)?;
+            let certificate = issue(&context.dir, &common_name)?.certificate;
             let list = context.cli.run_until_success("operator list").await?;
             let owner = items(&list["operators"])
                 .iter()
@@ -198,7 +262,7 @@ pub(super) async fn rotate(context: &Context, tenant: &Tenant, generation: u64) 
                 "operator add {name} --role owner --owns {name} --certificate {common_name} --replace"
             );
             retry(async || context.cli.try_change("AddOperator", name, &replace).await).await?;
-            lock(&tenant.identity).tls = tls;
+            lock(&tenant.identity).certificate = certificate;
             let user =
                 AuthUserDeleteRequest { name: owner["certificates"][0].as_str().unwrap_or_default().into() };
             retry(async || {

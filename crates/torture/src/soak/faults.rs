@@ -23,7 +23,7 @@ use crate::random::SplitMix64;
 
 /// The free space that the full-disk fault leaves. It is less than any of a store's free-space reserves, and
 /// too little for a journal segment.
-const FULL_DISK_FREE_BYTES: u64 = 4 << 20;
+pub(super) const FULL_DISK_FREE_BYTES: u64 = 4 << 20;
 /// Watches on each stalled stream. Together they fill the HTTP/2 windows within a few seconds.
 const STALLED_WATCHES: i64 = 32;
 
@@ -47,7 +47,7 @@ pub(super) enum Fault {
     StalledClients,
     /// One more tenant writes as fast as it can.
     BusyTenant,
-    /// A store loses its disk and is removed, and a new store joins. Once that is ready, another store is killed.
+    /// A store loses its disk and is removed, and a new store joins. Another store is killed meanwhile.
     Replace,
     /// All stores restart in turn. One is killed between two steps.
     RollingRestart,
@@ -55,6 +55,10 @@ pub(super) enum Fault {
     Drain,
     /// A running store is removed, and a new one joins. Another one is killed meanwhile.
     Scale,
+    /// The stores' and the admin's certificates are renewed. A store is killed meanwhile.
+    Renew,
+    /// The CAs are rotated in three steps. A store is killed after one of them.
+    RotateCas,
     /// The backup's object storage fails. These outages overlap the other faults.
     BucketOutage,
 }
@@ -73,8 +77,9 @@ fn names_problem(status: &Value, names: &[&str], store: Option<usize>) -> bool {
     })
 }
 
-/// Problems that the soak's operator causes on purpose, with tight rate limits and by revoking credentials that are in use.
-const PROVOKED: [&str; 3] = ["rate-limited", "logins-refused", "certificates-refused"];
+/// Problems that the soak causes on purpose: it sets tight rate limits, revokes credentials that are in use, and has each tenant try
+/// to read another one's keyspace.
+const PROVOKED: [&str; 4] = ["rate-limited", "logins-refused", "certificates-refused", "access-denied"];
 
 /// Whether `status --problems` shows nothing worse than a note or one of [`PROVOKED`]. Two problems also depend on the test
 /// machine's speed:
@@ -171,6 +176,15 @@ pub(super) async fn inject(context: &Context, schedule: &Schedule<'_>) -> anyhow
         schedule.faults.iter().copied().filter(|fault| *fault != Fault::BucketOutage).collect();
     let mut random = SplitMix64::new(schedule.seed, 3);
     let mut outdated = (0..STORES).filter(|store| context.stores.binary(*store).path != schedule.binary.path);
+    let (failing_step, victim) = (random.below(STORES), 1 + random.below(STORES - 1));
+    let upgrade_step = async |store| {
+        upgrade(context, store, schedule.binary).await?;
+        if store == failing_step {
+            kill_and_restart(context, victim).await?;
+            expect_healthy(context).await?;
+        }
+        anyhow::Ok(())
+    };
     for fault in shuffled(&faults, SplitMix64::new(schedule.seed, 4)) {
         context.pause(random.millis(500, 2_000)).await;
         if context.is_over() {
@@ -183,11 +197,11 @@ pub(super) async fn inject(context: &Context, schedule: &Schedule<'_>) -> anyhow
         expect_healthy(context).await?;
         expect_progress(context).await?;
         if let Some(store) = outdated.next() {
-            upgrade(context, store, schedule.binary).await?;
+            upgrade_step(store).await?;
         }
     }
     for store in outdated {
-        upgrade(context, store, schedule.binary).await?;
+        upgrade_step(store).await?;
     }
     Ok(())
 }
@@ -205,19 +219,22 @@ async fn upgrade(context: &Context, store: usize, binary: &Binary) -> anyhow::Re
     Ok(())
 }
 
+/// The tolerated failure during a procedure: kills a store, checks that all tenants make progress, and starts the store again.
+async fn kill_and_restart(context: &Context, store: usize) -> anyhow::Result<()> {
+    let work = async {
+        context.stores.kill(store).await?;
+        expect_progress(context).await?;
+        context.stores.start(store)
+    };
+    context.recorder.span(true, format!("kill {} during the procedure", name(store)), work).await
+}
+
 /// Injects and removes one fault. It hits only stores from index `first` on.
 async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitMix64) -> anyhow::Result<()> {
     let (stores, recorder) = (&context.stores, &context.recorder);
     let (store, extra) = (first + random.below(STORES - first), random.millis(0, 3_000));
     let (victim, cut) = (name(store), Cut::value_variants()[random.below(Cut::value_variants().len())]);
-    let fail = async |store| {
-        let work = async {
-            stores.kill(store).await?;
-            expect_progress(context).await?;
-            stores.start(store)
-        };
-        recorder.span(true, format!("kill {} during the procedure", name(store)), work).await
-    };
+    let fail = async |store| kill_and_restart(context, store).await;
     let procedure = |random| Procedure { context, store, first, random, fail };
     // Earlier releases report readiness too early, or lack the commands.
     let runs_procedures = (0..STORES).all(|store| stores.binary(store).is_built());
@@ -313,12 +330,29 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
         }
         Fault::Replace => {
             let work = async {
-                replace(context, store).await?;
-                if runs_procedures { procedure(random).finish_replacement().await } else { Ok(()) }
+                lose(context, store).await?;
+                if runs_procedures {
+                    return procedure(random).finish_replacement().await;
+                }
+                stores.start(store)?;
+                until_member(context, store).await
             };
             recorder.span(true, format!("replace {victim}"), work).await
         }
-        Fault::RollingRestart | Fault::Drain | Fault::Scale if !runs_procedures => Ok(()),
+        Fault::RollingRestart | Fault::Drain | Fault::Scale | Fault::Renew | Fault::RotateCas
+            if !runs_procedures =>
+        {
+            Ok(())
+        }
+        Fault::Renew => {
+            recorder
+                .span(true, "renew certificates".to_owned(), procedure(random).reissue(&["--renew"]))
+                .await
+        }
+        Fault::RotateCas => {
+            let steps = ["--rotate-ca trust", "--rotate-ca switch", "--rotate-ca finish"];
+            recorder.span(true, "rotate the CAs".to_owned(), procedure(random).reissue(&steps)).await
+        }
         Fault::RollingRestart => {
             recorder.span(true, "rolling restart".to_owned(), procedure(random).rolling_restart()).await
         }
@@ -347,7 +381,8 @@ async fn stall(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn replace(context: &Context, store: usize) -> anyhow::Result<()> {
+/// Kills and wipes a store, and removes it from the cluster.
+async fn lose(context: &Context, store: usize) -> anyhow::Result<()> {
     let (cli, name) = (&context.cli, name(store));
     context.stores.kill(store).await?;
     context.stores.wipe(store)?;
@@ -355,8 +390,11 @@ async fn replace(context: &Context, store: usize) -> anyhow::Result<()> {
     cli.change(("Kick", &name), &format!("kick {name} --yes"), async || {
         Ok(cli.store_state(&name).await?.is_none())
     })
-    .await?;
-    context.stores.start(store)?;
+    .await
+}
+
+async fn until_member(context: &Context, store: usize) -> anyhow::Result<()> {
+    let (cli, name) = (&context.cli, name(store));
     retry(async || {
         let state = cli.store_state(&name).await?;
         ensure!(state.as_deref() == Some("member"), "the new {name} is {state:?}");

@@ -1,6 +1,7 @@
 //! A simulated cluster administrator, whose actions are chosen by the seed. It repeats each command until it
 //! succeeds, as a script would, because faults run at the same time.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -32,8 +33,6 @@ pub(super) enum Action {
     Restore,
     /// Rotate a tenant's certificate, password or token.
     Rotate,
-    /// Renew the certificates of the stores and the admin.
-    Renew,
 }
 
 /// Performs actions one after another until the run is over. `rate` is each tenant's rate of key requests.
@@ -52,7 +51,6 @@ pub(super) async fn operate(
         let tenant = context.random_tenant(&mut random);
         let text = match action {
             Action::Create => "create a keyspace".to_owned(),
-            Action::Renew => "renew certificates".to_owned(),
             _ => format!("{action:?} {}", tenant.name).to_lowercase(),
         };
         let work = async {
@@ -64,9 +62,6 @@ pub(super) async fn operate(
                 Action::Backup => from_one_off_backup(context, tenant).await,
                 Action::Restore => from_random_point(context, tenant, &mut random).await,
                 Action::Rotate => rotate(context, tenant, count).await,
-                Action::Renew => {
-                    context.cli.run(&format!("{} --renew", context.stores.init_command())).await.map(drop)
-                }
             }
         };
         context.recorder.span(false, text, work).await?;
@@ -96,7 +91,7 @@ async fn create(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
         async || cli.exists(NAME).await,
     )
     .await?;
-    let mut session = tenant.session_as(&admin(context)?.shared(), NAME);
+    let mut session = tenant.session_as(&admin(context).shared(), NAME);
     let found = retry(async || Ok(session.get(PREFIX).await?)).await?;
     if !found.kvs.is_empty() {
         context.recorder.violate(Check::Isolation, "a new keyspace has the key of a deleted one");
@@ -126,7 +121,7 @@ async fn limit(context: &Context, tenant: &Tenant, limits: Limits) -> anyhow::Re
     let (cli, name) = (&context.cli, &tenant.name);
     lock(&tenant.limits).push(limits);
     retry(async || {
-        cli.try_change("SetLimits", name, &format!("keyspace limit {name} {}", limits.flags())).await
+        cli.try_change("UpdateKeyspace", name, &format!("keyspace limit {name} {}", limits.flags())).await
     })
     .await?;
     retry(async || {
@@ -162,8 +157,11 @@ async fn move_replica(context: &Context, tenant: &Tenant, first: usize) -> anyho
 /// if it had only been unavailable.
 async fn undelete(context: &Context, tenant: &Tenant) -> anyhow::Result<()> {
     let (cli, name) = (&context.cli, &tenant.name);
+    tenant.is_deleted.store(true, Ordering::Relaxed);
     cli.delete(name, "1h").await?;
     context.pause(Duration::from_secs(1)).await;
     cli.change(("Undelete", name), &format!("keyspace undelete {name}"), async || cli.exists(name).await)
-        .await
+        .await?;
+    tenant.is_deleted.store(false, Ordering::Relaxed);
+    Ok(())
 }

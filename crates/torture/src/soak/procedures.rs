@@ -1,13 +1,20 @@
 //! The manual's maintenance procedures. Each waits only for what the manual tells an operator to wait for, and at one random step
 //! another store fails.
 
-use anyhow::ensure;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
 
 use super::context::Context;
-use super::recorder::retry;
+use super::credentials::reissue_all;
+use super::recorder::{Check, retry};
 use super::stores::{STORES, name};
+use super::tenant::PREFIX;
 use crate::metrics::is_ready;
 use crate::random::SplitMix64;
+
+/// The time that the manual tells an operator to wait for the stores to reload their certificates.
+const RELOAD_TIME: Duration = Duration::from_secs(5);
 
 /// The parameters of one run of a procedure.
 #[derive(Debug)]
@@ -93,9 +100,42 @@ impl<F: AsyncFn(usize) -> anyhow::Result<()>> Procedure<'_, F> {
         Ok(())
     }
 
-    /// Waits for the readiness of a lost store's successor, which has just been started. Then another store fails.
+    /// Starts the successor of a store that was lost and removed. The failure comes before its start, or once it is ready.
     pub(super) async fn finish_replacement(mut self) -> anyhow::Result<()> {
+        let fails_first = self.random.below(2) == 0;
+        if fails_first {
+            self.fail_other(self.store).await?;
+        }
+        self.context.stores.start(self.store)?;
         self.until_ready(self.store).await?;
-        self.fail_other(self.store).await
+        if !fails_first {
+            self.fail_other(self.store).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs `pontoon init` with the flags of each step. The failure follows directly on one step, so that the store restarts with
+    /// files that its peers may not have loaded. After each step, every store must serve every tenant over a new connection.
+    pub(super) async fn reissue(mut self, steps: &[&str]) -> anyhow::Result<()> {
+        let (context, failing_step) = (self.context, self.random.below(steps.len()));
+        for (step, flags) in steps.iter().enumerate() {
+            context.cli.run(&format!("init --out-dir cluster {flags}")).await?;
+            reissue_all(&context.dir)?;
+            let reloaded = tokio::time::sleep(RELOAD_TIME);
+            if step == failing_step {
+                self.fail_other(STORES).await?;
+            }
+            reloaded.await;
+            for (tenant, store) in
+                context.tenants.iter().flat_map(|it| (0..STORES).map(move |store| (it, store)))
+            {
+                let served = retry(async || Ok(tenant.session(store).get(PREFIX).await?));
+                served
+                    .await
+                    .with_context(|| format!("{} at {} after `init {flags}`", tenant.name, name(store)))
+                    .context(Check::Progress)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -26,6 +26,7 @@ pub(super) enum Check {
     Audit,
     Progress,
     Status,
+    Health,
     Operations,
     Processes,
     Resources,
@@ -33,7 +34,7 @@ pub(super) enum Check {
 
 impl Check {
     /// Every check, with the name of the items that it counts in the report.
-    pub(super) const ALL: [(Self, &str); 12] = [
+    pub(super) const ALL: [(Self, &str); 13] = [
         (Self::Linearizability, "operations"),
         (Self::Watches, "revisions"),
         (Self::Lists, "paged lists"),
@@ -43,6 +44,7 @@ impl Check {
         (Self::Audit, "changes"),
         (Self::Progress, "waits for all tenants"),
         (Self::Status, "faults named"),
+        (Self::Health, "status calls"),
         (Self::Operations, "operator actions"),
         (Self::Processes, "store logs"),
         (Self::Resources, "series"),

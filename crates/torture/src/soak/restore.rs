@@ -158,7 +158,7 @@ async fn restore(
     // A keyspace that is restored under a new name has no owner, and its etcd authentication stays enabled.
     // It must therefore refuse both the original keyspace's owner and a client without an etcd login.
     let owner = Credentials { user: None, ..lock(&tenant.identity).clone() };
-    let without_login = has_users.then(|| admin(context)).transpose()?;
+    let without_login = has_users.then(|| admin(context));
     for (caller, credentials) in
         [("its former owner", Some(owner)), ("a client without a login", without_login)]
     {

@@ -17,10 +17,10 @@ use super::history::Snapshot;
 use super::operator::{Action, operate, random_limits};
 use super::recorder::{Check, Recorder, lock, retry};
 use super::resources::{LEVEL_OFF_DURATION_MIN, Samples, check_level_off, sample};
-use super::stores::{Binary, STORES, Stores, name};
+use super::stores::{Binary, STORES, Stores, ZONES, name};
 use super::tenant::Tenant;
 use super::workload::{Workload, is_pod};
-use super::{audit, busy, credentials, report, restore, watch};
+use super::{audit, busy, credentials, health, report, restore, watch};
 use crate::power::fuse_unavailable;
 use crate::random::SplitMix64;
 
@@ -49,7 +49,7 @@ pub(crate) struct SoakArguments {
     #[arg(long, value_name = "OLD_BIN")]
     from: Option<PathBuf>,
     /// The number of tenants.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..))]
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(2..))]
     tenants: u16,
     /// Key requests per second of each tenant.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
@@ -169,7 +169,7 @@ async fn prepare(
     let tools = Some(&binary).filter(has_tools).map_or(built, |binary| binary.path.clone());
     let init = Some(&first).filter(has_tools).map_or(&tools, |binary| &binary.path).clone();
     let flags = (flags, arguments.store_flag.clone());
-    let stores = Stores::prepare(launcher.clone(), &first, &init, flags, simulated_disks).await?;
+    let stores = Stores::prepare(launcher.clone(), &ZONES, &first, &init, flags, simulated_disks).await?;
     let closed_flag = if first.accepts("--close-new-keyspaces") { "" } else { "--closed" };
     let recorder = Arc::new(Recorder::new());
     let programs = [first.path, binary.path.clone(), tools, init];
@@ -193,13 +193,7 @@ async fn prepare(
 /// Starts the stores and creates the tenants. The run's duration counts from the end of this.
 async fn set_up(context: &mut Context, arguments: &SoakArguments, seed: u64) -> anyhow::Result<()> {
     (0..STORES).try_for_each(|store| context.stores.start(store))?;
-    // Stop retrying if a store has exited, for example because it rejected its flags. The run then fails at
-    // once instead of at the deadline.
-    let started = retry(async || match context.stores.check_running() {
-        Ok(()) => context.cli.run("operator list").await.map(|_| Ok(())),
-        exited => Ok(exited),
-    });
-    started.await?.context(Check::Processes)?;
+    context.stores.until_started(&context.cli).await?;
     if !context.stores.binary(0).accepts("--initial-admin") {
         context.cli.run_until_success("operator add admin --role admin --certificate admin").await?;
     }
@@ -239,6 +233,7 @@ async fn exercise(
     tokio::try_join!(
         operate(context, actions, arguments.rate, schedule.seed),
         inject(context, schedule),
+        health::check(context),
         outages
     )?;
     expect_progress(context).await?;

@@ -1,5 +1,6 @@
 //! A client's TLS connection to one store at a time, and its login.
 
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{
     AuthenticateRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use pontoon_tls::ClientTls;
+use pontoon_tls::{Certificate, ClientTls};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
@@ -22,7 +23,10 @@ const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 
 #[derive(Clone, Debug)]
 pub(super) struct Credentials {
-    pub(super) tls: ClientTls,
+    /// The CA file, and the client certificate's files without their extensions. They are read for each new connection, so
+    /// that clients follow a rotation.
+    pub(super) ca: PathBuf,
+    pub(super) certificate: Option<PathBuf>,
     /// The name and password of an etcd user.
     pub(super) user: Option<(String, String)>,
     /// An admin API token, or the cached login token of `user`.
@@ -33,13 +37,38 @@ pub(super) struct Credentials {
 pub(super) type Identity = Arc<Mutex<Credentials>>;
 
 impl Credentials {
+    /// The certificate `STEM.pem` with its key, and no login. `stem` is relative to the cluster's directory `dir`.
+    pub(super) fn of_files(dir: &Path, stem: &str) -> Self {
+        Self {
+            ca: dir.join("cluster/admin/ca.pem"),
+            certificate: Some(dir.join(stem)),
+            user: None,
+            token: None,
+        }
+    }
+
+    /// The cluster admin's certificate, and no login.
+    pub(super) fn admin(dir: &Path) -> Self {
+        Self::of_files(dir, "cluster/admin/admin")
+    }
+
+    pub(super) fn tls(&self) -> anyhow::Result<ClientTls> {
+        let files = |stem: &PathBuf| {
+            let [chain, key] =
+                ["pem", "key"].map(|extension| format!("{}.{extension}", stem.display()).into());
+            Certificate { chain, key }
+        };
+        Ok(ClientTls::load(self.ca.clone(), self.certificate.as_ref().map(files))?)
+    }
+
     pub(super) fn shared(self) -> Identity {
         Arc::new(Mutex::new(self))
     }
 }
 
-/// A client session. It sends each request only once, because a retry could take effect twice.
-#[derive(Debug)]
+/// A client session. It sends each request only once, because a retry could take effect twice. The host name that it dials
+/// selects its keyspace.
+#[derive(Clone, Debug)]
 pub(super) struct Session {
     addresses: Vec<String>,
     keyspace: String,
@@ -83,30 +112,37 @@ impl Session {
         (self.store, self.channel) = (store % self.addresses.len(), None);
     }
 
-    fn request<M>(&self, message: M, token: Option<&str>) -> Request<M> {
+    pub(super) fn credentials(&self) -> Credentials {
+        lock(&self.identity).clone()
+    }
+
+    fn request<M>(message: M, token: Option<&str>) -> Request<M> {
         let mut request = Request::new(message);
-        for (name, value) in [("pontoon-keyspace", Some(&*self.keyspace)), ("token", token)] {
-            if let Some(value) = value.and_then(|value| value.parse().ok()) {
-                request.metadata_mut().insert(name, value);
-            }
+        if let Some(token) = token.and_then(|token| token.parse().ok()) {
+            request.metadata_mut().insert("token", token);
         }
         request
     }
 
     /// Connects and logs in if necessary. Returns the channel and the token.
     async fn connect(&mut self) -> anyhow::Result<(Channel, Option<String>)> {
-        let Credentials { tls, user, token } = lock(&self.identity).clone();
+        let credentials = self.credentials();
         let channel = match self.channel.take() {
             Some(channel) => channel,
             None => {
-                let endpoint = Endpoint::from_shared(format!("http://{}", self.addresses[self.store]))?;
+                let endpoint = Endpoint::from_shared(format!(
+                    "http://{}.{}",
+                    self.keyspace, self.addresses[self.store]
+                ))?;
+                let tls = credentials.tls()?;
                 let endpoint = endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES);
                 tokio::time::timeout(REQUEST_TIMEOUT, pontoon_tls::channel(endpoint, Some(tls))).await??
             }
         };
         self.channel = Some(channel.clone());
+        let Credentials { user, token, .. } = credentials;
         let (Some((name, password)), None) = (user, &token) else { return Ok((channel, token)) };
-        let login = self.request(AuthenticateRequest { name, password }, None);
+        let login = Self::request(AuthenticateRequest { name, password }, None);
         let token = within(AuthClient::new(channel.clone()).authenticate(login)).await?.token;
         lock(&self.identity).token = Some(token.clone());
         Ok((channel, Some(token)))
@@ -122,7 +158,7 @@ impl Session {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let result = match self.connect().await {
-            Ok((channel, token)) => within(send(channel, self.request(message, token.as_deref()))).await,
+            Ok((channel, token)) => within(send(channel, Self::request(message, token.as_deref()))).await,
             Err(error) => Err(CallError::NotSent(format!("connecting: {error:#}"))),
         };
         if let Err(error) = &result {

@@ -1,4 +1,4 @@
-//! The five store processes, their disks, and the proxies on their peer links.
+//! The store processes of a secure cluster, their disks, and the proxies on their peer links.
 
 use std::fs::OpenOptions;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,16 +10,19 @@ use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 
-use super::cli::Launcher;
-use super::recorder::{DEADLINE, lock};
+use super::cli::{Cli, Launcher};
+use super::recorder::{Check, DEADLINE, lock, retry};
 use crate::cluster::tail;
 use crate::ports::free_ports;
 use crate::power::{Cut, Mount, Rules};
 use crate::random::SplitMix64;
 use crate::weather::proxy::Proxy;
 
+/// The soak test's stores, and the zone of each.
 pub(super) const STORES: usize = 5;
-const ZONES: [&str; STORES] = ["zone-a", "zone-b", "zone-c", "zone-a", "zone-b"];
+pub(super) const ZONES: [&str; STORES] = ["zone-a", "zone-b", "zone-c", "zone-a", "zone-b"];
+/// Clients dial `KEYSPACE.STORE.DOMAIN`. Subdomains of `localhost` need no DNS.
+const DOMAIN: &str = "db.localhost";
 
 /// A `pontoon` binary.
 #[derive(Clone, Debug)]
@@ -86,6 +89,9 @@ pub(super) struct Stores {
     stores: Vec<Mutex<Store>>,
     /// The addresses at which the stores serve clients.
     pub(super) addresses: Vec<String>,
+    /// The same listeners by host name. A client prefixes the name of its keyspace.
+    pub(super) hosts: Vec<String>,
+    zones: &'static [&'static str],
     /// One proxy for each ordered pair of stores: the dialing store, the dialed store, the proxy.
     links: Vec<(usize, usize, Proxy)>,
     /// The flags of every store. A store gets those that its binary accepts, and all `user_flags`.
@@ -101,20 +107,35 @@ impl Stores {
     /// Writes the cluster's files with `pontoon init` of `init_program`, and mounts the disks. Starts no store.
     pub(super) async fn prepare(
         launcher: Launcher,
+        zones: &'static [&'static str],
         binary: &Binary,
         init_program: &Path,
         (flags, user_flags): (Vec<String>, Vec<String>),
         simulated_disks: bool,
     ) -> anyhow::Result<Self> {
         // `init` gives each store three consecutive ports: clients, peers and metrics.
-        let free = free_ports(STORES * 12);
+        let free = free_ports(zones.len() * 12);
         let ports: Vec<u16> =
-            free.chunks_exact(3).filter(|c| c[2] == c[0] + 2).map(|c| c[0]).take(STORES).collect();
-        ensure!(ports.len() == STORES, "there are too few consecutive free ports on 127.0.0.1");
-        let addresses = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let mut this = Self { launcher, stores: Vec::new(), addresses, links: Vec::new(), flags, user_flags };
-        this.launcher.output(init_program, &this.init_command()).await.context("pontoon init")?;
-        for from in 0..STORES {
+            free.chunks_exact(3).filter(|c| c[2] == c[0] + 2).map(|c| c[0]).take(zones.len()).collect();
+        ensure!(ports.len() == zones.len(), "there are too few consecutive free ports on 127.0.0.1");
+        let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let hosts =
+            ports.iter().enumerate().map(|(n, port)| format!("{}.{DOMAIN}:{port}", name(n))).collect();
+        let members: Vec<_> =
+            addresses.iter().enumerate().map(|(n, at)| format!("{}={at}", name(n))).collect();
+        let init = format!("init {} --domain {DOMAIN} --out-dir cluster", members.join(" "));
+        launcher.output(init_program, &init).await.context("pontoon init")?;
+        let mut this = Self {
+            launcher,
+            stores: Vec::new(),
+            addresses,
+            hosts,
+            zones,
+            links: Vec::new(),
+            flags,
+            user_flags,
+        };
+        for from in 0..zones.len() {
             for (to, port) in ports.iter().enumerate().filter(|(to, _)| *to != from) {
                 this.links.push((
                     from,
@@ -136,11 +157,13 @@ impl Stores {
         Ok(this)
     }
 
-    /// The arguments of `pontoon init` for this cluster.
-    pub(super) fn init_command(&self) -> String {
-        let stores: Vec<_> =
-            self.addresses.iter().enumerate().map(|(n, at)| format!("{}={at}", name(n))).collect();
-        format!("init {} --out-dir cluster", stores.join(" "))
+    /// Waits until the started stores take commands. Fails at once if one exits, for example because it rejects its flags.
+    pub(super) async fn until_started(&self, cli: &Cli) -> anyhow::Result<()> {
+        let started = retry(async || match self.check_running() {
+            Ok(()) => cli.run("operator list").await.map(|_| Ok(())),
+            exited => Ok(exited),
+        });
+        started.await?.context(Check::Processes)
     }
 
     fn store(&self, store: usize) -> MutexGuard<'_, Store> {
@@ -187,7 +210,7 @@ impl Stores {
             command.arg(format!("--dial={}={}", name(*to), proxy.address));
         }
         if store.binary.accepts("--zone") {
-            command.args(["--zone", ZONES[index]]);
+            command.args(["--zone", self.zones[index]]);
         }
         if store.joins {
             command.arg("--initial-cluster-state=existing");
@@ -251,7 +274,7 @@ impl Stores {
 
     /// Fails if a store has exited without being told to.
     pub(super) fn check_running(&self) -> anyhow::Result<()> {
-        for store in 0..STORES {
+        for store in 0..self.stores.len() {
             let status = self.store(store).process.as_mut().and_then(|process| process.try_wait().ok()?);
             if let Some(status) = status {
                 anyhow::bail!(
@@ -320,11 +343,13 @@ impl Stores {
 
     /// Kills all stores. With `keep_data`, copies the simulated disks to `NAME.data`, since they vanish with this process.
     pub(super) async fn shut_down(&self, keep_data: bool) {
-        for store in 0..STORES {
+        for store in 0..self.stores.len() {
             // An aborted run may have left the store without a process.
             let _ = self.kill(store).await;
         }
-        for store in (0..STORES).filter(|store| keep_data && self.with_disk(*store, |_| ()).is_some()) {
+        for store in
+            (0..self.stores.len()).filter(|store| keep_data && self.with_disk(*store, |_| ()).is_some())
+        {
             let paths =
                 [self.disk_dir(store).join("data"), self.launcher.dir.join(format!("{}.data", name(store)))];
             // Ignore errors: a simulated disk cannot be copied during a power cut, and the stores' log files

@@ -1,6 +1,6 @@
 //! A tenant: its keyspace, credentials and history, and the encoding of its values.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use pontoon_proto::etcdserverpb::request_op::Request;
@@ -8,6 +8,7 @@ use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 use pontoon_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
+use super::failures::Failures;
 use super::history::{FIRST_REVISION, History, Pair, State};
 use super::recorder::{Check, Recorder};
 use super::session::{Identity, Session, revision};
@@ -24,6 +25,8 @@ const PAGE_KEYS: i64 = 8;
 /// The way in which a tenant's clients authenticate. All of them also present a client certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Login {
+    /// The certificate comes from `keyspace credentials`. The keyspace has no owner and no etcd users.
+    Issued,
     /// The certificate's common name identifies both the keyspace's owner and an etcd user.
     Certificate,
     /// The client certificate identifies the keyspace's owner, and the client logs in as an etcd user with a password.
@@ -73,6 +76,10 @@ pub(super) struct Tenant {
     /// The credentials for full access to the keyspace: the cluster admin's certificate, plus the password of
     /// `root` if the keyspace has etcd users.
     pub(super) root: Identity,
+    /// The ongoing failures of the writers' requests.
+    pub(super) failures: Mutex<Option<Failures>>,
+    /// Whether the operator is deleting and undeleting the keyspace. Failures in that time are intended.
+    pub(super) is_deleted: AtomicBool,
     /// Every set of limits that the keyspace has had, oldest first.
     pub(super) limits: Mutex<Vec<Limits>>,
     pub(super) history: Mutex<History>,

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Response, Status};
 
+use super::failures::Failures;
 use super::history::{FIRST_REVISION, Lease, Snapshot};
 use super::recorder::{Check, lock};
 use super::session::{Session, revision};
@@ -155,6 +156,18 @@ impl Client {
         let (input, start) = (KvInput { key: Arc::clone(key), action }, tenant.recorder.now());
         let result = self.send(key, action).await;
         let end = tenant.recorder.now();
+        if tenant.is_deleted.load(Ordering::Relaxed) {
+            *lock(&tenant.failures) = None;
+        } else {
+            Failures::record(
+                &mut lock(&tenant.failures),
+                start,
+                end,
+                result.as_ref().err().map(CallError::text),
+            );
+            // Single failures are common here, so only an unbroken series counts.
+            lock(&tenant.failures).take_if(|_| result.is_ok());
+        }
         let operation = match result {
             Ok(output) => Operation::answered(self.id, nanos(start), input, nanos(end), output),
             Err(CallError::Unknown(_)) if action != Action::Get => {

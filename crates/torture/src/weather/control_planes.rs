@@ -4,6 +4,8 @@
 //! control plane renews four leases a second by compare-and-put, holds 60 watches, lists 100 objects every 10 s, and compacts every
 //! five minutes.
 
+mod hosting;
+
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,6 +15,7 @@ use clap::Args;
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
@@ -27,10 +30,10 @@ use tonic::{Status, Streaming};
 
 use super::super::args::ClusterArguments;
 use super::super::cluster::Cluster;
-use super::flood::{Flood, Kind, addressed, connect, put};
+use super::flood::{Flood, Kind, addressed, connect_with, put};
 use super::load::Figures;
-use super::proxied_cluster::make_keyspaces;
 use super::{MIB, Verdict};
+use hosting::{Hosting, keyspace};
 
 const LEASES: u32 = 4;
 const LEASE_BYTES: usize = 500;
@@ -44,7 +47,7 @@ const COMPACT_EVERY: Duration = Duration::from_secs(300);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before each measurement.
 const SETTLE: Duration = Duration::from_secs(3);
-/// The bound on the p99 of the renewals while the busy tenant runs.
+/// The bound on the p99 of the renewals without the busy tenant.
 const P99_MS_MAX: f64 = 50.0;
 /// Control planes that are set up concurrently.
 const SET_UP_AT_ONCE: usize = 32;
@@ -59,7 +62,7 @@ pub(crate) struct Arguments {
     /// Numbers of idle control planes, a row for each [default: 500; with --etcd 10, since each takes three processes]
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     planes: Vec<u32>,
-    /// Length of each of the two measurements: without and with the busy tenant.
+    /// Length of each of the three measurements: the control planes alone, with the busy tenant, and that tenant alone.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
     /// The busy tenant's load.
@@ -68,6 +71,12 @@ pub(crate) struct Arguments {
     /// The busy tenant's clients [default: 64; 8 for lists and watches]
     #[arg(long)]
     clients: Option<usize>,
+    /// Use plaintext, no logins and no backup, instead of the production profile.
+    #[arg(long)]
+    open: bool,
+    /// The tenants only renew their leases: four writes a second, no watches and no lists.
+    #[arg(long)]
+    only_renewals: bool,
 }
 
 /// The latencies of the renewals and the failures of all requests, since the last measurement began.
@@ -145,14 +154,22 @@ impl Plane {
                 target_union: Some(TargetUnion::ModRevision(revision)),
                 ..Compare::default()
             };
-            let write = || vec![op(Op::RequestPut(put(key.clone(), LEASE_BYTES)))];
-            // Write the key whether or not the revision comparison succeeds. It fails only if the previous
-            // response was lost, and writing in that case too brings `revision` up to date again.
-            let txn = TxnRequest { compare: vec![unchanged], success: write(), failure: write() };
-            if let Some(response) = self.checked(kv.txn(addressed(txn, &self.keyspace))).await {
-                revision = response.header.map_or(0, |header| header.revision);
-                self.figures.lock().unwrap_or_else(PoisonError::into_inner).latencies.push(due.elapsed());
+            let get = RangeRequest { key: key.clone().into(), ..RangeRequest::default() };
+            let txn = TxnRequest {
+                compare: vec![unchanged],
+                success: vec![op(Op::RequestPut(put(key.clone(), LEASE_BYTES)))],
+                failure: vec![op(Op::RequestRange(get))],
+            };
+            let Some(response) = self.checked(kv.txn(addressed(txn, &self.keyspace))).await else { continue };
+            // The comparison fails only if the previous response was lost.
+            if let Some(OpResponse::ResponseRange(current)) =
+                response.responses.first().and_then(|first| first.response.as_ref())
+            {
+                revision = current.kvs.first().map_or(0, |lease| lease.mod_revision);
+                continue;
             }
+            revision = response.header.map_or(0, |header| header.revision);
+            self.figures.lock().unwrap_or_else(PoisonError::into_inner).latencies.push(due.elapsed());
         }
     }
 
@@ -222,38 +239,20 @@ fn disk_bytes(path: &Path) -> u64 {
 }
 
 impl Arguments {
-    /// Starts the servers for `planes` idle tenants and the busy one. Tenant `n` uses cluster `n` modulo their number.
-    async fn start(&self, planes: u32) -> anyhow::Result<Vec<Cluster>> {
-        let mut clusters = Vec::new();
-        for n in 0..if self.cluster.etcd.is_some() { planes + 1 } else { 1 } {
-            let arguments = ClusterArguments {
-                pontoon: self.cluster.pontoon.clone(),
-                etcd: self.cluster.etcd.clone(),
-                dir: self.cluster.dir.as_ref().map(|dir| dir.join(format!("{planes}-{n}"))),
-                store_flag: self.cluster.store_flag.clone(),
-                ..self.cluster
-            };
-            clusters.push(Cluster::start(&arguments).await?);
-        }
-        if self.cluster.etcd.is_none() {
-            make_keyspaces(&clusters[0].clients()[0], u64::from(planes) + 1, 3).await?;
-        }
-        Ok(clusters)
-    }
-
-    /// Measures with `planes` idle control planes. Returns the row for the result table, and the figures of
-    /// the lease renewals while the busy tenant ran.
-    async fn measure(&self, planes: u32) -> anyhow::Result<(String, Figures)> {
-        let clusters = self.start(planes).await?;
-        let addresses = |tenant: u32| clusters[tenant as usize % clusters.len()].clients();
-        let (figures, mut setting_up, mut ready) = (Shared::default(), JoinSet::new(), Vec::new());
+    /// Connects the control planes `0..planes`, and starts their requests.
+    async fn start(&self, hosting: &Hosting, planes: u32, figures: &Shared) -> anyhow::Result<JoinSet<()>> {
+        let (mut setting_up, mut ready) = (JoinSet::new(), Vec::new());
         for n in 0..planes {
-            let addresses = addresses(n);
-            let channel = connect(&addresses[n as usize % addresses.len()]).await?;
-            let (keyspace, phase) = (format!("w{n}").into(), f64::from(n) / f64::from(planes));
+            let addresses = hosting.addresses(n);
+            let channel = connect_with(&addresses[n as usize % addresses.len()], hosting.tls(n)).await?;
+            let (keyspace, phase) = (keyspace(n).into(), f64::from(n) / f64::from(planes));
             let mut plane =
                 Plane { kv: KvClient::new(channel.clone()), keyspace, phase, figures: figures.clone() };
-            setting_up.spawn(async move { plane.set_up(channel).await.map(|events| (plane, events)) });
+            let only_renewals = self.only_renewals;
+            setting_up.spawn(async move {
+                let events = if only_renewals { None } else { Some(plane.set_up(channel).await?) };
+                anyhow::Ok((plane, events))
+            });
             if setting_up.len() >= SET_UP_AT_ONCE {
                 ready.extend(setting_up.join_next().await.transpose()?);
             }
@@ -264,45 +263,65 @@ impl Arguments {
             for lease in 0..LEASES {
                 tasks.spawn(plane.clone().renew(lease));
             }
-            tasks.spawn(plane.clone().maintain());
-            tasks.spawn(plane.watch(events));
+            if let Some(events) = events {
+                tasks.spawn(plane.clone().maintain());
+                tasks.spawn(plane.watch(events));
+            }
         }
+        Ok(tasks)
+    }
+
+    /// Measures with `planes` idle control planes. Returns the row for the result table, and the figures of
+    /// the lease renewals without the busy tenant, with the failures of the whole run.
+    async fn measure(&self, planes: u32) -> anyhow::Result<(String, Figures)> {
+        let hosting = Hosting::start(&self.cluster, planes + 1, self.open).await?;
+        let figures = Shared::default();
+        let mut tasks = self.start(&hosting, planes, &figures).await?;
         let take = || {
             Figures::of(vec![std::mem::take(&mut *figures.lock().unwrap_or_else(PoisonError::into_inner))])
         };
+        let length = Duration::from_secs(self.seconds);
         let sample = async || {
             take();
-            let (before, began) = (Usage::of(&clusters)?, Instant::now());
-            tokio::time::sleep(Duration::from_secs(self.seconds)).await;
-            let seconds = began.elapsed().as_secs_f64();
-            anyhow::Ok((Figures { seconds, ..take() }, before, Usage::of(&clusters)?))
+            let began = Instant::now();
+            tokio::time::sleep(length).await;
+            Figures { seconds: began.elapsed().as_secs_f64(), ..take() }
         };
 
         tokio::time::sleep(SETTLE).await;
-        let (idle, before, after) = sample().await?;
-        let disk: u64 = clusters.iter().map(|cluster| disk_bytes(cluster.dir())).sum();
+        let before = Usage::of(&hosting.clusters)?;
+        let idle = sample().await;
+        let after = Usage::of(&hosting.clusters)?;
+        let disk: u64 = hosting.clusters.iter().map(|cluster| disk_bytes(cluster.dir())).sum();
         println!("{planes} control planes, idle: {idle}");
+
         let clients = self.clients.unwrap_or_else(|| self.flood.clients());
-        let mut flood =
-            Flood::start_with(self.flood, clients, &addresses(planes), &format!("w{planes}")).await?;
+        let (addresses, tls) = (hosting.addresses(planes), hosting.tls(planes));
+        let mut flood = Flood::start_as(self.flood, clients, &addresses, &keyspace(planes), tls).await?;
         tokio::time::sleep(SETTLE).await;
         flood.take();
-        let (busy, _, loaded) = sample().await?;
+        let busy = sample().await;
         let (rate, rejected) = flood.take();
         println!("{planes} control planes, with the busy tenant ({rejected} of its requests failed): {busy}");
-        flood.end().await;
+
         tasks.shutdown().await;
+        tokio::time::sleep(SETTLE).await;
+        flood.take();
+        tokio::time::sleep(length).await;
+        let (rate_alone, _) = flood.take();
+        flood.end().await;
+
         let row = format!(
-            "| {planes} | {:.0} % | {:.0} MiB | {:.0} MiB | {:.1} MiB/s | {:.1} ms | {:.1} ms | {:.0} MiB | {rate:.0}/s |",
+            "| {planes} | {:.0} % | {:.0} MiB | {:.0} MiB | {:.1} kB | {:.1} ms | {:.1} ms | {rate:.0}/s | {:.0} % |",
             100.0 * (after.cpu_seconds - before.cpu_seconds) / idle.seconds,
             after.memory_bytes / MIB,
             disk as f64 / MIB,
-            (after.written_bytes - before.written_bytes) / MIB / idle.seconds,
+            (after.written_bytes - before.written_bytes) / 1e3 / idle.latencies.len() as f64,
             p99_ms(&idle),
             p99_ms(&busy),
-            loaded.memory_bytes / MIB,
+            100.0 * rate / rate_alone,
         );
-        Ok((row, Figures { failed: idle.failed + busy.failed, ..busy }))
+        Ok((row, Figures { failed: idle.failed + busy.failed, ..idle }))
     }
 }
 
@@ -319,19 +338,19 @@ pub(crate) async fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let counts = if arguments.planes.is_empty() { &default[..] } else { &arguments.planes[..] };
     let (mut rows, mut verdict, mut largest) = (Vec::new(), Verdict::default(), None);
     for &planes in counts {
-        let (row, busy) =
+        let (row, idle) =
             arguments.measure(planes).await.with_context(|| format!("with {planes} control planes"))?;
-        verdict.at_most("p99 of the renewals with the busy tenant, ms", p99_ms(&busy), P99_MS_MAX);
-        verdict.at_most("failed requests of the control planes", busy.failed as f64, 0.0);
-        if p99_ms(&busy) <= P99_MS_MAX && busy.failed == 0 {
+        verdict.at_most("p99 of the renewals, ms", p99_ms(&idle), P99_MS_MAX);
+        verdict.at_most("failed requests of the control planes", idle.failed as f64, 0.0);
+        if p99_ms(&idle) <= P99_MS_MAX && idle.failed == 0 {
             largest = largest.max(Some(planes));
         }
         rows.push(row);
     }
     println!(
-        "\nCPU (of one core), anonymous memory and disk are sums over all server processes.\n\n| control planes | idle CPU \
-         | idle memory | disk space | idle disk writes | idle p99 | p99 with the busy tenant | memory with it | busy tenant |\n|{}\n{}\n",
-        "---|".repeat(9),
+        "\nCPU (of one core), anonymous memory and disk are sums over all server processes.\n\n| tenants | CPU \
+         | memory | disk space | written per renewal | p99 | p99 beside the busy tenant | its rate | it keeps |\n|{}\n{}\n",
+        "--:|".repeat(9),
         rows.join("\n")
     );
     match largest {

@@ -1,5 +1,4 @@
-//! A disk that can hang: freezing its file system blocks a store's writes and syncs in the kernel, like an unresponsive
-//! device. Needs root.
+//! A store's own file system, which a test can fill. Needs root.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +9,7 @@ use super::super::cluster::Cluster;
 
 const DISK_BYTES: u64 = 4 << 30;
 
-/// A file system in a file, mounted; thawed and unmounted when it is dropped.
+/// A file system in a file, mounted; unmounted when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Disk {
     mount: PathBuf,
@@ -55,22 +54,11 @@ impl Disk {
             .with_context(|| format!("taking {bytes} bytes"))?;
         Ok(ballast)
     }
-
-    /// Blocks writes and syncs.
-    pub(crate) fn freeze(&self) -> anyhow::Result<()> {
-        command("fsfreeze", &[Path::new("--freeze"), &self.mount])
-    }
-
-    /// Unblocks writes and syncs.
-    pub(crate) fn thaw(&self) -> anyhow::Result<()> {
-        command("fsfreeze", &[Path::new("--unfreeze"), &self.mount])
-    }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Thawing fails if the disk is not frozen. The lazy unmount completes when the last open file is closed.
-        let _ = self.thaw();
+        // The lazy unmount completes when the last open file is closed.
         let _ = command("umount", &[Path::new("--lazy"), &self.mount]);
     }
 }

@@ -17,6 +17,7 @@ use pontoon_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
 };
+use pontoon_tls::ClientTls;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -28,8 +29,6 @@ use tonic::{Request, Status};
 const CLIENTS: usize = 64;
 /// The number of clients that send large lists.
 const LISTERS: usize = 8;
-/// The number of clients that write large values.
-const LARGE_CLIENTS: usize = 16;
 /// etcd's limit of operations in a transaction.
 const OPS: usize = 128;
 /// The number of keys that a list returns, with 1 KiB each.
@@ -63,9 +62,6 @@ pub(crate) enum Kind {
     Txns,
     /// Compactions after every few puts.
     Compactions,
-    /// Puts of a MiB, from few clients.
-    #[value(skip)]
-    Large,
 }
 
 impl Kind {
@@ -73,7 +69,6 @@ impl Kind {
     pub(crate) fn clients(self) -> usize {
         match self {
             Self::Lists | Self::Watches => LISTERS,
-            Self::Large => LARGE_CLIENTS,
             _ => CLIENTS,
         }
     }
@@ -127,6 +122,11 @@ pub(super) async fn connect(address: &str) -> anyhow::Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?.tcp_nodelay(true).connect().await?)
 }
 
+/// Like [`connect`], but with TLS if `tls` is set.
+pub(super) async fn connect_with(address: &str, tls: Option<ClientTls>) -> anyhow::Result<Channel> {
+    Ok(pontoon_tls::channel(Endpoint::from_shared(format!("http://{address}"))?, tls).await?)
+}
+
 impl Client {
     fn to<T>(&self, message: T) -> Request<T> {
         addressed(message, &self.keyspace)
@@ -151,9 +151,6 @@ impl Client {
             }
             Kind::Puts => {
                 self.kv.put(self.to(put(format!("{own}{}", iteration % 100), 4096))).await.map(drop)
-            }
-            Kind::Large => {
-                self.kv.put(self.to(put(format!("{own}{}", iteration % 2), 1 << 20))).await.map(drop)
             }
             Kind::Watches => self.kv.put(self.to(put("watched".to_owned(), 100))).await.map(drop),
             Kind::Txns => self.puts(&own, iteration % 10, 100).await,
@@ -202,16 +199,23 @@ impl Client {
 }
 
 impl Flood {
-    pub(crate) async fn start(kind: Kind, addresses: &[String], keyspace: &str) -> anyhow::Result<Self> {
-        Self::start_with(kind, kind.clients(), addresses, keyspace).await
-    }
-
     /// Starts a noisy tenant with `count` closed-loop clients.
     pub(crate) async fn start_with(
         kind: Kind,
         count: usize,
         addresses: &[String],
         keyspace: &str,
+    ) -> anyhow::Result<Self> {
+        Self::start_as(kind, count, addresses, keyspace, None).await
+    }
+
+    /// Like [`Self::start_with`], but with TLS if `tls` is set.
+    pub(crate) async fn start_as(
+        kind: Kind,
+        count: usize,
+        addresses: &[String],
+        keyspace: &str,
+        tls: Option<ClientTls>,
     ) -> anyhow::Result<Self> {
         let (addresses, keyspace) = (addresses.to_vec(), keyspace.to_owned());
         let runtime = Builder::new_multi_thread()
@@ -223,8 +227,9 @@ impl Flood {
             })
             .enable_all()
             .build()?;
-        let started =
-            runtime.spawn(async move { Self::start_here(kind, count, &addresses, &keyspace).await }).await;
+        let started = runtime
+            .spawn(async move { Self::start_here(kind, count, &addresses, &keyspace, tls).await })
+            .await;
         match started {
             Ok(Ok(mut flood)) => {
                 flood.runtime = Some(runtime);
@@ -242,10 +247,11 @@ impl Flood {
         count: usize,
         addresses: &[String],
         keyspace: &str,
+        tls: Option<ClientTls>,
     ) -> anyhow::Result<Self> {
         let mut channels = Vec::new();
         for address in addresses.iter().cycle().take(CLIENTS) {
-            channels.push(connect(address).await?);
+            channels.push(connect_with(address, tls.clone()).await?);
         }
         let mut clients = Vec::new();
         for (number, channel) in channels.into_iter().cycle().take(count.max(CLIENTS)).enumerate() {

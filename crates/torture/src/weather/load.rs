@@ -41,8 +41,6 @@ pub(crate) struct Figures {
     pub(crate) failed: u64,
     /// The count of each error text.
     pub(crate) reasons: BTreeMap<String, u64>,
-    /// The number of successful writes to each keyspace, in the order of `Plan::keyspaces`.
-    pub(crate) answers: Vec<u64>,
 }
 
 impl Figures {
@@ -56,10 +54,6 @@ impl Figures {
                 *whole.reasons.entry(why).or_default() += n;
             }
             whole.latencies.extend(part.latencies);
-            whole.answers.resize(whole.answers.len().max(part.answers.len()), 0);
-            for (all, some) in whole.answers.iter_mut().zip(part.answers) {
-                *all += some;
-            }
         }
         whole.latencies.sort_unstable();
         whole
@@ -67,19 +61,6 @@ impl Figures {
 
     pub(crate) fn per_second(&self) -> f64 {
         self.latencies.len() as f64 / self.seconds.max(1e-9)
-    }
-
-    /// The write latency at quantile `share` (0 to 1), as a multiple of the same quantile of `before`.
-    pub(crate) fn ratio(&self, share: f64, before: &Self) -> f64 {
-        self.quantile(share).as_secs_f64() / before.quantile(share).as_secs_f64().max(1e-6)
-    }
-
-    /// Jain's fairness index of the keyspaces' throughput: 1 if all had the same, 1 / n if one of n had all
-    /// of it.
-    pub(crate) fn fairness(&self) -> f64 {
-        let sum: f64 = self.answers.iter().map(|n| *n as f64).sum();
-        let squares: f64 = self.answers.iter().map(|n| (*n as f64).powi(2)).sum();
-        if squares == 0.0 { 0.0 } else { sum * sum / (self.answers.len() as f64 * squares) }
     }
 
     /// The write latency at quantile `share`, such as 0.99 for the p99.
@@ -107,8 +88,8 @@ impl std::fmt::Display for Figures {
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// The keyspace and latency of each successful write.
-    answers: Mutex<Vec<(usize, Duration)>>,
+    /// The latency of each successful write.
+    latencies: Mutex<Vec<Duration>>,
     failed: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -117,7 +98,6 @@ struct Seen {
 pub(crate) struct Load {
     seen: Arc<Seen>,
     since: Instant,
-    keyspaces: usize,
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
@@ -166,22 +146,18 @@ impl Load {
                 });
             }
         }
-        Ok(Self { seen, since: Instant::now(), keyspaces: plan.keyspaces.len(), stop, tasks })
+        Ok(Self { seen, since: Instant::now(), stop, tasks })
     }
 
     /// Returns the latencies and failures of the writes since the last call.
     pub(crate) fn take(&mut self) -> Figures {
         let now = Instant::now();
         let seconds = (now - std::mem::replace(&mut self.since, now)).as_secs_f64();
-        let seen = std::mem::take(&mut *self.seen.answers.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut answers = vec![0; self.keyspaces];
-        for (keyspace, _) in &seen {
-            answers[*keyspace] += 1;
-        }
-        let mut latencies: Vec<_> = seen.into_iter().map(|(_, latency)| latency).collect();
+        let mut latencies =
+            std::mem::take(&mut *self.seen.latencies.lock().unwrap_or_else(PoisonError::into_inner));
         latencies.sort_unstable();
         let reasons = std::mem::take(&mut *self.seen.failed.lock().unwrap_or_else(PoisonError::into_inner));
-        Figures { seconds, latencies, failed: reasons.values().sum(), reasons, answers }
+        Figures { seconds, latencies, failed: reasons.values().sum(), reasons }
     }
 
     /// Waits for `length`, and returns the results of that interval.
@@ -189,17 +165,6 @@ impl Load {
         let _ = self.take();
         tokio::time::sleep(length).await;
         self.take()
-    }
-
-    /// Waits for `length` like [`Self::watch`], and returns the results of each second's writes separately.
-    pub(crate) async fn watch_seconds(&mut self, length: Duration) -> Vec<Figures> {
-        let _ = self.take();
-        let (start, mut seconds) = (Instant::now(), Vec::new());
-        while start.elapsed() < length {
-            tokio::time::sleep_until(start + Duration::from_secs(seconds.len() as u64 + 1)).await;
-            seconds.push(self.take());
-        }
-        seconds
     }
 
     pub(crate) async fn end(mut self) {
@@ -228,7 +193,7 @@ async fn write(mut client: KvClient<Channel>, plan: &Plan, number: u64, due: Ins
     }
     match tokio::time::timeout(WRITE_TIMEOUT, client.put(request)).await {
         Ok(Ok(_)) => {
-            seen.answers.lock().unwrap_or_else(PoisonError::into_inner).push((at, due.elapsed()));
+            seen.latencies.lock().unwrap_or_else(PoisonError::into_inner).push(due.elapsed());
         }
         Ok(Err(status)) => seen.fail(&format!("{:?}: {}", status.code(), status.message())),
         Err(_) => seen.fail(&format!("no response within {WRITE_TIMEOUT:?}")),

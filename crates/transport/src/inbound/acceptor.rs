@@ -56,7 +56,9 @@ pub(crate) struct InboundLane {
     pub(crate) attempt: u64,
     /// Whether the peer process identified its data directory in the handshake.
     pub(crate) identified: bool,
-    /// Cancelling this token closes the peer's current inbound stream.
+    /// Cancelling this token closes all of the peer process's streams on this lane.
+    pub(crate) stop_all: CancellationToken,
+    /// Cancelling this token closes the peer's current inbound stream. Small snapshots run alongside that stream.
     pub(crate) stop: CancellationToken,
     /// The id of the current stream; `None` between streams.
     pub(crate) stream: Option<u64>,
@@ -121,7 +123,7 @@ impl Acceptor {
         let mut lanes = self.lock();
         for lane in [Lane::Control, Lane::Log, Lane::Snapshot] {
             if let Some(lane) = lanes.remove(&(store, lane)) {
-                lane.stop.cancel();
+                lane.stop_all.cancel();
             }
         }
         drop(lanes);

@@ -120,13 +120,17 @@ fn clocks(shared: &Shared) -> (u64, u64) {
     (shared.now_ms(), *shared.election_timer.borrow())
 }
 
-/// Registers the stream of an accepted peer process. Closes that peer's previous stream of the same kind
-/// (control, log or snapshot), and all streams of an earlier process with the same store id.
-fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result<AcceptedStream, Refusal> {
+/// Registers the stream of an accepted peer process. Closes all streams of an earlier process with the same store id.
+/// Unless the new stream `is_concurrent`, it also replaces that peer's previous stream on the same lane.
+fn register_stream(
+    shared: &Arc<Shared>,
+    hello: pb::Hello,
+    lane: Lane,
+    is_concurrent: bool,
+) -> Result<AcceptedStream, Refusal> {
     let acceptor = &shared.acceptor;
     let store = StoreId(hello.store);
     let stream = acceptor.streams.fetch_add(1, Ordering::Relaxed);
-    let stop = shared.stop.child_token();
     let mut lanes = acceptor.lock();
     // Check that the store is a peer while holding the lock. `remove_peer` closes the peer's streams under
     // the same lock, so it cannot miss this one.
@@ -145,7 +149,7 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
     }
     for other in [Lane::Control, Lane::Log, Lane::Snapshot] {
         if let Some(other) = lanes.get(&(store, other)).filter(|l| l.incarnation != hello.incarnation) {
-            other.stop.cancel();
+            other.stop_all.cancel();
         }
     }
     let known = lanes.entry((store, lane)).or_insert_with(|| InboundLane {
@@ -154,7 +158,8 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
         incarnation: 0,
         attempt: 0,
         identified: false,
-        stop: stop.clone(),
+        stop_all: shared.stop.child_token(),
+        stop: CancellationToken::new(),
         stream: None,
         changed: Instant::now(),
         connected_before: Duration::ZERO,
@@ -163,13 +168,20 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
         last_error: None,
         counters: Arc::default(),
     });
-    if known.stream.replace(stream).is_some() {
-        known.stop.cancel();
-        let elapsed = known.changed.elapsed();
-        known.connected_before += elapsed;
-        known.disconnections += 1;
+    if known.stop_all.is_cancelled() {
+        known.stop_all = shared.stop.child_token();
     }
-    known.stop = stop.clone();
+    let stop = known.stop_all.child_token();
+    if !is_concurrent {
+        if known.stream.replace(stream).is_some() {
+            known.stop.cancel();
+            let elapsed = known.changed.elapsed();
+            known.connected_before += elapsed;
+            known.disconnections += 1;
+        }
+        known.stop = stop.clone();
+        known.changed = Instant::now();
+    }
     known.incarnation = hello.incarnation;
     known.attempt = hello.attempt;
     known.identified = identified;
@@ -177,7 +189,6 @@ fn register_stream(shared: &Arc<Shared>, hello: pb::Hello, lane: Lane) -> Result
     known.name = cut(hello.name);
     let advertise = cut(hello.advertise);
     known.advertise.clone_from(&advertise);
-    known.changed = Instant::now();
     known.hellos += 1;
     let counters = Arc::clone(&known.counters);
     drop(lanes);
@@ -216,11 +227,12 @@ fn duplicate(store: StoreId) -> Refusal {
 }
 
 /// Validates a peer's handshake message and registers the stream. No message from the process is delivered
-/// before this succeeds.
+/// before this succeeds. A stream that `is_concurrent` does not replace the lane's current one.
 pub(crate) async fn accept_hello(
     shared: &Arc<Shared>,
     hello: pb::Hello,
     lanes: &[Lane],
+    is_concurrent: bool,
 ) -> Result<AcceptedStream, Refusal> {
     let lane = check_hello(shared, &hello, lanes)?;
     let store = StoreId(hello.store);
@@ -237,7 +249,7 @@ pub(crate) async fn accept_hello(
     shared.meet(store, claim).await.map_err(|rejection| {
         (if rejection.final_ { pb::Refusal::Fenced } else { pb::Refusal::Busy }, rejection.reason)
     })?;
-    register_stream(shared, hello, lane)
+    register_stream(shared, hello, lane, is_concurrent)
 }
 
 pub(crate) fn check_hello(shared: &Shared, hello: &pb::Hello, lanes: &[Lane]) -> Result<Lane, Refusal> {

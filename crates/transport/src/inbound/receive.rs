@@ -78,7 +78,7 @@ async fn hello(
             Some(hello) => {
                 let who = (hello.store, wire::cut(hello.name.clone()));
                 let checked = if place.is_some() {
-                    accept_hello(shared, hello, &[Lane::Control, Lane::Log]).await
+                    accept_hello(shared, hello, &[Lane::Control, Lane::Log], false).await
                 } else {
                     Err((pb::Refusal::Busy, "too many streams without a hello".to_owned()))
                 };

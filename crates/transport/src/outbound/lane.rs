@@ -48,6 +48,8 @@ pub(crate) struct PublishedStatus {
     /// Total time for which this connection was up before its current stream.
     pub(crate) connected_before: Duration,
     pub(crate) last_error: Option<(LinkErrorKind, String)>,
+    /// The round-trip time of the latest probe on the current stream.
+    pub(crate) round_trip: Option<Duration>,
 }
 
 /// The state of one outbound peer connection that is shared between its task and the senders.
@@ -59,7 +61,7 @@ pub(crate) struct OutboundLane {
     pub(crate) notify: Arc<Notify>,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) published: Mutex<PublishedStatus>,
-    /// Round-trip times of the keep-alive probes.
+    /// Round-trip times of the probes.
     pub(crate) round_trips: Histogram,
     pub(crate) log_failed: LogLimit,
     pub(crate) log_down: LogLimit,
@@ -90,6 +92,7 @@ impl OutboundLane {
                 probe_interval: Duration::ZERO,
                 connected_before: Duration::ZERO,
                 last_error: None,
+                round_trip: None,
             }),
             round_trips: Histogram::default(),
             log_failed: LogLimit::default(),

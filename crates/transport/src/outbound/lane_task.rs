@@ -39,6 +39,9 @@ const STABLE_SESSION_MIN: Duration = Duration::from_secs(1);
 /// probe counts as timed out.
 const TIMER_DELAY_MAX: Duration = Duration::from_millis(200);
 
+/// A busy control lane needs no keep-alive probes. It is probed at this interval to measure its round-trip time.
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
+
 type Attempt = Pin<Box<dyn Future<Output = Result<Session, DialError>> + Send>>;
 
 /// Delay before the task restarts after a panic.
@@ -73,6 +76,7 @@ async fn run_once(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: &Cancellat
         session_started: Instant::now(),
         pings: 0,
         probed: None,
+        measured_at: None,
         challenged: None,
         reports_refusal: false,
         shared,
@@ -101,8 +105,10 @@ struct Driver {
     attempt_started: Option<Instant>,
     session_started: Instant,
     pings: u64,
-    /// The ping number and send time of the last unanswered keep-alive probe.
+    /// The ping number and send time of the last unanswered probe.
     probed: Option<(u64, Instant)>,
+    /// The time at which the latest probe on the current stream returned.
+    measured_at: Option<Instant>,
     /// Set while checking whether two live processes have the same store id. Holds the number of a ping sent
     /// to the connected process, and the id of the process that appeared later. A reply to that ping proves
     /// that both were alive at the same time.
@@ -150,9 +156,7 @@ impl Driver {
                     continue;
                 }
                 Some(Action::Probe) => {
-                    self.pings += 1;
-                    self.lane.queue.ping(self.pings);
-                    self.probed = Some((self.pings, Instant::now()));
+                    self.probe();
                     continue;
                 }
                 None => {}
@@ -298,6 +302,12 @@ impl Driver {
         self.publish(|published| published.last_error = Some((error.kind(), error.to_string())));
     }
 
+    fn probe(&mut self) {
+        self.pings += 1;
+        self.lane.queue.ping(self.pings);
+        self.probed = Some((self.pings, Instant::now()));
+    }
+
     fn replied(&mut self, reply: &pb::LaneReply) {
         self.machine.activity(self.now());
         self.lane.queue.acknowledged(reply.received_frames);
@@ -305,7 +315,16 @@ impl Driver {
             self.lane.queue.credited(credit);
         }
         if let Some((_, at)) = self.probed.take_if(|(ping, _)| reply.pong.is_some_and(|pong| pong >= *ping)) {
-            self.lane.round_trips.record(at.elapsed());
+            let round_trip = at.elapsed();
+            self.lane.round_trips.record(round_trip);
+            self.measured_at = Some(Instant::now());
+            lock(&self.lane.published).round_trip = Some(round_trip);
+        }
+        if self.lane.lane == Lane::Control
+            && self.probed.is_none()
+            && self.measured_at.is_none_or(|at| at.elapsed() >= ROUND_TRIP_INTERVAL)
+        {
+            self.probe();
         }
         if let Some((ping, second)) = self.challenged
             && reply.pong.is_some_and(|pong| pong >= ping)
@@ -341,6 +360,7 @@ impl Driver {
     fn session_over(&mut self, kind: LinkErrorKind, why: String) {
         self.session = None;
         self.probed = None;
+        self.measured_at = None;
         self.challenged = None;
         self.lane.queue.close();
         if self.session_started.elapsed() >= STABLE_SESSION_MIN {
@@ -352,6 +372,7 @@ impl Driver {
         }
         self.publish(|published| {
             published.disconnections += 1;
+            published.round_trip = None;
             published.last_error = Some((kind, why));
         });
         // Report lost messages only after publishing the status. An application that reacts by waiting for

@@ -1,6 +1,5 @@
-//! Receives snapshots, one at a time per store, and verifies each chunk before writing it. A large snapshot
-//! arrives in several gRPC calls, so the partial data is kept between calls and after a failed call
-//! ([`Parked`]).
+//! Receives snapshots, and verifies each chunk before writing it. A large snapshot arrives in several gRPC calls, so the
+//! partial data is kept between calls and after a failed call ([`Parked`]).
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -14,12 +13,13 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
+use crate::api::FEATURE_SMALL_SNAPSHOTS;
 use crate::error::Refused;
 use crate::inbound::handshake::{AcceptedStream, accept_hello, check_hello, reserve_handshake_slot};
 use crate::inbound::receive_budget::MESSAGE_CHARGE_BYTES;
 use crate::shared::Shared;
 use crate::snapshot::resume::{Arrived, Incoming};
-use crate::snapshot::staging::{Parked, Staging, Writer, WriterMessage, ended_early, failed};
+use crate::snapshot::staging::{Parked, Staging, WritePermit, Writer, WriterMessage, ended_early, failed};
 use crate::snapshot_io::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::status::Lane;
 use crate::wire::{self, Endpoints, cut};
@@ -27,10 +27,6 @@ use crate::wire::{self, Endpoints, cut};
 /// How long an incoming gRPC call waits for an earlier call of the same snapshot transfer to hand over the
 /// partially received snapshot.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a new incoming snapshot waits for the previous one to be discarded, before it is rejected as
-/// busy. A store receives one snapshot at a time.
-const PERMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Handles one gRPC call of a snapshot transfer. Errors are returned in the response message, not as a gRPC
 /// status.
@@ -79,6 +75,7 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     let from = StoreId(hello.store);
     let ends = Endpoints { from, to: shared.config.store };
     let (image, begins) = (header.image, header.offset);
+    let is_small = image == 0 && hello.features & FEATURE_SMALL_SNAPSHOTS != 0;
     let call = CancellationToken::new();
     // Cancel this call's token on return, so that a later gRPC call of the same snapshot does not wait for
     // this one to hand over its data.
@@ -86,14 +83,15 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     // If an earlier gRPC call for this snapshot is still open, take over its partial data first. Accepting
     // the handshake below closes that call, which would otherwise discard the data.
     let overtaken = image != 0 && overtake(shared, image, &call);
-    let mut accepted_stream =
-        accept_hello(shared, hello, &[Lane::Snapshot]).await.map_err(|(_, reason)| failed(reason))?;
+    let mut accepted_stream = accept_hello(shared, hello, &[Lane::Snapshot], is_small)
+        .await
+        .map_err(|(_, reason)| failed(reason))?;
     // A completed snapshot is delivered as a Raft message, so the application must first accept the sending
     // process.
     shared.admit(from, accepted_stream.claim).await.map_err(|rejection| failed(rejection.reason))?;
     let message = header.message.ok_or_else(|| failed("a header without a message"))?;
     let (group, message) = wire::install_snapshot(message, ends).map_err(|e| failed(e.to_string()))?;
-    let mut parked = take_parked(shared, from, group, image);
+    let mut parked = if is_small { None } else { take_parked(shared, from, group, image) };
     let idle_limit = Instant::now() + HANDOVER_TIMEOUT;
     while overtaken && parked.is_none() && Instant::now() < idle_limit {
         tokio::time::sleep(HANDOVER_TIMEOUT / 100).await;
@@ -102,7 +100,11 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     let staging = match parked {
         Some(staging) if staging.incoming.continues(begins) => staging,
         _ if begins > 0 => return Err(failed("what came before of this image is not here any more")),
-        _ => begin(shared, from, image, group, message).await?,
+        _ => {
+            let permits = if is_small { &shared.small_snapshot_receives } else { &shared.snapshot_receive };
+            let permit = WritePermit::acquire(permits, &shared.snapshot_groups, group).await?;
+            begin(shared, from, image, group, message, permit)
+        }
     };
     let result = stage(shared, &accepted_stream, frames, staging, &call).await;
     accepted_stream.ended = result.as_ref().err().map(ToString::to_string);
@@ -153,22 +155,18 @@ fn park(shared: &Arc<Shared>, staging: Staging) {
 }
 
 /// Starts writing a new incoming snapshot to disk.
-async fn begin(
-    shared: &Arc<Shared>,
+fn begin(
+    shared: &Shared,
     from: StoreId,
     image: u64,
     group: GroupId,
     message: Message,
-) -> Result<Staging, Refused> {
-    // One permit limits the store to one incoming snapshot. The writer thread holds it until the thread
-    // exits, so a write that is stalled on the disk blocks other snapshots. Wait briefly for the permit,
-    // because a writer that was just cancelled needs a moment to exit.
-    let turn = timeout(PERMIT_TIMEOUT, Arc::clone(&shared.snapshot_receive).acquire_owned());
-    let Ok(Ok(turn)) = turn.await else { return Err(Refused::Busy) };
+    permit: WritePermit,
+) -> Staging {
     let (inbound, meta) = (Arc::clone(&shared.inbound), message.clone());
     let sink = move || inbound.snapshot_begin(from, group, meta);
-    let writer = Writer::begin(sink, turn, shared.config.limits.snapshot_stall);
-    Ok(Staging { image, from, group, message, incoming: Incoming::default(), writer })
+    let writer = Writer::begin(sink, permit, shared.config.limits.snapshot_stall);
+    Staging { image, from, group, message, incoming: Incoming::default(), writer }
 }
 
 async fn stage(

@@ -1,5 +1,5 @@
-//! Sends a snapshot on a separate connection, with a bounded number of chunks in flight. It reconnects and resumes if
-//! the connection breaks (`resume.rs`).
+//! Sends a snapshot on a separate connection, with a bounded number of chunks in flight. A large one reconnects and
+//! resumes if the connection breaks (`resume.rs`).
 
 use std::hash::BuildHasher as _;
 use std::io;
@@ -20,11 +20,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::api::FEATURE_SMALL_SNAPSHOTS;
 use crate::outbound::dial::{self, DialError};
 use crate::outbound::socket::KillOnDrop;
 use crate::shared::{Peer, Shared};
 use crate::snapshot::pacer::Pacer;
-use crate::snapshot::resume::{Chunk, Outgoing, Position};
+use crate::snapshot::resume::{Chunk, Outgoing, Position, SEGMENT_BYTES};
 use crate::snapshot_io::{FRAME_BYTES_MAX, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader};
 use crate::status::Lane;
 use crate::wire;
@@ -49,7 +50,7 @@ enum SendError {
     Message,
     #[error("the destination is not a known peer")]
     UnknownStore,
-    #[error("another snapshot to this store is in flight")]
+    #[error("other snapshots are in flight")]
     Busy,
     #[error(transparent)]
     Dial(#[from] DialError),
@@ -99,23 +100,28 @@ async fn send(
         return Err(SendError::Message);
     }
     let peer = shared.peer(to).ok_or(SendError::UnknownStore)?;
-    let turns = turns(shared, &peer).ok_or(SendError::Busy)?;
+    let is_small = reader.size_hint().is_some_and(|bytes| bytes <= SEGMENT_BYTES)
+        && peer.control.queue.features() & FEATURE_SMALL_SNAPSHOTS != 0;
+    let permits = permits(shared, &peer, is_small).ok_or(SendError::Busy)?;
     let limit = shared.config.limits.snapshot_duration_max;
     let result = tokio::select! {
         biased;
         () = peer.stop.cancelled() => Err(SendError::Stopped),
-        result = timeout(limit, stream(shared, &peer, group, message, reader)) => {
+        result = timeout(limit, stream(shared, &peer, group, message, reader, is_small)) => {
             result.unwrap_or(Err(SendError::TooLong(limit)))
         }
     };
-    drop(turns);
+    drop(permits);
     result
 }
 
-fn turns(shared: &Shared, peer: &Peer) -> Option<[OwnedSemaphorePermit; 2]> {
-    let of_peer = Arc::clone(&peer.snapshot_send).try_acquire_owned().ok()?;
-    let of_all = Arc::clone(&shared.snapshot_sends).try_acquire_owned().ok()?;
-    Some([of_peer, of_all])
+fn permits(shared: &Shared, peer: &Peer, is_small: bool) -> Option<[OwnedSemaphorePermit; 2]> {
+    let (of_peer, of_all) = if is_small {
+        (&peer.small_snapshot_sends, &shared.small_snapshot_sends)
+    } else {
+        (&peer.snapshot_send, &shared.snapshot_sends)
+    };
+    Some([Arc::clone(of_peer).try_acquire_owned().ok()?, Arc::clone(of_all).try_acquire_owned().ok()?])
 }
 
 /// The progress of a snapshot transfer after a successful gRPC call.
@@ -131,16 +137,17 @@ async fn stream(
     group: GroupId,
     message: Message,
     reader: Box<dyn SnapshotReader>,
+    is_small: bool,
 ) -> Result<(), SendError> {
     let header = pb::SnapshotHeader {
         hello: Some(shared.hello(peer.control.store, Lane::Snapshot)),
         message: Some(wire::message_to_wire(group, message, Vec::new())),
-        // An id of zero would mark the transfer as not resumable.
-        image: RandomState::new().hash_one(group.0).max(1),
+        image: if is_small { 0 } else { RandomState::new().hash_one(group.0).max(1) },
         offset: 0,
     };
+    let pacer = if is_small { Arc::clone(&shared.small_snapshot_pacer) } else { Arc::new(Pacer::new()) };
     let mut sending =
-        Sending { outgoing: Outgoing::default(), source: Source::Idle(reader), pacer: Pacer::new() };
+        Sending { outgoing: Outgoing::default(), source: Source::Idle(reader), pacer, is_small };
     let (mut connection, mut tries) = (None, 0);
     loop {
         match segment(shared, peer, &header, &mut sending, &mut connection).await {
@@ -155,7 +162,7 @@ async fn stream(
                     SendError::Busy => tries > 0,
                     _ => false,
                 };
-                if !resumes || tries == TRIES_MAX {
+                if is_small || !resumes || tries == TRIES_MAX {
                     return Err(error);
                 }
                 tries += 1;
@@ -171,7 +178,8 @@ async fn stream(
 struct Sending {
     outgoing: Outgoing,
     source: Source,
-    pacer: Pacer,
+    pacer: Arc<Pacer>,
+    is_small: bool,
 }
 
 /// The result of a read: the chunk (`None` at the end), and the reader for the next read.
@@ -273,7 +281,10 @@ async fn feed(
     }
     let ends = loop {
         let Some((offset, Chunk { data, crc32c })) = sending.outgoing.next_kept() else {
-            if sending.outgoing.is_full() {
+            if sending.is_small {
+                // No chunk is sent twice, so none is kept, even if the size hint was too low.
+                sending.outgoing.answered();
+            } else if sending.outgoing.is_full() {
                 break FeedOutcome::Segment;
             }
             sending.pacer.ready().await;

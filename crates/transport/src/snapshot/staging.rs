@@ -1,11 +1,13 @@
 //! Writes an incoming snapshot to a staging area on disk: the transfer's progress, and the writer thread.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_raft_core::message::Message;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::error::Refused;
@@ -14,6 +16,10 @@ use crate::snapshot_io::SnapshotSink;
 
 /// Maximum chunks queued for the thread that writes an incoming snapshot to disk.
 const CHUNKS_WAITING_MAX: usize = 2;
+
+/// How long a new incoming snapshot waits for a permit before it is rejected as busy. A writer that was just cancelled needs
+/// a moment to exit.
+const PERMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) fn failed(reason: impl Into<String>) -> Refused {
     Refused::Failed { reason: reason.into() }
@@ -31,8 +37,38 @@ pub(crate) struct Staging {
 }
 
 /// A partially written snapshot that waits for its sender's next gRPC call. Meanwhile the store accepts no
-/// other snapshot.
+/// other large snapshot.
 pub(crate) struct Parked(pub(crate) Staging);
+
+/// The permit to write one incoming snapshot. A group has at most one, so a state machine never stages two at once.
+pub(crate) struct WritePermit {
+    groups: Arc<Mutex<BTreeSet<GroupId>>>,
+    group: GroupId,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl WritePermit {
+    /// Takes one of `permits`, and adds `group` to `groups`, the groups that are receiving a snapshot.
+    pub(crate) async fn acquire(
+        permits: &Arc<Semaphore>,
+        groups: &Arc<Mutex<BTreeSet<GroupId>>>,
+        group: GroupId,
+    ) -> Result<Self, Refused> {
+        let Ok(Ok(permit)) = timeout(PERMIT_TIMEOUT, Arc::clone(permits).acquire_owned()).await else {
+            return Err(Refused::Busy);
+        };
+        if !groups.lock().unwrap_or_else(PoisonError::into_inner).insert(group) {
+            return Err(Refused::Busy);
+        }
+        Ok(Self { groups: Arc::clone(groups), group, _permit: permit })
+    }
+}
+
+impl Drop for WritePermit {
+    fn drop(&mut self) {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.group);
+    }
+}
 
 /// A message to the thread that writes an incoming snapshot to disk.
 pub(crate) enum WriterMessage {
@@ -68,18 +104,18 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Starts the writer thread. The thread creates the sink, which may block. Until it ends, it holds
-    /// `turn`, the store's only permit for receiving a snapshot.
+    /// Starts the writer thread. The thread creates the sink, which may block. It holds `permit` until it ends,
+    /// so writes that are stalled on the disk do not pile up.
     pub(crate) fn begin(
         sink: impl FnOnce() -> Result<Box<dyn SnapshotSink>, Refused> + Send + 'static,
-        turn: OwnedSemaphorePermit,
+        permit: WritePermit,
         patience: Duration,
     ) -> Self {
         let (pieces, waiting) = mpsc::channel(CHUNKS_WAITING_MAX);
         let (done, written) = oneshot::channel();
         pontoon_platform::task::spawn_blocking(move || {
             let result = sink().and_then(|sink| write(sink, waiting));
-            drop(turn);
+            drop(permit);
             let _ = done.send(result);
         });
         Self { pieces, written, patience }

@@ -1,89 +1,159 @@
 //! Keyspace lists in CSV (RFC 4180) as spreadsheets save them: with any common delimiter, title rows above the header, and empty rows.
+//!
+//! A line that could be read in two ways is an error. The exceptions are a title and a header that is a single word: they
+//! are common, so they only cause a warning.
 
 use super::Located;
-use super::entry::{Entry, SETTINGS, setting};
+use super::entry::{Entry, Field, without_comment};
 
 const DELIMITERS: [char; 4] = [',', ';', '\t', '|'];
-/// The header must be among this many leading lines.
+/// The header must be among this many leading lines, not counting empty lines and comments.
 const HEADER_LINES_MAX: usize = 50;
+
+/// The reason why a record has no cells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BadQuote {
+    NotClosed,
+    TextFollows,
+}
 
 /// The entries of a CSV file; `None` if the text has no header row with a `name` column.
 ///
 /// # Errors
 /// The header has an unknown or repeated column.
-pub(super) fn entries(text: &str) -> Result<Option<Vec<Located>>, String> {
+pub(super) fn entries(text: &str, warnings: &mut Vec<String>) -> Result<Option<Vec<Located>>, String> {
     let Some((header_index, delimiter)) = find_header(text) else { return Ok(None) };
-    let mut lines = text.split('\n').zip(1..).skip(header_index);
-    let titles = lines.next().and_then(|(line, _)| cells(line, delimiter)).unwrap_or_default();
-    let columns = columns(&titles).map_err(|why| format!("line {}: {why}", header_index + 1))?;
+    let mut lines = text.split('\n').zip(1..);
+    let above: Vec<_> = lines.by_ref().take(header_index).collect();
+    let header_number = header_index + 1;
+    let titles = lines.next().and_then(|(line, _)| cells(line, delimiter).ok()).unwrap_or_default();
+    let columns = columns(&titles).map_err(|why| format!("line {header_number}: {why}"))?;
+    let name_index = columns.iter().position(|column| *column == Column::Field(Field::Name)).unwrap_or(0);
+    let has_name = |row: &[String]| row.get(name_index).is_some_and(|name| is_name(name));
+
     let mut found = Vec::new();
+    for (line, number) in above.into_iter().filter(|(line, _)| !is_comment(line) && !line.starts_with("sep="))
+    {
+        let row = cells(line, delimiter).unwrap_or_else(|_| vec![line.to_owned()]);
+        if has_name(&row) || line.split(DELIMITERS).next().is_some_and(is_name) {
+            let why = format!(
+                "a keyspace is above the header in line {header_number}; move it below, or start a title with #"
+            );
+            found.push((format!("line {number}"), Err(why)));
+        } else if row.iter().any(|cell| !cell.is_empty()) {
+            warnings.push(format!("line {number} is skipped as a title, because it is above the header"));
+        }
+    }
+    // A header such as `name` is also a valid keyspace name.
+    let is_ambiguous = has_name(&titles) && titles.iter().filter(|title| !title.is_empty()).count() == 1;
+    if is_ambiguous {
+        let title = &titles[name_index];
+        warnings.push(format!(
+            "line {header_number} is read as a header; to list a keyspace called {title:?}, repeat the line"
+        ));
+    }
     while let Some((line, number)) = lines.next() {
         let location = format!("line {number}");
-        if line.trim_start().starts_with('#') {
+        if is_comment(line) {
+            // In an ignored first column, a leading `#` may be data, such as a ticket number.
+            if titles[0].starts_with('#') && cells(line, delimiter).is_ok_and(|row| has_name(&row)) {
+                let why = "it may be a comment or a row; remove the line, or put its first cell in quotes";
+                found.push((location, Err(why.to_owned())));
+            }
             continue;
         }
         // A quoted cell can span lines.
         let (mut record, mut row) = (line.to_owned(), cells(line, delimiter));
-        while row.is_none()
+        while row == Err(BadQuote::NotClosed)
             && let Some((next, _)) = lines.next()
         {
             record.extend(["\n", next]);
-            row = next.contains('"').then(|| cells(&record, delimiter)).flatten();
+            row = if next.contains('"') { cells(&record, delimiter) } else { row };
         }
-        match row {
-            None => found.push((location, Err("a quote is not closed".to_owned()))),
-            Some(row) if row.iter().all(String::is_empty) || row == titles => {}
-            Some(row) => found.push((location, entry(&columns, &row))),
-        }
+        let entry = match row {
+            Err(BadQuote::NotClosed) => Err("a quote is not closed; close it, and write a quote within quotes twice".to_owned()),
+            Err(BadQuote::TextFollows) => {
+                Err("text follows a closing quote; put the whole cell in quotes, and write a quote within it twice".to_owned())
+            }
+            Ok(row) if row.iter().all(String::is_empty) => continue,
+            Ok(row) if row == titles && !is_ambiguous => continue,
+            Ok(row) if row == titles && number != header_number + 1 => Err(format!(
+                "it may repeat the header or name a keyspace; remove the line, or move it to line {}",
+                header_number + 1
+            )),
+            Ok(row) => entry(&columns, &row, name_index, delimiter),
+        };
+        found.push((location, entry));
     }
     Ok(Some(found))
 }
 
+fn is_comment(line: &str) -> bool {
+    line.trim_start().starts_with('#')
+}
+
+fn is_name(cell: &str) -> bool {
+    Entry::named(without_comment(cell).trim_matches('"')).is_ok()
+}
+
 /// Returns the line index of the header row, and its delimiter.
 fn find_header(text: &str) -> Option<(usize, char)> {
-    let mut follows_a_name = false;
-    for (index, line) in text.split('\n').take(HEADER_LINES_MAX).enumerate() {
-        if line.trim_start().starts_with(['{', '[']) {
+    let (mut follows_a_name, mut lines_left) = (false, HEADER_LINES_MAX);
+    for (index, line) in text.split('\n').enumerate() {
+        if line.trim_start().starts_with(['{', '[']) || lines_left == 0 {
             return None;
         }
-        if line.trim_start().starts_with("# ") {
+        if line.trim().is_empty() || line.trim_start().starts_with("# ") {
             continue;
         }
         let header = |delimiter: char| {
-            let titles = cells(line, delimiter)?;
-            let has_name = titles.iter().any(|title| setting(title) == Some("name"));
-            has_name.then_some((titles.len(), delimiter))
+            let titles = cells(line, delimiter).ok()?;
+            let has_name = titles.iter().any(|title| Field::named(title) == Some(Field::Name));
+            has_name.then(|| (titles.iter().filter(|title| !title.is_empty()).count(), delimiter))
         };
         match DELIMITERS.into_iter().rev().filter_map(header).max_by_key(|(columns, _)| *columns) {
             // A line with only `name` that follows other keyspace names is not a CSV header. The file is a
             // plain list, with a keyspace called `name`.
             Some((1, _)) if follows_a_name => return None,
             Some((_, delimiter)) => return Some((index, delimiter)),
-            None => follows_a_name |= Entry::named(line.split('#').next()?.trim().trim_matches('"')).is_ok(),
+            None => follows_a_name |= is_name(line.trim().trim_end_matches(DELIMITERS)),
         }
+        lines_left -= 1;
     }
     None
 }
 
-/// Splits a record into trimmed cells; `None` if it ends inside quotes.
-fn cells(record: &str, delimiter: char) -> Option<Vec<String>> {
-    let (mut cells, mut cell, mut is_quoted) = (Vec::new(), String::new(), false);
+/// Splits a record into trimmed cells.
+fn cells(record: &str, delimiter: char) -> Result<Vec<String>, BadQuote> {
+    let (mut cells, mut cell) = (Vec::new(), String::new());
+    let (mut is_quoted, mut was_quoted) = (false, false);
     let mut chars = record.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
             '"' if is_quoted && chars.next_if_eq(&'"').is_some() => cell.push('"'),
-            '"' if is_quoted || cell.trim().is_empty() => is_quoted = !is_quoted,
-            c if c == delimiter && !is_quoted => cells.push(std::mem::take(&mut cell)),
+            '"' if is_quoted => (is_quoted, was_quoted) = (false, true),
+            c if is_quoted => cell.push(c),
+            c if c == delimiter => {
+                cells.push(std::mem::take(&mut cell));
+                was_quoted = false;
+            }
+            // A stray quote may have opened this cell in an earlier row, so accepting the text could hide the rows between.
+            c if was_quoted && !c.is_whitespace() => return Err(BadQuote::TextFollows),
+            '"' if cell.trim().is_empty() => is_quoted = true,
             c => cell.push(c),
         }
     }
     cells.push(cell);
-    (!is_quoted).then(|| cells.iter().map(|cell| cell.trim().to_owned()).collect())
+    if is_quoted {
+        Err(BadQuote::NotClosed)
+    } else {
+        Ok(cells.iter().map(|cell| cell.trim().to_owned()).collect())
+    }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq)]
 enum Column {
-    Setting(&'static str),
+    Field(Field),
     /// A column to skip: its title starts with `#`, or it is the untitled index that pandas and R save as the
     /// first column.
     Ignored,
@@ -94,19 +164,19 @@ enum Column {
 fn columns(titles: &[String]) -> Result<Vec<Column>, String> {
     let mut columns = Vec::new();
     for title in titles {
-        let column = match setting(title) {
-            Some(setting) => Column::Setting(setting),
+        let column = match Field::named(title) {
+            Some(field) => Column::Field(field),
             None if title.starts_with('#') || (title.is_empty() && columns.is_empty()) => Column::Ignored,
             None if title.is_empty() => Column::Untitled,
             // Reject unknown columns: ignoring a misspelt `closed` would silently create public keyspaces.
             None => {
                 return Err(format!(
-                    "unknown column {title:?}; start its title with # to ignore it; the columns are {SETTINGS}"
+                    "unknown column {title:?}; start its title with # to ignore it; the columns are {}",
+                    Field::all()
                 ));
             }
         };
-        let earlier =
-            columns.iter().position(|other| *other == column && matches!(column, Column::Setting(_)));
+        let earlier = columns.iter().position(|other| *other == column && matches!(column, Column::Field(_)));
         if let Some(earlier) = earlier {
             return Err(format!(
                 "the columns {:?} and {title:?} are the same setting; remove one",
@@ -118,13 +188,25 @@ fn columns(titles: &[String]) -> Result<Vec<Column>, String> {
     Ok(columns)
 }
 
-fn entry(columns: &[Column], row: &[String]) -> Result<Entry, String> {
-    let name = columns.iter().zip(row).find(|(column, _)| **column == Column::Setting("name"));
-    let mut entry =
-        Entry::named(name.map_or("", |(_, name)| name.split('#').next().unwrap_or_default().trim()))?;
+/// Finds two cells that look like one number with a thousands separator, such as `1,500`.
+fn split_number(row: &[String]) -> Option<&[String]> {
+    let is_number =
+        |cell: &str| (1..=3).contains(&cell.len()) && cell.bytes().all(|byte| byte.is_ascii_digit());
+    row.windows(2).find(|pair| is_number(&pair[0]) && is_number(&pair[1]) && pair[1].len() == 3)
+}
+
+fn entry(columns: &[Column], row: &[String], name_index: usize, delimiter: char) -> Result<Entry, String> {
+    if let Some(pair) = split_number(row).filter(|_| delimiter == ',' && row.len() > columns.len()) {
+        return Err(format!(
+            "the row has more cells than the header, and {:?} may be one number; write it without the comma, or remove the \
+             extra cells",
+            pair.join(",")
+        ));
+    }
+    let mut entry = Entry::named(row.get(name_index).map_or("", |name| without_comment(name)))?;
     for (index, cell) in row.iter().enumerate().filter(|(_, cell)| !matches!(cell.as_str(), "" | "-")) {
         match columns.get(index) {
-            Some(Column::Setting(setting)) => entry.set(setting, cell)?,
+            Some(Column::Field(field)) => entry.set(*field, cell)?,
             Some(Column::Ignored) => {}
             Some(Column::Untitled) | None => {
                 return Err(format!("the value {cell:?} has no column title; add one, or remove the value"));

@@ -1,15 +1,111 @@
 //! Keyspace lists in JSON: names, objects, arrays of both, and the documents that `--output json` prints.
 
+use std::collections::BTreeSet;
+
+use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::Located;
-use super::entry::{Entry, SETTINGS, setting};
+use super::entry::{Entry, Field};
+use crate::keyspace::settings::ALIASES;
+
+/// The fields of a document that hold its entries.
+const LISTS: [&str; 2] = ["keyspaces", "deleted"];
+/// The other fields of the documents that the commands print.
+const SUMMARY_FIELDS: [&str; 4] = ["changed", "unchanged", "failed", "missing"];
+/// The fields of a printed entry that report its state. Any other unknown field is a typo.
+const STATE_FIELDS: [&str; 18] = [
+    "applied",
+    "at",
+    "certificates",
+    "compact_revision",
+    "db_size_bytes",
+    "deleted",
+    "keys",
+    "leader",
+    "logical_bytes",
+    "made",
+    "physical_bytes",
+    "reclaimable_bytes",
+    "replicas_live",
+    "restore",
+    "revision",
+    "term",
+    "until",
+    "use",
+];
+
+/// Parses the value at the start of `text`, and returns it with its length.
+///
+/// # Errors
+/// The value is malformed, or an object in it repeats a field, of which `serde_json` would keep only the last.
+pub(super) fn first_value(text: &str) -> serde_json::Result<(Value, usize)> {
+    UniqueFields::deserialize(&mut serde_json::Deserializer::from_str(text))?;
+    let mut values = serde_json::Deserializer::from_str(text).into_iter();
+    let value = values.next().transpose()?.unwrap_or_default();
+    Ok((value, values.byte_offset()))
+}
+
+/// Any JSON value in which no object repeats a field.
+struct UniqueFields;
+
+impl<'de> Deserialize<'de> for UniqueFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self)
+    }
+}
+
+macro_rules! accept {
+    ($($method:ident($($value:ty)?)),*) => {$(
+        fn $method<E>(self $(, _: $value)?) -> Result<Self, E> {
+            Ok(self)
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for UniqueFields {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a JSON value")
+    }
+
+    accept!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
+        while items.next_element::<Self>()?.is_some() {}
+        Ok(self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
+        let mut seen = BTreeSet::new();
+        while let Some(field) = fields.next_key::<String>()? {
+            if let Some(field) = seen.replace(field) {
+                return Err(de::Error::custom(format!(
+                    "an object has the field {field:?} twice; remove one"
+                )));
+            }
+            fields.next_value::<Self>()?;
+        }
+        Ok(self)
+    }
+}
 
 /// The entries of one top-level value, which starts at `location`.
 pub(super) fn entries(value: &Value, location: &str) -> Vec<Located> {
-    let list = [value, &value["keyspaces"], &value["deleted"]].into_iter().find_map(Value::as_array);
-    let Some(list) = list else { return vec![(location.to_owned(), entry(value))] };
-    list.iter().zip(1..).map(|(value, n)| (format!("{location}, entry {n}"), entry(value))).collect()
+    let is_list = |field: &str| LISTS.contains(&field) && value[field].is_array();
+    let lists = [value].into_iter().chain(LISTS.map(|field| &value[field])).filter_map(Value::as_array);
+    if lists.clone().next().is_none() {
+        return vec![(location.to_owned(), entry(value))];
+    }
+    let mut fields = value.as_object().into_iter().flat_map(Map::keys);
+    if let Some(field) = fields.find(|field| !is_list(field) && !SUMMARY_FIELDS.contains(&field.as_str())) {
+        let why = format!(
+            "the field {field:?} is outside the list of keyspaces; move it into the entries, or remove it"
+        );
+        return vec![(location.to_owned(), Err(why))];
+    }
+    lists.flatten().zip(1..).map(|(value, n)| (format!("{location}, entry {n}"), entry(value))).collect()
 }
 
 fn entry(value: &Value) -> Result<Entry, String> {
@@ -18,7 +114,8 @@ fn entry(value: &Value) -> Result<Entry, String> {
         Value::Object(fields) => fields,
         other => return Err(format!("expected a name or an object with a name, found {other}")),
     };
-    let mut entry = Entry::named(value["name"].as_str().unwrap_or_default())?;
+    let name = fields.iter().find(|(field, _)| Field::named(field) == Some(Field::Name));
+    let mut entry = Entry::named(name.and_then(|(_, name)| name.as_str()).unwrap_or_default())?;
     let has = |field: &str| fields.contains_key(field);
     entry.is_output = has("id") && (has("term") || has("until"));
     set_all(&mut entry, fields)?;
@@ -26,26 +123,34 @@ fn entry(value: &Value) -> Result<Entry, String> {
 }
 
 fn set_all(entry: &mut Entry, fields: &Map<String, Value>) -> Result<(), String> {
-    for (field, value) in fields {
-        match (setting(field), value) {
-            // Ignore `replicas` if it is an array. The output of `--output json` lists the replicas' stores
-            // there, and may be used as input.
-            (_, Value::Null) | (Some("replicas"), Value::Array(_)) => {}
-            (Some("id"), Value::Number(_)) => {
+    for (spelling, value) in fields {
+        match (Field::named(spelling), value) {
+            (None, Value::Object(inner)) if spelling == "limits" || spelling == "settings" => {
+                set_all(entry, inner)?;
+            }
+            (None, Value::Null) if spelling == "limits" || spelling == "settings" => {}
+            (None, _) if STATE_FIELDS.contains(&spelling.as_str()) => {}
+            (None, _) => return Err(format!("unknown field {spelling:?}; the fields are {}", Field::all())),
+            (_, Value::Null) => {}
+            // `--output json` lists the replicas' stores in `replicas`, and has 0 for the default count.
+            (_, Value::Array(_)) if spelling == "replicas" => {}
+            (_, count) if spelling == "replicas_wanted" && *count == 0 => {}
+            (Some(Field::Name), name) if *name != entry.name => {
+                return Err(format!(
+                    "the entry has two names, {:?} and {name}; write one entry for each",
+                    entry.name
+                ));
+            }
+            (Some(Field::Id), Value::Number(_)) => {
                 return Err(format!("the id {value} is ambiguous; write it as a string of hex digits"));
             }
-            (Some("aliases"), Value::Array(hosts)) => {
+            (Some(field @ Field::Setting(setting)), Value::Array(hosts)) if setting.field == ALIASES => {
                 for host in hosts {
-                    entry.set("aliases", host.as_str().ok_or("an alias is a string")?)?;
+                    entry.set(field, host.as_str().ok_or("an alias is a string")?)?;
                 }
             }
-            (Some(setting), Value::String(text)) => entry.set(setting, text)?,
-            (Some(setting), value) => entry.set(setting, &value.to_string())?,
-            (None, Value::Object(limits)) if field == "limits" => set_all(entry, limits)?,
-            // An entry from `--output json` also has status fields, such as the revision, which are ignored.
-            // In a hand-written entry, an unknown field is a typo.
-            (None, _) if entry.is_output || matches!(field.as_str(), "leader" | "term" | "made") => {}
-            (None, _) => return Err(format!("unknown field {field:?}; the fields are {SETTINGS}")),
+            (Some(field), Value::String(text)) => entry.set(field, text)?,
+            (Some(field), value) => entry.set(field, &value.to_string())?,
         }
     }
     Ok(())

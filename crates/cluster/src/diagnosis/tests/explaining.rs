@@ -1,6 +1,8 @@
 //! Checks that each scenario yields one cause, with supporting evidence.
 
-use pontoon_proto::v1::{FollowerHealth, Latency, UnfinishedRestore};
+use pontoon_proto::v1::{
+    FailureCount, FollowerHealth, FollowingBackup, KeyspaceTraffic, Latency, UnfinishedRestore,
+};
 
 use super::*;
 
@@ -253,4 +255,43 @@ fn its_requests_wait_in_the_fair_queue() {
     health.reports[1].latencies.push(waits(7, 9000, 80_000));
     let words = ["fair queue of n2", "9000 requests waited on n2", "p99 of 80 ms", "--class gold"];
     caused(&health, "queued", Severity::Risk, &words);
+}
+
+#[test]
+fn the_clients_of_an_isolated_store_fail() {
+    let mut health = orders(3);
+    for (report, unreached) in health.reports.iter_mut().zip([vec![3], vec![3], vec![1, 2]]) {
+        report.unreached = unreached;
+    }
+    health.reports[2].traffic.push(KeyspaceTraffic {
+        keyspace: "orders".into(),
+        keyspace_id: 7,
+        requests: 2,
+        failures: vec![FailureCount { cause: "timeout".into(), count: 2, last_ms_ago: 0 }],
+        ..KeyspaceTraffic::default()
+    });
+    caused(
+        &health,
+        "requests-fail",
+        Severity::Down,
+        &["n3 responds to clients, but is cut off from n1 and n2"],
+    );
+    assert_eq!(explain(&health).expect("named").also, []);
+}
+
+#[test]
+fn a_fenced_keyspace_is_down_even_without_clients() {
+    let mut health = orders(3);
+    group(&mut health).replicas[0].alarms.push(FENCED_ALARM.into());
+    let explanation = explain(&health).expect("named");
+    assert_eq!(explanation.state, Some(Severity::Down));
+    assert_eq!(explanation.cause.expect("a cause").name, "keyspaces-fenced");
+}
+
+#[test]
+fn the_copy_on_a_standby_is_not_an_interrupted_restore() {
+    let mut health = orders(3);
+    health.reports[1].standby = Some(FollowingBackup { place: "s3://b/p".into(), ..Default::default() });
+    group(&mut health).replicas[0].restore = Some(UnfinishedRestore { follows: true, ..Default::default() });
+    caused(&health, "not-promoted", Severity::Down, &["s3://b/p", "standby promote orders"]);
 }

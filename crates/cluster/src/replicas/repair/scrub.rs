@@ -1,16 +1,19 @@
 //! The scrub: reads all live data of the store at a bounded rate, so that damage is found and repaired before a second
-//! replica is damaged too.
+//! replica is damaged too. The log keeps a record of the last complete pass, so a restart does not cause another.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use pontoon_kv::repair::{ScrubCursor, ScrubPass};
 use pontoon_node::LogScrub;
 use pontoon_platform::task::spawn_blocking;
-use pontoon_platform::time::Instant;
+use pontoon_platform::time::{Instant, wall_clock};
 
 use super::Repairer;
 
-/// The delay of the first pass after the store's start, and the shortest pause between two passes.
+/// The key of the log's note that records the last complete pass: its end in milliseconds since 1970, its duration in
+/// milliseconds, and its bytes, each as a little-endian `u64`.
+const LAST_PASS_NOTE: &str = "scrub";
+/// The shortest pause before a pass, after the store's start or after the previous pass.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The bytes that one step reads.
 const STEP_BYTES: u64 = 256 << 10;
@@ -25,10 +28,14 @@ const BYTES_PER_SECOND_MAX: f64 = (32 << 20) as f64;
 impl Repairer {
     pub(super) async fn scrub(&self) {
         let Some(interval) = self.scrub_interval else { return };
-        let (mut began, mut found) = (None::<Instant>, 0);
+        let (damage, mut found) = (self.engine.damage(), 0);
+        if let Some(pass) = self.node.log().note(LAST_PASS_NOTE).and_then(|note| decode(&note)) {
+            damage.note_scrub(pass);
+        }
         loop {
             tokio::time::sleep(PAUSE_MIN.min(interval)).await;
-            if began.is_some_and(|began| began.elapsed() < interval) && self.damage_found() == found {
+            let is_recent = |pass: ScrubPass| pass.ended.elapsed().saturating_add(pass.took) < interval;
+            if damage.last_scrub().is_some_and(is_recent) && self.damage_found() == found {
                 continue;
             }
             let start = Instant::now();
@@ -36,17 +43,22 @@ impl Repairer {
                 Ok(bytes) => {
                     tracing::debug!(bytes, "the scrub has read all live data");
                     let ended = Instant::now();
-                    self.engine.damage().note_scrub(ScrubPass {
-                        ended,
-                        took: ended.duration_since(start),
-                        bytes,
-                    });
-                    (began, found) = (Some(start), self.damage_found());
+                    let pass = ScrubPass { ended, took: ended.duration_since(start), bytes };
+                    found = self.damage_found();
+                    self.record(pass).await;
+                    damage.note_scrub(pass);
                 }
                 Err(error) => {
                     tracing::warn!(error = format!("{error:#}"), "the scrub has failed, and starts again");
                 }
             }
+        }
+    }
+
+    async fn record(&self, pass: ScrubPass) {
+        let (log, note) = (self.node.log().clone(), encode(pass));
+        if let Ok(Err(error)) = spawn_blocking(move || log.put_note(LAST_PASS_NOTE, &note)).await {
+            tracing::warn!(%error, "cannot record the scrub's pass; the next start repeats it");
         }
     }
 
@@ -83,4 +95,18 @@ impl Repairer {
         let rate = rate.clamp(BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX);
         tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate)).await;
     }
+}
+
+/// Encodes a pass that has just ended.
+fn encode(pass: ScrubPass) -> Vec<u8> {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let ended = wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
+    [millis(ended), millis(pass.took), pass.bytes].map(u64::to_le_bytes).concat()
+}
+
+/// Returns `None` for a pass that ends in the future, so that a clock that was wrong cannot suspend the scrub.
+fn decode(note: &[u8]) -> Option<ScrubPass> {
+    let [ended_ms, took_ms, bytes] = note.as_chunks().0.first_chunk::<3>()?.map(u64::from_le_bytes);
+    let age = wall_clock().duration_since(UNIX_EPOCH).ok()?.checked_sub(Duration::from_millis(ended_ms))?;
+    Some(ScrubPass { ended: Instant::now().checked_sub(age)?, took: Duration::from_millis(took_ms), bytes })
 }

@@ -58,6 +58,7 @@ const ACTIONS = {
   TransferLeadership: ["moved", "move", "the leadership of"],
   Txn: ["ran", "run", "a transaction in"],
   Undelete: ["brought back", "bring back", "the keyspace"],
+  UpdateKeyspace: ["changed", "change", "the definition of"],
   Usage: ["measured", "measure", "the usage of"],
   Watch: ["watched", "watch", "keys of"],
 };

@@ -70,7 +70,7 @@ export const keyHistory = {
         query.before && link("history", { keyspace, key }, "Newest versions"),
         found.more && link("history", { keyspace, key, before: found.versions.at(-1).revision }, "Older versions")),
       !found.more && found.compacted > 0 && el("p", { class: "note" }, `History before revision ${count(found.compacted)} is compacted.`),
-      !found.records_authors && el("p", { class: "note" }, prose(`This keyspace does not record authors. \`pontoon keyspace limit ${keyspace} --record-authors\` turns that on.`)),
+      !found.records_authors && el("p", { class: "note" }, prose(`This keyspace does not record authors. \`pontoon keyspace set ${keyspace} --record-authors\` turns that on.`)),
     ];
   },
 };

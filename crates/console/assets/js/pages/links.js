@@ -1,8 +1,8 @@
-// The connections of one store, and its flow control.
+// The latency between all stores; the connections of one store, and its flow control.
 
 import { get } from "../api.js";
 import { el, said } from "../dom.js";
-import { bytes, count, plural, span } from "../format.js";
+import { bytes, count, latency, plural, span } from "../format.js";
 import { facts, gauge, link, section, state, table } from "../parts.js";
 
 const WAITS = {
@@ -34,15 +34,44 @@ function waits(found) {
   return lines;
 }
 
+/** A round-trip time from this many microseconds is highlighted. */
+const SLOW_ROUND_TRIP = 100_000;
+
+function roundTrip(from, to) {
+  if (from === to) return state("quiet", "·");
+  const found = from.links[to.id];
+  if (!found?.connected) return state("critical", "down");
+  return el("span", { class: found.round_trip_us >= SLOW_ROUND_TRIP ? "warn" : undefined }, latency(found.round_trip_us));
+}
+
+/** One row and one column for each store. It scrolls sideways, because cards would lose the columns. */
+function matrix(stores) {
+  const label = ({ id, name, zone }) => [link("store", { id }, said(name)), zone && el("small", null, " ", said(zone))];
+  return [
+    el("div", { class: "matrix", tabindex: 0, role: "region", "aria-label": "Latency matrix" }, el("table", null,
+      el("thead", null, el("tr", null, el("th", { scope: "col" }, "From \\ to"), stores.map((to) => el("th", { scope: "col", class: "number" }, label(to))))),
+      el("tbody", null, stores.map((from) => el("tr", { "data-key": from.id },
+        el("th", { scope: "row" }, label(from)),
+        from.links
+          ? stores.map((to) => el("td", { class: "number" }, roundTrip(from, to)))
+          : el("td", { colspan: stores.length }, state("critical", "no response"))))))),
+    el("p", { class: "note" }, "The round-trip time of the latest probe on the control lane. It includes the scheduling delay in both stores."),
+  ];
+}
+
 export const links = {
   title: "Links",
   every: 2000,
   steady: true,
-  load: ({ store }, signal) => get("links", { store }, signal),
-  view(found, query, context) {
+  async load({ store }, signal) {
+    const [found, latencies] = await Promise.all([get("links", { store }, signal), get("latencies", {}, signal)]);
+    return { found, latencies };
+  },
+  view({ found, latencies }, query, context) {
     const lines = waits(found);
     return [
       el("h1", null, "Links"),
+      latencies.length > 1 && section("Latency", matrix(latencies)),
       el("div", { class: "tools" },
         el("label", null, "As seen by", el("select", { onchange: (event) => context.refine({ store: event.currentTarget.value }), value: found.store },
           found.stores.map(({ id, name }) => el("option", { value: id }, said(name, { name: "span" }).textContent))))),

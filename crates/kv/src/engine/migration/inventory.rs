@@ -8,10 +8,8 @@ use std::path::Path;
 
 use super::journal;
 use crate::db::Table;
+use crate::engine::format::FJALL_TABLES;
 use crate::error::StoreError;
-
-/// fjall keeps each table in a subdirectory of this one, named by a number. Table 0 holds the names of the others.
-pub(super) const TABLES_DIRECTORY: &str = "keyspaces";
 
 /// `list` has one line per table, with its number and its name. Without a list, only the count of tables is checked.
 pub(super) fn check(dir: &Path, list: Option<&str>) -> Result<(), StoreError> {
@@ -22,14 +20,14 @@ pub(super) fn check(dir: &Path, list: Option<&str>) -> Result<(), StoreError> {
     if journal::files(dir)?.is_empty() {
         return missing(if list.is_some() { "its journal" } else { "its file TABLES or its journal" });
     }
-    let tables = dir.join(TABLES_DIRECTORY);
+    let tables = dir.join(FJALL_TABLES);
     let exists = |number: &str| {
         let table = tables.join(number);
         table.join("current").is_file() && table.join("tables").is_dir()
     };
     let listed = list.unwrap_or_default().lines().filter_map(|line| line.split(' ').next());
     if let Some(number) = listed.chain(["0"]).find(|number| !exists(number)) {
-        return missing(&format!("{TABLES_DIRECTORY}/{number}"));
+        return missing(&format!("{FJALL_TABLES}/{number}"));
     }
     let found = fs::read_dir(&tables)?.filter_map(Result::ok);
     let found = found.filter(|entry| entry.file_name().to_str().is_some_and(exists)).count();

@@ -68,15 +68,17 @@ impl Planner<'_> {
     /// Returns a move that the group needs, as `(from, to)`: off a lost store, off a draining store, or into a better zone.
     pub(super) fn needed_move(&self, group: &GroupRecord) -> Option<(u64, u64)> {
         let voters = || group.voters().map(|voter| voter.store);
-        if voters().count() < group.replicas.len() || !group.has_quorum(&self.observed.alive) {
+        let removals = group.replicas.iter().filter(|it| it.state() == ReplicaState::Removing).count();
+        if voters().count() + removals < group.replicas.len() || !group.has_quorum(&self.observed.alive) {
             return None;
         }
         let with_target = |from: u64| Some((from, self.best_target(group, from)?));
+        // A rebuild does not wait for removals, because a removal can wait for the lost replica to take its vote.
         if let Some(from) = voters().find(|store| self.lost.contains(store)) {
             return with_target(from);
         }
         let sites = &self.registry.sites;
-        if sites.stores.is_empty() {
+        if removals > 0 || sites.stores.is_empty() {
             return None;
         }
         let drained = voters().find_map(|from| Some((from, self.drain_target(group, from)?)));

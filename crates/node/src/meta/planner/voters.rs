@@ -1,5 +1,11 @@
 //! Chooses the voters of the meta group, which replicates the cluster's metadata. Every store has a replica
-//! of it, so replicas never move: the planner promotes a learner and then demotes a voter.
+//! of it, so replicas never move: the planner promotes learners and demotes voters.
+//!
+//! To move a vote, one plan requests a promotion and a demotion, and the group's leader carries out both in one joint
+//! configuration (`mover.rs`). While a store of an earlier release could lead, the planner promotes first and demotes
+//! afterwards, because that store might demote first.
+
+use pontoon_transport::FEATURE_VOTER_SWAPS;
 
 use super::super::commands::meta_command::Step;
 use super::super::records::{GroupRecord, ReplicaRecord, ReplicaState, StoreRecord, StoreState};
@@ -8,25 +14,71 @@ use super::{Planner, is};
 impl Planner<'_> {
     /// Plans the meta group's steps: at most one change of its voters, and the removal of the replicas of departing stores.
     pub(super) fn meta(&mut self) {
-        let registry = self.registry;
-        let Some(meta) = &registry.meta else { return };
+        let Some(meta) = &self.registry.meta else { return };
         if let Some(learner) = self.learner_to_promote(meta) {
-            self.step(meta, learner.store, learner.number, Step::Promote);
+            self.promote(meta, learner);
         } else if let Some(voter) = self.voter_to_demote(meta) {
             self.step(meta, voter.store, voter.number, Step::Demote);
         }
-        let has_other_voter = meta.voters().any(|voter| self.is_on_member(voter));
         for replica in &meta.replicas {
-            if self.is_on_member(replica) || is(replica, &[ReplicaState::Removing]) {
-                continue;
-            }
-            let store = replica.store;
-            let is_kicked = registry.stores.get(&store).is_none_or(|it| it.state() == StoreState::Kicked);
-            let is_gone = is_kicked && !self.observed.alive.contains(&store);
-            if has_other_voter && (registry.replicas_on(store) == 0 || is_gone) {
-                self.step(meta, store, replica.number, Step::Remove);
+            if self.is_due_for_removal(meta, replica) {
+                self.step(meta, replica.store, replica.number, Step::Remove);
             }
         }
+    }
+
+    /// Returns whether the replica's store is departing, and needs the registry no longer.
+    fn is_due_for_removal(&self, meta: &GroupRecord, replica: &ReplicaRecord) -> bool {
+        if self.is_on_member(replica) || is(replica, &[ReplicaState::Removing]) {
+            return false;
+        }
+        let (registry, store) = (self.registry, replica.store);
+        let is_kicked = registry.stores.get(&store).is_none_or(|it| it.state() == StoreState::Kicked);
+        let is_gone = is_kicked && !self.observed.alive.contains(&store);
+        meta.voters().any(|voter| self.is_on_member(voter)) && (registry.replicas_on(store) == 0 || is_gone)
+    }
+
+    /// Plans the promotion of a learner, and the demotion of the voter that it replaces.
+    fn promote(&mut self, meta: &GroupRecord, learner: &ReplicaRecord) {
+        let replaced = self.voter_to_replace(meta);
+        // The leader pairs any promotion with any demotion, so only one swap runs at a time.
+        let is_being_promoted = |it: &ReplicaRecord| {
+            self.registry.is_being_promoted(it) && self.observed.alive.contains(&it.store)
+        };
+        if replaced.is_some() && meta.replicas.iter().any(is_being_promoted) {
+            return;
+        }
+        self.step(meta, learner.store, learner.number, Step::Promote);
+        if let Some(voter) = replaced.filter(|voter| !self.is_due_for_removal(meta, voter)) {
+            self.step(meta, voter.store, voter.number, Step::Demote);
+        }
+    }
+
+    /// Picks the voter whose vote a promoted learner takes: one on a lost or departing store, or else one in the most
+    /// crowded zone. Returns `None` if the group needs an additional voter, or cannot swap voters.
+    fn voter_to_replace<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
+        let registry = self.registry;
+        let mut started = registry.stores.values().filter(|store| store.lineage != 0);
+        if !registry.may_demote()
+            || registry.join_delays_demotion()
+            || !started.all(|store| store.features & FEATURE_VOTER_SWAPS != 0)
+            || meta.voters().count() < 2
+        {
+            return None;
+        }
+        let voters = self.meta_voters(meta);
+        let voter = self.least_useful_voter(meta)?;
+        (!voters.contains(&voter.store) || voters.len() >= registry.target_voters(meta)).then_some(voter)
+    }
+
+    /// Picks a voter on a lost or departing store, or else one in the most crowded zone.
+    fn least_useful_voter<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
+        let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
+        meta.voters().max_by_key(|voter| {
+            let crowding = sites.in_zone_of(voter.store, voters.iter().copied());
+            let is_down = !self.observed.alive.contains(&voter.store);
+            (!voters.contains(&voter.store), crowding, is_down, sites.is_draining(voter.store))
+        })
     }
 
     /// Returns whether the replica's store is a member or is joining.
@@ -64,7 +116,7 @@ impl Planner<'_> {
         (voters.len() < target || improves_spread).then_some(learner)
     }
 
-    /// Picks a surplus voter: one on a lost store, or else one in the most crowded zone.
+    /// Picks the voter to demote, if the group has too many.
     fn voter_to_demote<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
         let is_changing = |replica: &ReplicaRecord| {
             !self.is_on_member(replica) || is(replica, &[ReplicaState::JoiningLearner])
@@ -76,12 +128,8 @@ impl Planner<'_> {
         {
             return None;
         }
-        let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
         let is_down = |voter: &ReplicaRecord| !self.observed.alive.contains(&voter.store);
-        let surplus = meta.voters().max_by_key(|voter| {
-            let crowding = sites.in_zone_of(voter.store, voters.iter().copied());
-            (self.lost.contains(&voter.store), crowding, is_down(voter), sites.is_draining(voter.store))
-        })?;
+        let surplus = self.least_useful_voter(meta)?;
         // Do not demote a live voter while another voter is down, because the quorum may need it.
         (is_down(surplus) || !meta.voters().any(is_down)).then_some(surplus)
     }

@@ -258,6 +258,23 @@ async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
     let ranges = &listed["groups"][1]["ranges"];
     assert!(ranges[0]["last_revision"] == 3 && ranges[1]["first_revision"] == revision, "{listed}");
     scene.cli.refused(&["backup", "verify", &scene.url], "compacted before their upload");
+    let gap = &listed["compaction_gaps"][0];
+    assert!(
+        gap["name"] == "tenant" && gap["after_revision"] == 3 && gap["before_revision"] == revision,
+        "{listed}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_verifies_while_an_import_waits_for_its_cut_over() {
+    let Some(scene) = Scene::new(&[]).await else { return };
+    let etcd = Cluster::start_open(crate::cluster::Open::LikeEtcd, 1, &[]);
+    etcd.put(0, "k", "first").await;
+    let mut import = super::migration::Import::start(&scene.cli, "copy", &etcd.endpoint(0), &[]);
+    import.until_it_says("follows from");
+    catalogued(&scene.stage, "copy").await;
+    scene.until_verified().await;
+    assert_eq!(scene.cli.done(&["keyspace", "describe", "copy"])["restore"]["follows"], true);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! Backups that earlier builds wrote: `tests/golden/backup-N` has a one-off and a continuous backup of each format. From format 3
 //! on, both have the same layout. In `backup-2-and-3`, builds of these two formats alternated on one data directory.
+//! `backup-3-lz4` is compressed.
 //!
 //! In each, the keyspace `tenant` has a limit of 77 watches and the values `v1` to `v3` of the key `k`, and the log `orders`
 //! has the entries `first` and `second`.
@@ -29,7 +30,7 @@ async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_of_every_format_restore() {
-    for format in ["1", "2", "3", "2-and-3"] {
+    for format in ["1", "2", "3", "3-lz4", "2-and-3"] {
         let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/backup-{format}"));
         if format != "2-and-3" {
             restores(text(&golden.join("one-off")), &[], format != "1").await;

@@ -118,3 +118,35 @@ async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
     assert_eq!(rewound["put"].as_array().map(Vec::len), Some(keys.len() - 1));
     assert_eq!(cli.done(&["keyspace", "describe", "default"])["revision"], then + 2);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_undoes_a_runaway_writer_that_has_filled_the_quota() {
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
+    let cli = Cli::at(&cluster, 0);
+    cli.done(&["keyspace", "limit", "default", "--storage=2MiB"]);
+    cluster.put(0, "a/kept", &"k".repeat(100_000)).await;
+    let (then, expected) = (revision(&cluster).await.to_string(), pairs(&cluster, "a/").await);
+    cluster.put(0, "a/kept", "overwritten").await;
+    let mut kv = cluster.kv(0).await;
+    let junk = |n| PutRequest {
+        key: format!("a/{n}").into(),
+        value: vec![0; 10_000].into(),
+        ..PutRequest::default()
+    };
+    let mut written = 0;
+    let refusal = loop {
+        match kv.put(junk(written)).await {
+            Ok(_) => written += 1,
+            Err(status) => break status,
+        }
+        assert!(written < 1000, "the quota does not apply");
+    };
+    assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+
+    let rewound = cli.done(&["keyspace", "rewind", "default", "--to", &then]);
+    assert_eq!(
+        (&rewound["put"], rewound["deleted"].as_array().map(Vec::len)),
+        (&json!(["a/kept"]), Some(written))
+    );
+    assert_eq!(pairs(&cluster, "a/").await, expected);
+}

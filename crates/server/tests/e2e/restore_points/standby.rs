@@ -89,8 +89,6 @@ async fn a_switchover_under_load_loses_no_write_and_no_event() {
         let (value, was_promoted) = (format!("after {}", last.0), promotion.is_finished());
         match write(&primary, "a", "k", &value).await {
             Ok(revision) => last = (revision, value),
-            // The write that is in flight when the fence is applied fails so.
-            Err(status) if status.message() == "etcdserver: not leader" => {}
             Err(status) => break status,
         }
         assert!(!was_promoted, "the primary still takes writes");

@@ -160,7 +160,7 @@ async fn a_bound_certificate_is_no_peer_and_changes_no_members() {
         Ok(page) => {
             assert!(text(&page.stdout).contains("the metrics cover all keyspaces"), "{}", text(&page.stdout));
         }
-        Err(_) => eprintln!("SKIPPED /metrics: there is no curl"),
+        Err(_) => pontoon_testing::skip("curl, for its check of /metrics"),
     }
 
     join(ca.channel(store.peer, &tenant)).await.expect_err("the peer port hangs up");

@@ -141,6 +141,8 @@ struct Located {
     term: Term,
     bytes: Range<usize>,
     is_command: bool,
+    /// Whether the length rules out every kind but a command.
+    has_length_of_command_only: bool,
     syndrome: u32,
 }
 
@@ -159,6 +161,7 @@ fn entries(body: &[u8]) -> Option<Vec<Located>> {
                 term: slot.term,
                 bytes,
                 is_command: slot.shape.kind() == Kind::Command,
+                has_length_of_command_only: slot.shape.has_length_of_command_only(),
                 syndrome,
             });
         }
@@ -187,8 +190,9 @@ fn correct_body(body: &mut [u8], syndrome: u32) -> Option<usize> {
 /// Returns the commands that fail their own checksums, if their errors add up to the record's `syndrome`.
 /// That proves the rest of the record intact, with the strength of its checksum.
 ///
-/// It does not prove the terms of those commands. A term counts as intact if an intact entry of the group has the same one, in
-/// this record or last before it, or if the damage is one bit of the command's data.
+/// It does not prove the terms and kinds of those commands, and a configuration that passed for a command would be missing from
+/// the replica's quorums. Both count as intact if the damage is one bit of the command's data. Otherwise the length must rule out
+/// the other kinds, and an intact entry of the group must have the same term, in this record or last before it.
 fn damaged_commands(body: &[u8], syndrome: u32, terms: &Terms) -> Option<Vec<(GroupId, LogIndex)>> {
     let (intact, damaged): (Vec<_>, Vec<_>) =
         entries(body)?.into_iter().partition(|entry| entry.syndrome == 0);
@@ -198,8 +202,11 @@ fn damaged_commands(body: &[u8], syndrome: u32, terms: &Terms) -> Option<Vec<(Gr
     let has_intact_term = |entry: &Located| {
         terms.get(&entry.group) == Some(&entry.term)
             || intact.iter().any(|other| (other.group, other.term) == (entry.group, entry.term))
+    };
+    let has_intact_header = |entry: &Located| {
+        (entry.has_length_of_command_only && has_intact_term(entry))
             || codec::flipped_bit(entry.syndrome, entry.bytes.len() - ENTRY_HEAD).is_some()
     };
-    (explained == syndrome && damaged.iter().all(|entry| entry.is_command && has_intact_term(entry)))
+    (explained == syndrome && damaged.iter().all(|entry| entry.is_command && has_intact_header(entry)))
         .then(|| damaged.iter().map(|entry| (entry.group, entry.index)).collect())
 }

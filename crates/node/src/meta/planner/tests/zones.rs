@@ -170,6 +170,24 @@ fn a_move_to_a_store_that_is_then_lost_is_cancelled() {
 }
 
 #[test]
+fn a_rebuild_does_not_wait_for_a_removal() {
+    let mut world = World::new(5);
+    let group = world.place_many(1, 3)[0];
+    for store in [1, 4] {
+        world.lose(store);
+        for step in world.plan() {
+            world.change(step);
+        }
+    }
+    let state = |world: &World, store| world.registry.groups[&group].on(store).map(ReplicaRecord::state);
+    assert_eq!(state(&world, 4), Some(ReplicaState::Removing));
+    for step in world.plan() {
+        world.change(step);
+    }
+    assert_eq!(state(&world, 5), Some(ReplicaState::Joining));
+}
+
+#[test]
 fn a_drain_keeps_the_spread_over_zones() {
     let mut world = World::in_zones("aabbc");
     let groups = world.place_many(30, 3);
@@ -308,6 +326,45 @@ fn the_registry_replaces_a_lost_voter_and_restores_its_spread_afterwards() {
     world.alive.insert(4);
     world.settle();
     assert_eq!([world.registry_zones(), world.zones(1)], ["abc"; 2]);
+}
+
+/// Creates a cluster whose registry has a voter and a learner in zone `a`, and returns their stores.
+fn with_spare_registry_replica() -> (World, u64, u64) {
+    let world = World::in_zones("aabc");
+    let voter = world.meta()[0];
+    (world, voter, 3 - voter)
+}
+
+fn registry_steps(world: &World) -> Vec<(Step, u64)> {
+    let of_registry = |change| match change {
+        Change::MoveReplica(it) if it.group == 0 => Some((it.step(), it.store)),
+        _ => None,
+    };
+    world.plan().into_iter().filter_map(of_registry).collect()
+}
+
+#[test]
+fn one_plan_moves_the_registry_vote_of_a_leaving_or_lost_store() {
+    let departures: [fn(&mut World, u64); 2] =
+        [|world, store| assert!(world.remove(store, false).is_done()), World::lose];
+    for depart in departures {
+        let (mut world, voter, learner) = with_spare_registry_replica();
+        world.place_many(4, 3);
+        depart(&mut world, voter);
+        assert_eq!(registry_steps(&world), [(Step::Promote, learner), (Step::Demote, voter)]);
+        world.settle();
+        assert_eq!(world.meta(), [learner, 3, 4]);
+    }
+}
+
+#[test]
+fn the_registry_promotes_before_it_demotes_while_a_store_cannot_swap() {
+    let (mut world, voter, learner) = with_spare_registry_replica();
+    world.registry.stores.get_mut(&3).expect("a member").features &= !pontoon_transport::FEATURE_VOTER_SWAPS;
+    world.lose(voter);
+    assert_eq!(registry_steps(&world), [(Step::Promote, learner)]);
+    world.settle();
+    assert_eq!(world.meta(), [learner, 3, 4]);
 }
 
 #[test]

@@ -12,13 +12,10 @@ use tonic::transport::Channel;
 use crate::cluster::{free_ports, retry};
 use crate::restore_points::text;
 
-/// Whether `etcd` and `etcdctl` are on the `PATH`. Prints a notice if not.
+/// Whether `etcd` and `etcdctl` are on the `PATH`. Reports the test as skipped if not.
 pub(super) fn is_available() -> bool {
-    let found = Command::new("etcd").arg("--version").output().is_ok() && crate::etcdctl::available();
-    if !found {
-        eprintln!("SKIPPED: no etcd on the PATH");
-    }
-    found
+    pontoon_testing::require_command(&["etcd", "--version"], "etcd (Debian package etcd-server)")
+        && crate::etcdctl::available()
 }
 
 /// Runs an offline subcommand of `etcdctl snapshot`, such as `status` or `restore`, which must succeed.

@@ -1,0 +1,189 @@
+//! Creates a keyspace from its definition, and changes the definition. Every create and change call ends here.
+//!
+//! A definition takes several registry commands. They are first applied to a copy of the registry, so that an invalid
+//! definition changes nothing.
+
+use pontoon_node::meta::meta_command::{
+    Change, CloseGroup, ConfigureGroup, CreateGroup, CreateGroupWithin, LimitGroup,
+};
+use pontoon_node::meta::{
+    GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, Registry, check_definition,
+    check_group_name, check_limits, initial_settings, stored_definition,
+};
+use pontoon_proto::v1 as api;
+use pontoon_transport::{FEATURE_AUTHORS, FEATURE_LIMITS, FEATURE_OPERATORS, FEATURE_PLACEMENT};
+use tonic::{Extensions, Status};
+
+use crate::AdminService;
+use crate::groups::REPLICAS_DEFAULT;
+
+/// The checks that a creation skips, for a definition that comes from another cluster.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Leniency {
+    /// Accept a replica count above the number of stores.
+    pub(crate) replicas: bool,
+    /// Accept a leader zone without stores, and omit the aliases that are taken.
+    pub(crate) settings: bool,
+}
+
+fn apply(registry: &mut Registry, change: &Change) -> MetaReply {
+    registry.apply(&MetaCommand { change: Some(change.clone()) }.to_bytes())
+}
+
+fn refused(error: impl Into<String>) -> MetaReply {
+    MetaReply { error: error.into(), ..MetaReply::default() }
+}
+
+/// Converts the registry's reply to one command of an update into the call's result.
+fn update_result(change: &Change, reply: MetaReply) -> Result<(), Status> {
+    match change {
+        _ if reply.is_done() => Ok(()),
+        _ if reply.missing => Err(Status::not_found(reply.error)),
+        Change::ConfigureGroup(_) => Err(Status::invalid_argument(reply.error)),
+        _ => Err(Status::failed_precondition(reply.error)),
+    }
+}
+
+impl AdminService {
+    /// Fails unless all stores support the parts of a definition that are present.
+    pub(crate) fn require_support(
+        &self,
+        limits: Option<&api::KeyspaceLimits>,
+        has_settings: bool,
+        has_access: bool,
+    ) -> Result<(), Status> {
+        let needs = [
+            (limits.is_some(), FEATURE_LIMITS, "keyspaces cannot have limits of their own now: "),
+            (
+                limits.is_some_and(api::KeyspaceLimits::record_authors),
+                FEATURE_AUTHORS,
+                "keyspaces cannot record authors now: ",
+            ),
+            (has_settings, FEATURE_PLACEMENT, ""),
+            (has_access, FEATURE_OPERATORS, ""),
+        ];
+        for (_, feature, what) in needs.into_iter().filter(|(is_needed, ..)| *is_needed) {
+            let known = self.node.all_know(&self.registry(), feature);
+            known.map_err(|lacking| Status::failed_precondition(format!("{what}{lacking}")))?;
+        }
+        Ok(())
+    }
+
+    /// Creates a keyspace, and waits until it accepts writes.
+    pub(crate) async fn create(&self, definition: api::NewKeyspace) -> Result<GroupRecord, Status> {
+        let definition = stored_definition(definition);
+        self.require_support(definition.limits.as_ref(), definition.settings.is_some(), definition.closed)?;
+        if definition.settings.is_some() {
+            self.catch_up().await;
+        }
+        let reply = self.register(&definition, Leniency::default()).await?;
+        self.created(&definition.name, reply).await
+    }
+
+    /// Adds a keyspace to the registry. `definition` is in its stored form, and all stores support it. The reply has the
+    /// group's id if the keyspace exists afterwards, even if a part of its definition was refused.
+    pub(crate) async fn register(
+        &self,
+        definition: &api::NewKeyspace,
+        leniency: Leniency,
+    ) -> Result<MetaReply, Status> {
+        let api::NewKeyspace { name, replicas, limits, closed, settings, certificates } = definition;
+        if let Err(error) = check_group_name(name).and_then(|()| check_definition(definition)) {
+            return Ok(refused(error));
+        }
+        let certificates = match self.certificate_records(certificates) {
+            Ok(records) => records,
+            Err(status) => return Ok(refused(status.message())),
+        };
+        // The registry rejects a `replicas` count above the number of stores. `wished` is only a target,
+        // which the group grows to as stores join.
+        let (replicas, wished) = match *replicas {
+            wanted @ 1.. if leniency.replicas => (0, wanted),
+            exact => (exact, REPLICAS_DEFAULT),
+        };
+        let create = CreateGroup { name: name.clone(), kind: GroupKind::Kv as i32, replicas, wished };
+        let create = match *limits {
+            _ if *closed => Change::CreateClosedGroup(create),
+            Some(limits) => Change::CreateGroupWithin(CreateGroupWithin { create, limits }),
+            None => Change::CreateGroup(create),
+        };
+        let configure = |group| {
+            let change = initial_settings(settings.clone()?);
+            Some(Change::ConfigureGroup(ConfigureGroup { group, change, restores: leniency.settings }))
+        };
+        if settings.is_some() {
+            let mut copy = Registry::clone(&self.registry());
+            let created = apply(&mut copy, &create);
+            let configured = configure(created.group)
+                .filter(|_| created.is_done())
+                .map(|change| apply(&mut copy, &change));
+            if let Some(reply) = configured.filter(|reply| !reply.is_done()) {
+                return Ok(refused(reply.error));
+            }
+        }
+        let created = self.change(create).await?;
+        if !created.is_done() {
+            return Ok(created);
+        }
+        let group = created.group;
+        let incomplete = |error: &str| MetaReply {
+            group,
+            ..refused(format!("{name:?} is created, but without a part of its definition: {error}"))
+        };
+        let limit = limits.filter(|_| *closed).map(|change| Change::LimitGroup(LimitGroup { group, change }));
+        for change in [limit, configure(group)].into_iter().flatten() {
+            let reply = self.change(change).await?;
+            if !reply.is_done() {
+                return Ok(incomplete(&reply.error));
+            }
+        }
+        Ok(match self.put_certificates(group, certificates, true).await {
+            Ok(()) => created,
+            Err(status) => incomplete(status.message()),
+        })
+    }
+
+    /// Changes the definition of a keyspace that is visible to the caller. `change` gets its current record.
+    pub(crate) async fn update(
+        &self,
+        caller: &Extensions,
+        name: &str,
+        change: impl FnOnce(&GroupRecord) -> Result<KeyspaceChange, String>,
+    ) -> Result<GroupRecord, Status> {
+        let record = self.group_of(caller, GroupKind::Kv, name).await?;
+        let KeyspaceChange { settings, limits, closed } =
+            change(&record).map_err(Status::invalid_argument)?;
+        limits.as_ref().map_or(Ok(()), check_limits).map_err(Status::invalid_argument)?;
+        self.require_support(limits.as_ref(), settings.is_some(), closed.is_some())?;
+        let group = record.group;
+        let access =
+            |open: bool| (closed == Some(!open)).then_some(Change::CloseGroup(CloseGroup { group, open }));
+        // Close first and open last, so that an interrupted update never exposes the keyspace.
+        let changes = [
+            access(false),
+            settings.map(|change| Change::ConfigureGroup(ConfigureGroup { group, change, restores: false })),
+            limits.map(|change| Change::LimitGroup(LimitGroup { group, change })),
+            access(true),
+        ];
+        let mut copy = Registry::clone(&self.registry());
+        let changes: Vec<_> = changes.into_iter().flatten().collect();
+        // A single command needs no trial, and the registry's own verdict on it is never stale.
+        for change in changes.iter().filter(|_| changes.len() > 1) {
+            update_result(change, apply(&mut copy, change))?;
+        }
+        for change in changes {
+            update_result(&change, self.change(change.clone()).await?)?;
+        }
+        let record = self.registry().groups.get(&group).cloned();
+        record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))
+    }
+
+    /// Returns a keyspace's entry in the registry.
+    pub(crate) fn description(&self, record: &GroupRecord) -> api::KeyspaceDescription {
+        api::KeyspaceDescription {
+            keyspace: Some(self.keyspace(record)),
+            limits: record.limits,
+            certificates: self.registry().credentials.of_group(record.group),
+        }
+    }
+}

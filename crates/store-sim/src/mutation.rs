@@ -1,0 +1,26 @@
+//! A deliberate fault of the stores, with which a test shows that the availability check works: a store that finds one
+//! damaged page restarts, and discards the states of all its keyspaces.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_node_sim::machines::{Exit, Machines as _};
+use pontoon_node_sim::world::lock;
+use tokio::time::sleep;
+
+use crate::cluster::Cluster;
+
+/// Shorter than the pause before a store begins to repair a page.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Restarts every store that finds a damaged page. Never returns.
+pub(crate) async fn discard_engines(cluster: Arc<Cluster>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        for (process, _) in cluster.serving().iter().filter(|(_, services)| services.engine.is_suspect()) {
+            lock(&cluster.site.discarding).insert(process.store);
+            cluster.end(process.store, Exit::Process);
+            cluster.start(process.store);
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The servers that host the tenants of a benchmark: one Pontoon cluster for all, or an etcd cluster for each.
+//!
+//! Unless the benchmark asks for an open cluster, clients and peers use mutual TLS. Pontoon then runs as `pontoon init`
+//! configures it, with a continuous backup to a local S3 server, and each tenant has a certificate of its own.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use pontoon_bucket::testing::Server;
+use pontoon_proto::etcdserverpb::RangeRequest;
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_tls::{Certificate, ClientTls};
+use tempfile::TempDir;
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::super::flood::connect_with;
+use super::super::proxied_cluster::make_keyspaces;
+use crate::args::ClusterArguments;
+use crate::cluster::Cluster;
+use crate::ports::free_ports;
+
+/// The time limit for a cluster to serve its first read.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Tenants that are created concurrently.
+const CREATE_AT_ONCE: usize = 16;
+
+/// The running servers. Dropping this kills them.
+pub(super) struct Hosting {
+    pub(super) clusters: Vec<Cluster>,
+    /// The client certificate of each tenant; empty in an open cluster.
+    certificates: Vec<ClientTls>,
+    _bucket: Option<Server>,
+    _files: TempDir,
+}
+
+/// The name of a tenant's keyspace.
+pub(super) fn keyspace(tenant: u32) -> String {
+    format!("w{tenant}")
+}
+
+impl Hosting {
+    /// Starts the servers, and creates the tenants `0..tenants`.
+    pub(super) async fn start(
+        arguments: &ClusterArguments,
+        tenants: u32,
+        open: bool,
+    ) -> anyhow::Result<Self> {
+        let is_etcd = arguments.etcd.is_some();
+        let prepare = |n: u32| {
+            let dir = arguments.dir.as_ref().map(|dir| dir.join(format!("{tenants}-{n}")));
+            Cluster::prepare(&ClusterArguments { dir, ..arguments.clone() })
+        };
+        let mut clusters =
+            (0..if is_etcd { tenants } else { 1 }).map(prepare).collect::<Result<Vec<_>, _>>()?;
+        let (files, mut certificates, mut bucket) = (tempfile::tempdir()?, Vec::new(), None);
+        if open {
+            for cluster in &mut clusters {
+                cluster.launch().await?;
+            }
+            if !is_etcd {
+                make_keyspaces(&clusters[0].clients()[0], tenants.into(), 3).await?;
+            }
+            return Ok(Self { clusters, certificates, _bucket: bucket, _files: files });
+        }
+
+        // etcd gets its certificates from `pontoon init` too.
+        let built = std::env::current_exe()?.with_file_name("pontoon");
+        let pontoon = arguments.pontoon.clone().unwrap_or(built);
+        let dir = files.path().join("cluster");
+        let stores = ["n1=127.0.0.1:2379", "n2=127.0.0.1:22379", "n3=127.0.0.1:32379"];
+        run(Command::new(&pontoon).arg("init").args(stores).arg("--out-dir").arg(&dir)).await?;
+        let admin = client_tls(&dir.join("admin"), "admin")?;
+        if is_etcd {
+            clusters.iter_mut().for_each(|cluster| secure_etcd(cluster, &dir));
+        } else {
+            let server = Server::start(&files.path().join("bucket"));
+            let server =
+                server.context("the backup needs an S3 server: pip install nanio, or pass --open")?;
+            secure_pontoon(&mut clusters[0], &dir, &server);
+            bucket = Some(server);
+        }
+        for cluster in &mut clusters {
+            (0..cluster.stores.len()).try_for_each(|store| cluster.spawn(store))?;
+        }
+        for address in clusters.iter().flat_map(Cluster::clients) {
+            until_serving(&address, &admin).await?;
+        }
+        certificates = if is_etcd {
+            vec![admin; tenants as usize]
+        } else {
+            create_tenants(&pontoon, &dir, &clusters[0].clients(), tenants).await?
+        };
+        Ok(Self { clusters, certificates, _bucket: bucket, _files: files })
+    }
+
+    /// The client addresses of the servers that hold a tenant's data.
+    pub(super) fn addresses(&self, tenant: u32) -> Vec<String> {
+        self.clusters[tenant as usize % self.clusters.len()].clients()
+    }
+
+    /// A tenant's TLS settings; `None` in an open cluster.
+    pub(super) fn tls(&self, tenant: u32) -> Option<ClientTls> {
+        self.certificates.get(tenant as usize).cloned()
+    }
+}
+
+async fn run(command: &mut Command) -> anyhow::Result<()> {
+    let output = command.env_clear().stdin(Stdio::null()).output().await;
+    let output = output.with_context(|| format!("running {:?}", command.as_std().get_program()))?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Loads `ca.pem`, `STEM.pem` and `STEM.key` from `dir`.
+fn client_tls(dir: &Path, stem: &str) -> anyhow::Result<ClientTls> {
+    let [chain, key] = ["pem", "key"].map(|extension| dir.join(format!("{stem}.{extension}")));
+    Ok(ClientTls::load(dir.join("ca.pem"), Some(Certificate { chain, key }))?)
+}
+
+fn store_file(dir: &Path, store: &str, file: &str) -> String {
+    dir.join("stores").join(store).join(file).display().to_string()
+}
+
+/// Gives each store the configuration file from `init`. The cluster's flags override the addresses in it.
+fn secure_pontoon(cluster: &mut Cluster, dir: &Path, bucket: &Server) {
+    let variables = bucket.environment().map(|(name, value)| format!("{name}={value}"));
+    cluster.through = ["env", "-i"].map(str::to_owned).into_iter().chain(variables).collect();
+    for store in &mut cluster.stores {
+        store.flags.extend([
+            format!("--config={}", store_file(dir, &store.name, "pontoon.toml")),
+            format!("--advertise-client={}", store.client),
+            format!("--metrics-listen=127.0.0.1:{}", free_ports(1)[0]),
+            format!("--backup-to={}", bucket.url("benchmark")),
+        ]);
+    }
+}
+
+/// Overrides the plaintext URLs of an etcd cluster; etcd takes the last value of a repeated flag.
+fn secure_etcd(cluster: &mut Cluster, dir: &Path) {
+    let members: Vec<_> =
+        cluster.stores.iter().map(|it| format!("{}=https://{}", it.name, it.peer)).collect();
+    for store in &mut cluster.stores {
+        let file = |file| store_file(dir, &store.name, file);
+        let flags = [
+            format!("--listen-client-urls=https://{}", store.client),
+            format!("--advertise-client-urls=https://{}", store.client),
+            format!("--listen-peer-urls=https://{}", store.peer),
+            format!("--initial-advertise-peer-urls=https://{}", store.peer),
+            format!("--initial-cluster={}", members.join(",")),
+            format!("--cert-file={}", file("store.pem")),
+            format!("--key-file={}", file("store.key")),
+            format!("--trusted-ca-file={}", file("ca.pem")),
+            format!("--peer-cert-file={}", file("peer.pem")),
+            format!("--peer-key-file={}", file("peer.key")),
+            format!("--peer-trusted-ca-file={}", file("peer-ca.pem")),
+            "--client-cert-auth".to_owned(),
+            "--peer-client-cert-auth".to_owned(),
+        ];
+        store.flags.extend(flags);
+    }
+}
+
+async fn until_serving(address: &str, tls: &ClientTls) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let read = async || {
+        let mut kv = KvClient::new(connect_with(address, Some(tls.clone())).await?);
+        anyhow::Ok(kv.range(RangeRequest { key: "ready?".into(), ..RangeRequest::default() }).await?)
+    };
+    loop {
+        match tokio::time::timeout_at(deadline, read()).await.map_err(anyhow::Error::from).and_then(|it| it) {
+            Ok(_) => return Ok(()),
+            Err(error) if Instant::now() >= deadline => {
+                return Err(error.context(format!("{address} serves no read after {START_TIMEOUT:?}")));
+            }
+            Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+        }
+    }
+}
+
+/// Creates a closed keyspace and a certificate for each tenant.
+async fn create_tenants(
+    pontoon: &Path,
+    dir: &Path,
+    endpoints: &[String],
+    tenants: u32,
+) -> anyhow::Result<Vec<ClientTls>> {
+    let out_dir = |tenant| -> PathBuf { dir.join("tenants").join(keyspace(tenant)) };
+    let mut creating = JoinSet::new();
+    for tenant in 0..tenants {
+        let mut command = Command::new(pontoon);
+        command.args(["keyspace", "credentials", &keyspace(tenant), "--create", "--timeout=60s"]);
+        command.arg("--config").arg(dir.join("admin/pontoon.toml"));
+        command.args(["--endpoints", &endpoints.join(",")]).arg("--out-dir").arg(out_dir(tenant));
+        creating.spawn(async move { run(&mut command).await });
+        if creating.len() >= CREATE_AT_ONCE {
+            creating.join_next().await.transpose()?.transpose()?;
+        }
+    }
+    creating.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
+    (0..tenants).map(|tenant| client_tls(&out_dir(tenant), "client")).collect()
+}
