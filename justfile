@@ -4,7 +4,7 @@
 default:
     @just --list
 
-# Checks everything that CI checks, and changes nothing.
+# The checks that need no root, Docker or further tools. `.ci/run` has all of them.
 verify:
     .ci/check-links
     cargo fmt --all --check
@@ -23,6 +23,10 @@ fix:
 # The README's test command.
 test *arguments:
     cargo test --workspace --locked {{arguments}}
+
+# The unit tests and a core of end-to-end tests.
+quick *filters:
+    .ci/quick {{filters}}
 
 # The test suites of other people's etcd clients (from PyPI), unchanged, against `pontoon dev`.
 foreign *suites:
@@ -44,7 +48,7 @@ console *flags:
     cargo build --locked -p pontoon-server
     crates/console/tests/browser/run {{flags}}
 
-# Compiles the library crates with the oldest supported Rust.
+# Compiles the workspace with the oldest supported Rust.
 msrv:
     .ci/check-msrv
 
@@ -86,7 +90,7 @@ power *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture power --pontoon target/release/pontoon {{flags}}
 
-# The impact of slow links, slow stores and overload on other clients: calm, slow-follower, control, giant-entries, classes, overhead.
+# Many tenants on shared stores: control-planes (their cost) or neighbours (their impact on each other).
 weather test *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
     target/release/pontoon-torture weather {{test}} {{flags}}
@@ -117,6 +121,10 @@ api *flags:
 # A .tar.gz and a Debian package with a static binary, in target/package.
 package *arguments:
     deploy/package {{arguments}}
+
+# All files of a release, with checksums. See `--help`.
+release *flags:
+    deploy/release {{flags}}
 
 # Fault injection in containers on a private network: stores are partitioned, paused, killed, replaced, added and removed.
 containers:

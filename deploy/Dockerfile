@@ -1,5 +1,5 @@
 # The server and the Kubernetes controller as static binaries in an empty image. Build from the root of the repository:
-#     docker build -f deploy/Dockerfile -t pontoon .
+#     docker build -f deploy/Dockerfile --build-arg PONTOON_COMMIT="$(git rev-parse HEAD)" -t pontoon .
 # `--target server` leaves the controller out. The Helm chart needs it for Keyspace resources and to scale down.
 # or, with a binary that was built on this machine and no network: deploy/local-image
 
@@ -29,6 +29,8 @@ VOLUME /data
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
+# The commit for `pontoon --version`. The build context has no .git.
+ARG PONTOON_COMMIT
 # Static against glibc. `--target` is needed although it names the machine's own: without it the flag would reach the
 # procedural macros too, which cannot be static.
 RUN profile=dist; case "$(uname -m)" in \

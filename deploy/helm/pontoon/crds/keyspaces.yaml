@@ -14,6 +14,7 @@ spec:
       additionalPrinterColumns:
         - { name: Ready, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].status' }
         - { name: Reason, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason' }
+        - { name: Health, type: string, jsonPath: '.status.conditions[?(@.type=="Healthy")].reason' }
         - { name: Configured, type: string, jsonPath: '.status.conditions[?(@.type=="Configured")].status' }
         - { name: Bytes, type: integer, jsonPath: .status.sizeBytes }
         - { name: Secret, type: string, jsonPath: .status.secretName }
@@ -78,6 +79,17 @@ spec:
                 leaderZone:
                   description: The zone that holds the leader whenever possible.
                   type: string
+                aliases:
+                  description: >-
+                    Host names in this namespace that select the keyspace, as SERVICE.NAMESPACE.svc with an optional cluster domain.
+                    If omitted, the keyspace keeps its aliases.
+                  type: array
+                  maxItems: 16
+                  x-kubernetes-list-type: set
+                  items: { type: string, maxLength: 253, pattern: '^[-a-z0-9]+\.[-a-z0-9]+\.svc(\.[-a-z0-9]+)*$' }
+                recordAuthors:
+                  description: Whether each write records its identity and time, for `pontoon history`. If omitted, the keyspace keeps its setting.
+                  type: boolean
                 deletionPolicy:
                   description: Whether deleting the resource deletes the keyspace. Pontoon can undelete it for a day.
                   type: string
@@ -191,7 +203,7 @@ spec:
               type: object
               properties:
                 conditions:
-                  description: Ready, Configured and Replicated.
+                  description: Ready, Healthy, Configured and Replicated. Healthy has the diagnosis of `pontoon explain`.
                   type: array
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [type]

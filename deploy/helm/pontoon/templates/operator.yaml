@@ -138,7 +138,7 @@ spec:
             {{- if .Values.backup.url }}
             - {{ printf "--backup-url=%s" .Values.backup.url | quote }}
             {{- if .Values.backup.keySecret }}
-            - --backup-key=/backup/key
+            - --encryption-key=/backup/key
             {{- end }}
             {{- end }}
           {{- with .Values.extraEnv }}

@@ -89,7 +89,7 @@ spec:
             - {{ printf "--standby-of=%s" . | quote }}
             {{- end }}
             {{- if and .Values.backup.keySecret (or .Values.backup.url .Values.backup.standbyOf) }}
-            - --backup-key=/backup/key
+            - --encryption-key=/backup/key
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
