@@ -13,6 +13,7 @@ import argparse
 import base64
 import hashlib
 import http.client
+import itertools
 import pathlib
 import random
 import subprocess
@@ -60,8 +61,8 @@ def written(process: subprocess.Popen[bytes]) -> int:
     return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
 
 
-def measure(arguments: argparse.Namespace, kind: str, directory: pathlib.Path) -> str:
-    key, generator = SHAPES[arguments.shape], random.Random(1)
+def measure(arguments: argparse.Namespace, shape: str, kind: str, directory: pathlib.Path) -> str:
+    key, generator = SHAPES[shape], random.Random(1)
 
     def put(numbers: Iterable[int]) -> int:
         pairs = ((key(n), generator.randbytes(arguments.value_size)) for n in numbers)
@@ -83,7 +84,7 @@ def measure(arguments: argparse.Namespace, kind: str, directory: pathlib.Path) -
         time.sleep(2)
         record_bytes = len(key(0)) + arguments.value_size
         writes = (written(process) - before) / (arguments.updates * record_bytes)
-        return f"{writes:.1f} bytes written per byte; at most {peak / (arguments.keys * record_bytes):.2f} bytes kept"
+        return f"{writes:.1f} | {peak / (arguments.keys * record_bytes):.2f}"
     finally:
         process.terminate()
         process.wait()
@@ -95,15 +96,17 @@ def main() -> None:
     parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon)")
     parser.add_argument("--etcd", help="the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--directory", help="where the servers keep their data; not a tmpfs, whose writes are not counted")
-    parser.add_argument("--shape", choices=SHAPES, default="short", help="keys of 12 bytes, with a common prefix of 1 kB, or random ones of 1 kB")
+    shapes = "keys of 12 bytes, with a common prefix of 1 kB, or random ones of 1 kB; repeatable (default: short)"
+    parser.add_argument("--shape", choices=SHAPES, action="append", help=shapes)
     parser.add_argument("--keys", type=int, default=200_000)
     parser.add_argument("--value-size", type=int, default=200)
     parser.add_argument("--updates", type=int, default=100_000)
     parser.add_argument("--compact-every", type=int, default=1_000, help="updates between compactions; a multiple of 100")
     arguments = parser.parse_args()
-    for kind in ["pontoon", "etcd"] if arguments.etcd else ["pontoon"]:
+    print("| keys | system | bytes written per byte | bytes kept per byte, at most |\n|---|---|--:|--:|")
+    for shape, kind in itertools.product(arguments.shape or ["short"], ["Pontoon", "etcd"] if arguments.etcd else ["Pontoon"]):
         with tempfile.TemporaryDirectory(prefix="amplification-", dir=arguments.directory) as directory:
-            print(f"{kind}: {measure(arguments, kind, pathlib.Path(directory, kind))}", flush=True)
+            print(f"| {shape} | {kind} | {measure(arguments, shape, kind.lower(), pathlib.Path(directory, kind))} |", flush=True)
 
 
 if __name__ == "__main__":

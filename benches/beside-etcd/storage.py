@@ -1,9 +1,12 @@
 #!/usr/bin/env python3
-"""Benchmarks of the state engine: disk use, large keyspaces, rebuilding a replica, and reads that skip much data.
+"""Benchmarks of the state engine: disk use, large keyspaces, rebuilding, large deletes, the scrub, and costly reads.
 
     ./storage.py overwrite --gigabytes 20 --values mixed --keyspaces 1000
     ./storage.py large --keys 5000000
     ./storage.py rebuild
+    ./storage.py repair
+    ./storage.py delete --etcd "$(command -v etcd)"
+    ./storage.py scrub
     ./storage.py renew
     ./storage.py reads --etcd "$(command -v etcd)"
 
@@ -15,13 +18,16 @@ import base64
 import contextlib
 import http.client
 import json
+import math
 import pathlib
 import shutil
 import statistics
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from pair import processor_seconds
@@ -29,12 +35,19 @@ from run import Cluster
 
 Json = dict[str, Any]
 MIB = 1 << 20
+NAMES = {"pontoon": "Pontoon", "etcd": "etcd"}
 UNLIMITED = ["--quota-backend-bytes", "-1"]
 # The loads of `overwrite`: value size in bytes, number of keys, clients.
 VALUES = {
     "small": [(256, 100_000, 256)],
     "large": [(50_000, 2_000, 16)],
     "mixed": [(256, 100_000, 64), (4_096, 10_000, 32), (50_000, 1_000, 8)],
+}
+# The defaults that differ from those of the other benchmarks.
+DEFAULTS: dict[str, Json] = {
+    "repair": {"keyspaces": 1000, "gigabytes": 0.5},
+    "delete": {"keys": 400_000},
+    "scrub": {"gigabytes": 0.2, "rounds": 3},
 }
 
 
@@ -69,17 +82,17 @@ def finish(process: subprocess.Popen[str]) -> Json:
     return result
 
 
-def restart(cluster: Cluster, store: int, directory: pathlib.Path) -> None:
+def restart(cluster: Cluster, store: int, directory: pathlib.Path, command: Sequence[str] = ()) -> None:
     with open(f"{directory}.log", "a") as log:
-        cluster.processes[store] = subprocess.Popen(cluster.processes[store].args, stdout=log, stderr=log)
+        cluster.processes[store] = subprocess.Popen(command or cluster.processes[store].args, stdout=log, stderr=log)
 
 
 def connect(address: str) -> http.client.HTTPConnection:
     return http.client.HTTPConnection(address, timeout=300)
 
 
-def call(connection: http.client.HTTPConnection, path: str, **fields: object) -> Json:
-    connection.request("POST", f"/v3/{path}", json.dumps(fields))
+def call(connection: http.client.HTTPConnection, path: str, keyspace: str = "", **fields: object) -> Json:
+    connection.request("POST", f"/v3/{path}", json.dumps(fields), {"Grpc-Metadata-Pontoon-Keyspace": keyspace} if keyspace else {})
     response = connection.getresponse()
     result: Json = json.load(response)
     if response.status != 200:
@@ -196,8 +209,7 @@ def rebuild(arguments: argparse.Namespace) -> None:
             cluster.processes[2].wait()
             if state == "lost":
                 shutil.rmtree(directories[2] / "kv")
-            while metric(others[0], "pontoon_keyspace_bytes") < arguments.gigabytes * 1e9:
-                finish(load(arguments, others, "put", *spread, "--value-size", "16KiB", "--duration", "2s"))
+            fill(arguments, others, *spread)
             time.sleep(5)
             alone, during = statistics.median(p99(2) for _ in range(5)), []
             wanted, began = metric(others[0], "pontoon_keyspace_bytes"), time.monotonic()
@@ -210,6 +222,108 @@ def rebuild(arguments: argparse.Namespace) -> None:
             took, median = time.monotonic() - began, statistics.median(during)
             print(f"{state}: {wanted / 1e6:.0f} MB in {took:.0f} s, {wanted / 1e6 / took:.0f} MB/s;", end=" ")
             print(f"p99 {alone:.1f} ms before, {median:.1f} ms meanwhile (worst 2 s: {max(during):.1f} ms)", flush=True)
+
+
+def fill(arguments: argparse.Namespace, endpoints: Sequence[str], *spread: object) -> None:
+    """Writes values of 16 KiB until a store retains `--gigabytes`."""
+    while metric(endpoints[0], "pontoon_keyspace_bytes") < arguments.gigabytes * 1e9:
+        finish(load(arguments, endpoints, "put", *spread, "--value-size", "16KiB", "--duration", "2s"))
+
+
+def repair(arguments: argparse.Namespace) -> None:
+    """Rebuilds a store with many keyspaces that has lost its kv/ directory, under 200 puts/s."""
+    with servers(arguments, UNLIMITED) as (cluster, directories):
+        others, victim, spread = cluster.clients[:2], cluster.clients[2], ["--keyspaces", arguments.keyspaces]
+        foreground = ["put", *spread, "--rate", 200, "--clients", 8, "--duration", "2s"]
+        fill(arguments, cluster.clients, *spread)
+        # Besides measuring the baseline, these writes make the groups compact their logs.
+        before = statistics.median(finish(load(arguments, others, *foreground))["p99_us"] for _ in range(5))
+        cluster.processes[2].terminate()
+        cluster.processes[2].wait()
+        shutil.rmtree(directories[2] / "kv")
+        wanted, began = metric(others[0], "pontoon_keyspace_bytes"), time.monotonic()
+        restart(cluster, 2, directories[2])
+        during, lost, took = [], 0.0, None
+        while took is None:
+            if time.monotonic() - began > 300:
+                raise SystemExit("storage.py: the store is not rebuilt after five minutes")
+            process = load(arguments, others, *foreground)
+            while took is None and process.poll() is None:
+                time.sleep(0.25)
+                with contextlib.suppress(OSError):
+                    left = metric(victim, "pontoon_groups_without_state")
+                    lost = max(lost, left)
+                    if left == 0 and metric(victim, "pontoon_keyspace_bytes") >= wanted:
+                        took = time.monotonic() - began
+            during.append(finish(process))
+        p99s, errors = [one["p99_us"] / 1000 for one in during], sum(one["errors"] for one in during)
+        print("| keyspaces | waited for a snapshot | data | time | rate | p99 before | p99 during | worst 2 s | failed puts |")
+        print("|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
+        print(f"| {arguments.keyspaces:,} | {lost:,.0f} | {wanted / 1e6:.0f} MB | {took:.1f} s | {wanted / 1e6 / took:.0f} MB/s", end=" ")
+        print(f"| {before / 1000:.1f} ms | {statistics.median(p99s):.1f} ms | {max(p99s):.1f} ms | {errors} |")
+
+
+def worst_put_seconds(address: str, keyspace: str, stop: threading.Event) -> float:
+    connection, worst = connect(address), 0.0
+    while not stop.wait(0.005):
+        began = time.monotonic()
+        call(connection, "kv/put", keyspace, key=encoded("neighbour"))
+        worst = max(worst, time.monotonic() - began)
+    return worst
+
+
+def delete(arguments: argparse.Namespace) -> None:
+    """Deletes a large range in one request, while a neighbour writes: another keyspace in Pontoon, another key in etcd."""
+    print("| system | keys | duration | growth of a server's memory | a neighbour's worst put |\n|---|--:|--:|--:|--:|")
+    for kind in ["pontoon", "etcd"] if arguments.etcd else ["pontoon"]:
+        flags, neighbour = ([*UNLIMITED, "--memory-budget", "64MiB"], "neighbour") if kind == "pontoon" else ([], "")
+        with servers(arguments, flags, kind) as (cluster, _), ThreadPoolExecutor(8) as pool:
+            address, stop = cluster.clients[cluster.leader()], threading.Event()
+            if neighbour:
+                finish(start(arguments, cluster.clients, "keyspace", "create", neighbour))
+            for writer in [pool.submit(put_keys, connect(address), f"d/{n}/", arguments.keys // 8, 256) for n in range(8)]:
+                writer.result()
+            time.sleep(3)
+            call(connect(address), "kv/put", neighbour, key=encoded("neighbour"))
+            for server in range(3):
+                cluster.forget_peak(server)
+            before = [cluster.memory(server, "VmRSS") for server in range(3)]
+            worst, began = pool.submit(worst_put_seconds, address, neighbour, stop), time.monotonic()
+            try:
+                deleted = call(connect(address), "kv/deleterange", key=encoded("d/"), range_end=encoded("d0"))["deleted"]
+                took = time.monotonic() - began
+                # The followers and the next checkpoint finish later than the response.
+                time.sleep(3)
+            finally:
+                stop.set()
+            growth = max(cluster.memory(server, "VmHWM") - before[server] for server in range(3))
+            print(f"| {NAMES[kind]} | {int(deleted):,} | {took:.2f} s | {growth:.0f} MiB | {1000 * worst.result():.0f} ms |", flush=True)
+
+
+def scrub(arguments: argparse.Namespace) -> None:
+    """Restarts one cluster with and without the scrub, and measures 64 clients that read and write."""
+    off = "--scrub-interval=off"
+    with servers(arguments, [*UNLIMITED, off]) as (cluster, directories):
+        fill(arguments, cluster.clients, "--keyspaces", 1)
+        commands = [[str(word) for word in process.args if word != off] for process in cluster.processes]
+        runs: dict[str, list[Json]] = {"off": [], "default": []}
+        for number in range(arguments.rounds):
+            # Alternate the order, because the data grows from run to run.
+            for setting in sorted(runs, reverse=number % 2 == 1):
+                cluster.stop()
+                for store, command in enumerate(commands):
+                    restart(cluster, store, directories[store], [*command, off] if setting == "off" else command)
+                cluster.leader()
+                # A pass begins 5 s after the start.
+                words = ["bench", "mixed", "--keep", "--warm-up", "5s", "--duration", "5s"]
+                runs[setting].append(finish(start(arguments, cluster.clients, *words)))
+                if not all(math.isnan(metric(address, "pontoon_scrub_age_seconds")) for address in cluster.clients):
+                    raise SystemExit("storage.py: the scrub ended before the measurement did; raise --gigabytes")
+        print("| scrub | requests/s | p99 | throughput, relative |\n|---|--:|--:|--:|")
+        for setting, figures in runs.items():
+            rate, p99 = (statistics.median(one[of] for one in figures) for of in ["ops_per_s", "p99_us"])
+            ratio = statistics.median(one["ops_per_s"] / base["ops_per_s"] for one, base in zip(figures, runs["off"]))
+            print(f"| {setting} | {rate:,.0f} | {p99 / 1000:.1f} ms | {ratio:.2f} |")
 
 
 def renew(arguments: argparse.Namespace) -> None:
@@ -287,19 +401,20 @@ def reads(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    benchmarks = {run.__name__: run for run in [overwrite, large, rebuild, renew, reads]}
+    benchmarks = {run.__name__: run for run in [overwrite, large, rebuild, repair, delete, scrub, renew, reads]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     built = pathlib.Path(__file__).resolve().parents[2] / "target/dist/pontoon"
     parser.add_argument("benchmark", choices=benchmarks)
     parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon)")
-    parser.add_argument("--etcd", help="reads: the binary of etcd; without it, Pontoon is measured alone")
+    parser.add_argument("--etcd", help="delete, reads: the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--directory", help="where the servers keep their data (default: the temporary directory)")
-    parser.add_argument("--gigabytes", type=float, default=1, help="overwrite, rebuild: how much to write")
+    parser.add_argument("--gigabytes", type=float, default=1, help="overwrite, rebuild, repair, scrub: how much to write")
     parser.add_argument("--values", choices=VALUES, default="mixed", help="overwrite: the sizes of the values")
-    parser.add_argument("--keyspaces", type=int, default=1, help="overwrite, rebuild: how many share the load")
+    parser.add_argument("--keyspaces", type=int, default=1, help="overwrite, rebuild, repair: how many share the load")
     parser.add_argument("--settle", type=int, default=60, help="overwrite: seconds between the load and the last sample")
-    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB; needs 2 kB of disk for each")
-    parser.add_argument("--rounds", type=int, default=5, help="large, renew: figures are medians of the rounds")
+    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB on disk; delete: keys of 256 bytes")
+    parser.add_argument("--rounds", type=int, default=5, help="large, scrub, renew: figures are medians of the rounds")
+    parser.set_defaults(**DEFAULTS.get(parser.parse_args().benchmark, {}))
     arguments = parser.parse_args()
     benchmarks[arguments.benchmark](arguments)
 

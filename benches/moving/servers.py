@@ -32,12 +32,6 @@ class Process:
         self.process.terminate()
         self.process.wait()
 
-    def die(self):
-        """Kills the process, and restarts it after half a second."""
-        self.kill()
-        time.sleep(0.5)
-        self.start()
-
 
 class Server(Process):
     """One server, etcd's or Pontoon's."""

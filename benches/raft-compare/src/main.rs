@@ -39,10 +39,10 @@ fn main() {
     let entries: u64 =
         std::env::var("PONTOON_BENCH_ENTRIES").ok().and_then(|n| n.parse().ok()).unwrap_or(200_000);
     println!(
-        "three replicas in memory, {}-byte commands, {entries} entries a run, best of {RUNS}; an entry itself is 2 allocations",
+        "three replicas in memory, {}-byte commands, {entries} entries a run, best of {RUNS}; time and allocations per entry",
         trio::COMMAND_BYTES
     );
-    println!("library   mode       batch   entries/s   ns/entry   allocations/entry   pontoon is");
+    println!("\n| mode | batch | Pontoon | raft-rs | openraft | raft-rs / Pontoon |\n|---|--:|--:|--:|--:|--:|");
     for pipelined in [false, true] {
         for batch in [1, 16, 256] {
             let mut best = [(f64::MAX, 0.0); 3];
@@ -71,10 +71,8 @@ fn main() {
             let count = (entries / 10).max(batch * 20);
             best[2] = measure(batch, count, |b, n| open.run(b, n, if pipelined { 8 } else { 1 }));
             let mode = if pipelined { "pipelined" } else { "lockstep" };
-            for (name, (ns, allocations)) in ["pontoon", "raft-rs", "openraft"].into_iter().zip(best) {
-                let ratio = if name == "pontoon" { String::new() } else { format!("{:.2} x as fast", ns / best[0].0) };
-                println!("{name:<9} {mode:<10} {batch:>5} {:>11.0} {ns:>10.0} {allocations:>19.3}   {ratio}", 1e9 / ns);
-            }
+            let cells = best.map(|(ns, allocations)| format!("{ns:.0} ns, {allocations:.1}")).join(" | ");
+            println!("| {mode} | {batch} | {cells} | {:.2} |", best[1].0 / best[0].0);
         }
     }
 }

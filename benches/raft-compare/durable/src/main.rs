@@ -23,8 +23,11 @@ use serde::{Deserialize, Serialize};
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Put = (String, String);
 
+const LIBRARIES: [&str; 2] = ["Pontoon", "openraft"];
+/// The libraries run in turn this many times, and each figure is the median.
+const ROUNDS: usize = 3;
 const KEYS: u64 = 1000;
-const WARM_UP: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(1);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Map(BTreeMap<String, String>);
@@ -48,7 +51,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 fn duration() -> Duration {
-    Duration::from_secs(setting("PONTOON_BENCH_SECONDS", 10))
+    Duration::from_secs(setting("PONTOON_BENCH_SECONDS", 4))
 }
 
 /// Reports to the parent process, and waits until all three stores have done so.
@@ -152,7 +155,7 @@ fn main() -> Result<(), Error> {
         let (id, dir, groups) = (id.parse()?, Path::new(dir), groups.parse()?);
         let runtime = tokio::runtime::Runtime::new()?;
         return match library.as_str() {
-            "pontoon" => runtime.block_on(run_pontoon(id, dir, addresses, groups)),
+            "Pontoon" => runtime.block_on(run_pontoon(id, dir, addresses, groups)),
             _ => runtime.block_on(async {
                 let led = open_raft::start(id, dir, addresses, groups).await?;
                 rendezvous(String::new()).await?;
@@ -161,15 +164,24 @@ fn main() -> Result<(), Error> {
             }),
         };
     }
-    println!("groups  library   commands/s   p50 ms   p99 ms");
+    println!("| groups | library | commands/s | p50, ms | p99, ms |\n|--:|---|--:|--:|--:|");
     for groups in [1, 100] {
-        for library in ["pontoon", "openraft"] {
-            let latencies = measure(library, groups)?;
-            let ms = |percent| {
-                latencies.get(latencies.len() * percent / 100).map_or(f64::NAN, |it| *it as f64 / 1e3)
-            };
-            let rate = latencies.len() as f64 / duration().as_secs_f64();
-            println!("{groups:>6}  {library:<8} {rate:>11.0} {:>8.2} {:>8.2}", ms(50), ms(99));
+        let mut rounds = [Vec::new(), Vec::new()];
+        for _ in 0..ROUNDS {
+            for (library, rounds) in LIBRARIES.iter().zip(&mut rounds) {
+                let latencies = measure(library, groups)?;
+                let ms = |percent| {
+                    latencies.get(latencies.len() * percent / 100).map_or(f64::NAN, |it| *it as f64 / 1e3)
+                };
+                rounds.push([latencies.len() as f64 / duration().as_secs_f64(), ms(50), ms(99)]);
+            }
+        }
+        for (library, mut rounds) in LIBRARIES.iter().zip(rounds) {
+            let [rate, p50, p99] = [0, 1, 2].map(|column| {
+                rounds.sort_by(|a, b| a[column].total_cmp(&b[column]));
+                rounds[ROUNDS / 2][column]
+            });
+            println!("| {groups} | {library} | {rate:.0} | {p50:.1} | {p99:.1} |");
         }
     }
     Ok(())

@@ -1,0 +1,64 @@
+#!/usr/bin/env python3
+"""Measures the figures of docs/src/performance.md again, and rewrites the page's tables and charts.
+
+    ./measure.py                   # all figures; about an hour on two cores
+    ./measure.py throughput floor  # only these
+
+It builds the server, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and ETCD set. It needs
+etcd 3.5, strace and the Python package nanio, and an otherwise idle machine. The text of the page and the README's figures are
+not rewritten: compare them with the new tables.
+"""
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+
+import charts
+import page
+
+
+def measure(name: str, command: str, variables: dict[str, str]) -> bool:
+    """Runs a figure's command, and copies the last table of its output to the page. Returns whether it printed one."""
+    print(f"\n=== {name}\n{command}", flush=True)
+    lines = []
+    with subprocess.Popen(["bash", "-c", command], cwd=page.ROOT, env=os.environ | variables, stdout=subprocess.PIPE, text=True) as run:
+        for line in run.stdout or []:
+            print(line, end="", flush=True)
+            lines.append(line)
+    tables = page.TABLE.findall("".join(lines))
+    # pontoon-torture exits with 1 if a figure misses its target. That figure is published like any other.
+    has_result = run.returncode == 0 or (run.returncode == 1 and "$TORTURE" in command)
+    if not (has_result and tables):
+        return False
+    page.replace_table(name, tables[-1])
+    return True
+
+
+def main() -> int:
+    figures = page.figures()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="FIGURE", help=f"of {', '.join(figures)} (default: all)")
+    parser.add_argument("--etcd", default=shutil.which("etcd"), help="the binary of etcd (default: the one on the PATH)")
+    parser.add_argument("--profile", choices=["release", "dist"], default="release", help="the build of Pontoon (default: release)")
+    parser.add_argument("--no-build", action="store_true", help="use the binaries that are in target/")
+    arguments = parser.parse_args()
+    for name in set(arguments.names) - set(figures):
+        parser.error(f"there is no figure {name!r}; there are {', '.join(figures)}")
+    if not arguments.etcd:
+        parser.error("etcd is not on the PATH; install it, or name its binary with --etcd")
+    if not arguments.no_build:
+        packages = ["--package=pontoon-server", "--package=pontoon-torture"]
+        subprocess.run(["cargo", "build", "--locked", f"--profile={arguments.profile}", *packages], cwd=page.ROOT, check=True)
+    built = page.ROOT / "target" / arguments.profile
+    variables = {"PONTOON": f"{built}/pontoon", "TORTURE": f"{built}/pontoon-torture", "ETCD": os.path.abspath(arguments.etcd)}
+    failed = [name for name in arguments.names or figures if not measure(name, figures[name].command, variables)]
+    if failed:
+        print(f"measure.py: these figures failed, and keep their old tables: {' '.join(failed)}", file=sys.stderr)
+    charts.draw_all()
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,41 @@
+"""The figures in the manual's performance page.
+
+A figure is the comment `<!-- figure NAME -->`, an indented shell command, and the table that the command last printed.
+"""
+
+import pathlib
+import re
+from typing import NamedTuple
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+PAGE = ROOT / "docs/src/performance.md"
+TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
+FIGURE = re.compile(r"^<!-- figure (?P<name>\S+) -->\n\n(?P<command>(?: {4}.*\n)+)\n(?P<table>(?:\|.*\n)+)", re.MULTILINE)
+
+
+class Figure(NamedTuple):
+    command: str
+    table: str
+
+    def rows(self) -> list[dict[str, str]]:
+        """Returns the cells of each row by column title."""
+        titles, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in self.table.splitlines())
+        return [dict(zip(titles, row, strict=True)) for row in rows]
+
+
+def figures() -> dict[str, Figure]:
+    return {found["name"]: Figure(found["command"], found["table"]) for found in FIGURE.finditer(PAGE.read_text())}
+
+
+def replace_table(name: str, table: str) -> None:
+    text = PAGE.read_text()
+    start, end = next(found.span("table") for found in FIGURE.finditer(text) if found["name"] == name)
+    PAGE.write_text(text[:start] + table + text[end:])
+
+
+def number(cell: str) -> float:
+    """Returns the number that a cell begins with, such as 1234.5 for `1,234.5 ms`."""
+    found = re.match(r"[\d,.]+", cell)
+    if not found:
+        raise ValueError(f"the cell {cell!r} does not begin with a number")
+    return float(found[0].replace(",", ""))
