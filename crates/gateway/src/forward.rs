@@ -352,13 +352,13 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     let (head, mut body) = ReceivingLayer::new(usize::MAX).wrap(request).into_parts();
     let rejected = body.watch_failure();
     let body = Unsent::new(Body::new(body));
-    let mut unsent = not_executed(format!("pontoon: no store of the keyspace {name:?} is known yet"));
+    let mut unsent = None;
     // A store that is starting or stopping has live links, but refuses connections to its client listener.
     for store in stores {
         let (channel, slot) = match channels.reserve(store, Traffic::Forwarded) {
             Ok(reserved) => reserved,
             Err(status) => {
-                unsent = status;
+                unsent = Some(status);
                 continue;
             }
         };
@@ -368,14 +368,16 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
                 return response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
             }
             Err(error) if is_connect_error(&error) => {
-                unsent = outcome::mark(unreachable(&error), outcome::NOT_EXECUTED);
+                unsent = Some(outcome::mark(unreachable(&error), outcome::NOT_EXECUTED));
             }
             // The other store may have received the request before the connection broke, so the error must not
             // tell the client that the request was not executed.
             Err(error) => return rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
         }
     }
-    unsent.into_http()
+    unsent
+        .unwrap_or_else(|| not_executed(format!("pontoon: no store of the keyspace {name:?} is known yet")))
+        .into_http()
 }
 
 impl<S> Service<Request<Body>> for Forward<S>

@@ -41,6 +41,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as HttpBody;
 use pontoon_kv::ChargedStream;
+use pontoon_proto::metadata::KEYSPACE;
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -60,7 +61,7 @@ use crate::protocol::{is_call, is_grpc, wrong_content_type};
 /// The prefix of HTTP headers that carry gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The prefix of Pontoon's own response metadata, which is passed on to JSON clients.
+/// The prefix of Pontoon's own metadata. Requests may send it as plain headers, and responses pass it on.
 const OWN_METADATA_PREFIX: &str = "pontoon-";
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -243,7 +244,12 @@ fn metadata(parts: &http::request::Parts) -> Result<HeaderMap, Status> {
             metadata.append(name, value.clone());
         } else if *name == header::AUTHORIZATION || name == "grpc-timeout" {
             metadata.insert(name, value.clone());
+        } else if name.as_str().starts_with(OWN_METADATA_PREFIX) {
+            metadata.append(name, value.clone());
         }
+    }
+    if metadata.get_all(KEYSPACE).iter().any(|name| Some(name) != metadata.get(KEYSPACE)) {
+        return Err(Status::invalid_argument("pontoon: the headers name several keyspaces; send only one"));
     }
     // Keep the host name as a header: HTTP/2 has it in the URI, which is replaced by the gRPC method's URI.
     let authority = parts.uri.authority().and_then(|a| HeaderValue::from_str(a.as_str()).ok());

@@ -173,8 +173,11 @@ async fn repair(node: &Node) {
 async fn the_scrub_finds_damage_on_all_stores_at_once_and_each_restarts_after_the_repair() {
     let (mut cluster, machines) = start(3).await;
     propose(&cluster, 0, 1).await;
-    for (at, machine) in machines.iter().enumerate() {
+    // A follower that lacked the entry would wait for the leader's repair, which starts only below.
+    for machine in &machines {
         machine.until_applied(&commands(2)).await;
+    }
+    for at in 0..machines.len() {
         damage(&cluster, at, 1).await;
         scrub(&cluster.stores[at].node);
         until_reported(&cluster.stores[at].node).await;

@@ -262,7 +262,7 @@ class Cluster:
         self.pontoon = pontoon
         self.dir = tempfile.TemporaryDirectory(prefix="pontoon-console-")
         # The third store's ports are 30,000 higher, which is still below the ephemeral range.
-        base = 1100 + os.getpid() % 1600
+        base = production.free_ports([store + port for store in (0, 20_000, 30_000) for port in range(3)], range(1100, 1700))
         log = pathlib.Path(self.dir.name) / "dev.log"
         command = [pontoon, "dev", "--output", "json", "--base-port", str(base), "--data-dir", f"{self.dir.name}/data", "--keyspaces", str(keyspaces)]
         command += ["--secure"] if secure else []

@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 ZONES = {"n1": "zone-a", "n2": "zone-b", "n3": "zone-c", "n4": "zone-a"}
@@ -31,13 +31,13 @@ def missing_tools() -> list[str]:
     return programs + ([] if importlib.util.find_spec("nanio") else ["nanio"])
 
 
-def free_ports(count: int) -> int:
-    """Returns the first of `count` consecutive free ports, below the range of ephemeral ports."""
+def free_ports(offsets: Sequence[int], among: range = range(11_000, 30_000)) -> int:
+    """Returns a base port with a free port at each offset. The default range is below the ephemeral ports."""
     while True:
-        first = random.randrange(11_000, 30_000)
+        first = random.choice(among)
         with contextlib.suppress(OSError), contextlib.ExitStack() as sockets:
-            for port in range(first, first + count):
-                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+            for offset in offsets:
+                sockets.enter_context(socket.create_server(("127.0.0.1", first + offset)))
             return first
 
 
@@ -65,7 +65,7 @@ class Production:
 
     def __init__(self, pontoon: pathlib.Path, directory: pathlib.Path, stack: contextlib.ExitStack) -> None:
         self.pontoon, self.dir, self.stack = pontoon, directory, stack
-        first = free_ports(PORTS_PER_STORE * len(ZONES) + 1)
+        first = free_ports(range(PORTS_PER_STORE * len(ZONES) + 1))
         self.ports = {name: first + 1 + PORTS_PER_STORE * n for n, name in enumerate(ZONES)}
         self.backup = f"s3://backups/prod?endpoint=http://127.0.0.1:{first}"
         self.environment = {**os.environ, "AWS_ACCESS_KEY_ID": S3_KEYS[0], "AWS_SECRET_ACCESS_KEY": S3_KEYS[1]}

@@ -300,9 +300,14 @@ impl Cluster {
 
     /// Kills a store, and returns a copy of its disk at that instant.
     pub(crate) async fn kill(&mut self, at: usize) -> MemoryDisk {
-        let disk = self.stores[at].disk.copy();
-        self.stores[at].node.shutdown().await;
-        self.stores[at].server.abort();
+        let store = &self.stores[at];
+        // No sync may succeed after the copy, or the store would acknowledge entries that the copy lacks.
+        store.disk.hang(true);
+        let disk = store.disk.copy();
+        store.disk.fail_syncs_after(0);
+        store.disk.hang(false);
+        store.node.shutdown().await;
+        store.server.abort();
         disk
     }
 

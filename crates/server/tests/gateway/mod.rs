@@ -213,6 +213,10 @@ async fn a_keyspace_is_named_as_over_grpc() {
     let has = |answer: http::Answer| answer.body().contains(r#""count":"1""#);
     assert!(!has(plain.post("/v3/kv/range", GET)));
     assert!(has(plain.ask("POST", "/v3/kv/range", "Grpc-Metadata-Pontoon-Keyspace: tenant\r\n", GET)));
+    assert!(has(plain.ask("POST", "/v3/kv/range", "Pontoon-Keyspace: tenant\r\n", GET)));
+    let both = "Pontoon-Keyspace: tenant\r\nGrpc-Metadata-Pontoon-Keyspace: default\r\n";
+    let both = Connection::open(port).ask("POST", "/v3/kv/range", both, GET);
+    assert!(both.status == 400 && both.body().contains("several keyspaces"), "{both:?}");
     assert!(has(Connection::open(bound).post("/v3/kv/range", GET)));
     let unknown = Connection::open(port).with_host("nobody.db.example").post("/v3/kv/range", GET);
     assert!(unknown.status == 404 && unknown.body().contains("there is no keyspace"), "{unknown:?}");
