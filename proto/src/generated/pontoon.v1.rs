@@ -2148,6 +2148,10 @@ pub struct Latency {
     /// every four buckets. Trailing empty buckets are omitted.
     #[prost(uint64, repeated, tag = "7")]
     pub steps: ::prost::alloc::vec::Vec<u64>,
+    /// The latency of the fifth slowest operation in the window, in microseconds. Unlike the p99 of a
+    /// few operations, it ignores a single stall. Stores before 0.2.0 do not set it.
+    #[prost(uint64, optional, tag = "8")]
+    pub fifth_slowest_us: ::core::option::Option<u64>,
 }
 /// Replicas of one store that lag behind leaders on another one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

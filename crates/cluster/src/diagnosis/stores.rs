@@ -126,9 +126,14 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
     }
 }
 
-/// Returns whether the store's disk is slow enough to delay writes.
+/// Returns whether the store's disk is slow enough to delay writes. On a quiet store the p99 is the slowest sync, so several syncs
+/// must have been slow.
 pub(super) fn is_slow(report: &StoreHealth) -> bool {
-    latency(report, "sync").is_some_and(|sync| sync.window_count >= SYNCS_MIN && sync.p99_us >= SYNC_SLOW_US)
+    latency(report, "sync").is_some_and(|sync| {
+        sync.window_count >= SYNCS_MIN
+            && sync.p99_us >= SYNC_SLOW_US
+            && sync.fifth_slowest_us.is_none_or(|micros| micros >= SYNC_SLOW_US)
+    })
 }
 
 /// Describes how long the store's disk has been hanging; `None` if it is not.

@@ -185,6 +185,10 @@ fn disks_are_full_slow_hang_or_fail() {
     let slow = Latency { what: "sync".into(), window_count: 200, p99_us: 450_000, ..Latency::default() };
     health.reports[0].latencies.push(slow);
     assert!(problems(&health)[0].what.contains("n1 is slow: its p99 sync latency is 450 ms"));
+    for (fifth_slowest_us, expected) in [(3_000, &[][..]), (100_000, &["disk-slow"])] {
+        health.reports[0].latencies[0].fifth_slowest_us = Some(fifth_slowest_us);
+        assert_eq!(names(&health), expected);
+    }
     let mut health = cluster(3);
     health.reports[0].failure = "the log store has failed: I/O error".into();
     assert_eq!(names(&health), ["store-failed"]);

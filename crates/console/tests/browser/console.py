@@ -26,6 +26,8 @@ from playwright.sync_api import expect, sync_playwright
 ROOT = pathlib.Path(__file__).resolve().parents[4]
 PAGES = ["#/", f"#/store?id={mock_store.STORES[0][0]}", "#/keyspaces", "#/keyspace?name=default", "#/keys?keyspace=default", "#/moves", "#/links",
          "#/backups", "#/audit", "#/operators"]
+# The verdict on a real keyspace that works. The test machine's disk may be slow at any time.
+IS_SERVING = re.compile(r"^It accepts reads and writes\.|^Writes of .* wait for slow disks")
 TESTS = []
 SLOW = []
 
@@ -332,7 +334,7 @@ def real_stores_hostile_keys_and_one_that_dies(browser, shots, pontoon):
             expect(page.locator("main tbody tr")).to_have_count(13)
             expect(page.locator("main tbody")).not_to_contain_text("unknown", timeout=15_000)
             page.get_by_role("link", name="default").click()
-            expect(page.locator(".answer")).to_have_text("It accepts reads and writes.")
+            expect(page.locator(".answer")).to_have_text(IS_SERVING)
             expect(page.locator("main")).to_contain_text("/app/config")
             page.get_by_role("link", name="Browse keys").click()
             page.get_by_label("Folders").uncheck()
@@ -589,8 +591,7 @@ def real_keyspaces_by_the_thousand(browser, shots, pontoon, keyspaces):
                 expect(pager).to_contain_text("found among")
                 expect(rows.first).to_contain_text(most)
                 page.get_by_role("link", name=most, exact=True).click()
-                # Creating that many keyspaces makes the stores report slow disks for a minute.
-                expect(page.locator(".answer")).to_have_text("It accepts reads and writes.", timeout=120_000)
+                expect(page.locator(".answer")).to_have_text(IS_SERVING)
                 assert page.evaluate("document.documentElement.scrollWidth") <= width
         status = cluster.run("status")
         lines = status.splitlines()
@@ -613,7 +614,7 @@ def real_owners_find_their_keyspaces(browser, shots, pontoon):
             expect(page.locator("main tbody tr")).to_have_count(2)
             expect(page.get_by_role("link", name="Overview")).to_have_count(0)
             page.get_by_role("link", name="ks-1").click()
-            expect(page.locator(".answer")).to_have_text("It accepts reads and writes.", timeout=20_000)
+            expect(page.locator(".answer")).to_have_text(IS_SERVING)
             if shots:
                 page.screenshot(path=shots / "real-owner.png", full_page=True)
     finally:

@@ -152,6 +152,7 @@ impl RecentStats {
             p50_us: micros(recent.quantile(0.5)),
             p99_us: micros(recent.quantile(0.99)),
             steps: total.steps().to_vec(),
+            fifth_slowest_us: Some(micros(fifth_slowest(&recent))),
         };
         let totals = NAMES.into_iter().zip(now.times.iter().zip(&before.times));
         let totals = totals.chain([(Explanation::QUEUE_LATENCY, (&now.waits.all, &before.waits.all))]);
@@ -198,4 +199,32 @@ impl RecentStats {
 /// Converts a duration to milliseconds, the admin API's unit.
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the fifth largest sample, or zero if there are fewer.
+fn fifth_slowest(times: &Times) -> Duration {
+    match times.count() {
+        ..5 => Duration::ZERO,
+        // `quantile` rounds the rank up.
+        count => times.quantile((count as f64 - 4.5) / count as f64),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_measure::Histogram;
+
+    use super::*;
+
+    #[test]
+    fn four_stalls_do_not_raise_the_fifth_slowest() {
+        for fast in [0, 30, 100_000] {
+            let histogram = Histogram::default();
+            (0..fast).for_each(|_| histogram.record(Duration::from_millis(3)));
+            for stalls in 1..=5 {
+                histogram.record(Duration::from_millis(400));
+                assert_eq!(fifth_slowest(&histogram.times()) > Duration::from_millis(100), stalls == 5);
+            }
+        }
+    }
 }

@@ -1,5 +1,7 @@
 //! The output of `status`, `explain`, `get`, `put` and `del` on real stores: healthy, with a full keyspace, and as stores fail.
 
+use serde_json::Value;
+
 use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 
 /// Runs a command against the first store, which is killed last.
@@ -20,26 +22,26 @@ async fn becomes(cluster: &Cluster, args: &[&str], code: i32, begin: &str) -> St
     .await
 }
 
-/// Waits until the cluster is healthy, ignoring problems that a slow test disk can cause at any time.
-async fn becomes_well(cluster: &Cluster) {
-    retry("no problem", || async {
+/// Waits until the first problem has the given name, and returns it. Ignores problems that a slow test disk can cause at any time.
+async fn first_problem(cluster: &Cluster, name: Option<&str>) -> Value {
+    retry(name.unwrap_or("no problem"), || async {
         let (_, said) = pontoon(cluster, &["status", "--problems", "--output", "json"]);
-        let document: serde_json::Value =
-            serde_json::from_str(&said).map_err(|error| format!("{error}: {said}"))?;
+        let document: Value = serde_json::from_str(&said).map_err(|error| format!("{error}: {said}"))?;
         let problems = document["problems"].as_array().ok_or_else(|| said.clone())?;
-        let is_disk = |problem: &serde_json::Value| {
-            problem["name"].as_str().is_some_and(|name| name.starts_with("disk-"))
-        };
-        if problems.iter().all(is_disk) { Ok(()) } else { Err(said) }
+        let is_disk =
+            |problem: &Value| problem["name"].as_str().is_some_and(|name| name.starts_with("disk-"));
+        let first = problems.iter().find(|problem| !is_disk(problem)).cloned().unwrap_or_default();
+        assert!(name.is_none() || first.is_null() || document["healthy"] == false, "{said}");
+        if first["name"].as_str() == name { Ok(first) } else { Err(said) }
     })
-    .await;
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cause_is_found_whatever_happens() {
     let mut cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
     cluster.leader(&[0, 1, 2]).await;
-    becomes_well(&cluster).await;
+    first_problem(&cluster, None).await;
     let (_, page) = pontoon(&cluster, &["status"]);
     for part in ["n1", "n2", "n3", "up", "2 keyspaces"] {
         assert!(page.contains(part), "no {part:?} in\n{page}");
@@ -64,19 +66,16 @@ async fn the_cause_is_found_whatever_happens() {
     // Four values of this size fill the keyspace's quota, which also counts a key's old versions.
     let large = "x".repeat(100_000);
     while on(&["put", "large", &large]).0 == 0 {}
-    let full = becomes(&cluster, &["status", "--check"], 4, "the keyspace tenant is full").await;
-    assert!(full.contains("next: delete what is not needed in tenant"), "{full}");
+    let full = first_problem(&cluster, Some("keyspace-full")).await;
+    let next = full["next"].as_str().expect("text");
+    assert!(next.starts_with("delete what is not needed in tenant"), "{full}");
+    let (code, said) = pontoon(&cluster, &["status", "--check"]);
+    assert!(code == 4 && said.contains("the keyspace tenant is full"), "{code}: {said}");
     let (_, said) = pontoon(&cluster, &["explain", "tenant"]);
     assert!(said.starts_with("tenant takes no writes") && said.contains("quota of 4.0 MiB"), "{said}");
-    let (_, problems) = pontoon(&cluster, &["status", "--problems", "--output", "json"]);
-    let problems: serde_json::Value = serde_json::from_str(&problems).expect("one document");
-    assert_eq!(
-        (&problems["healthy"], &problems["problems"][0]["name"]),
-        (&false.into(), &"keyspace-full".into())
-    );
     let (code, deleted) = pontoon(&cluster, &["keyspace", "describe", "tenant", "--output", "json"]);
     assert_eq!(code, 0, "{deleted}");
-    let described: serde_json::Value = serde_json::from_str(&deleted).expect("one document");
+    let described: Value = serde_json::from_str(&deleted).expect("one document");
     let id = u64::from_str_radix(described["id"].as_str().expect("an id"), 16).expect("hexadecimal");
     assert_eq!(
         pontoon(&cluster, &["keyspace", "delete", "tenant", "--id", &id.to_string()]).0,
@@ -110,5 +109,5 @@ async fn suspended_stores_are_named() {
     }
     cluster.signal(1, "CONT");
     cluster.signal(2, "CONT");
-    becomes_well(&cluster).await;
+    first_problem(&cluster, None).await;
 }

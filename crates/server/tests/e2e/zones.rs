@@ -248,7 +248,12 @@ async fn a_founder_with_an_empty_volume_replaces_itself_and_a_missing_store_is_u
             && new["replicas"] == 3
     })
     .await;
-    until("health", &cluster, &["status", "--problems"], |verdict| verdict["healthy"] == true).await;
+    until("health", &cluster, &["status", "--problems"], |verdict| {
+        let problems = verdict["problems"].as_array().expect("a list");
+        // The test machine's disk may be slow at any time.
+        problems.iter().all(|problem| problem["severity"] == "note" || problem["name"] == "disk-slow")
+    })
+    .await;
     assert_eq!(cluster.range(2, "k", false).await.kvs[0].value, "before");
 
     json(&cluster, &["kick", "n3", "--yes"]);
