@@ -1,11 +1,11 @@
-//! Compares a replicated map on `pontoon-node` with one on openraft 0.9: three processes, a durable log, no TLS.
+//! Compares a replicated map on `pontoon-node` with one on openraft 0.10: three processes, a durable log, no TLS.
 //!
 //! Closed-loop clients put 100-byte values. They are spread evenly over the groups, and run in the process that leads
 //! their group, because openraft does not forward commands. A put completes when the leader has applied it.
 //!
 //! openraft brings no log and no network. It gets one append-only file per process, with group commit across all groups
-//! and its entries cached in memory, and one TCP connection per group and peer. That log is never read back or
-//! compacted, and openraft takes no snapshots. Pontoon runs with its defaults, which include snapshots and the
+//! and its entries cached in memory, and one TCP connection per group and peer, with one request in flight. That log is never
+//! read back or compacted, and openraft takes no snapshots. Pontoon runs with its defaults, which include snapshots and the
 //! deduplication of retries.
 
 mod open_raft;
@@ -21,13 +21,22 @@ use pontoon_node::{Store, StoreId, TypedState};
 use serde::{Deserialize, Serialize};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
-type Put = (String, String);
 
 const LIBRARIES: [&str; 2] = ["Pontoon", "openraft"];
 /// The libraries run in turn this many times, and each figure is the median.
 const ROUNDS: usize = 3;
 const KEYS: u64 = 1000;
 const WARM_UP: Duration = Duration::from_secs(1);
+
+/// Sets a key to a value.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Put(String, String);
+
+impl std::fmt::Display for Put {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "put {}", self.0)
+    }
+}
 
 #[derive(Default, Serialize, Deserialize)]
 struct Map(BTreeMap<String, String>);
@@ -37,7 +46,7 @@ impl TypedState for Map {
     type Query = String;
     type Reply = Option<String>;
 
-    fn execute(&mut self, (key, value): Put) -> Option<String> {
+    fn execute(&mut self, Put(key, value): Put) -> Option<String> {
         self.0.insert(key, value)
     }
 
@@ -79,7 +88,7 @@ where
                 while Instant::now() < end {
                     key = (key + 7) % KEYS;
                     let began = Instant::now();
-                    put(group.clone(), (key.to_string(), "v".repeat(100))).await?;
+                    put(group.clone(), Put(key.to_string(), "v".repeat(100))).await?;
                     if (start..end).contains(&Instant::now()) {
                         latencies.push(began.elapsed().as_micros());
                     }

@@ -3,22 +3,25 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::File;
-use std::io::{self, Cursor, Write as _};
+use std::io::{self, Write as _};
 use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use futures_util::{Stream, TryStreamExt as _};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::storage::{LogFlushed, RaftLogStorage, RaftStateMachine, Snapshot};
+use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
+use openraft::type_config::alias::{
+    EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
 use openraft::{
-    BasicNode, Config, EntryPayload, LogId, LogState, OptionalSend, Raft, RaftLogReader, RaftSnapshotBuilder,
-    SnapshotMeta, SnapshotPolicy, StorageError, StoredMembership, Vote,
+    BasicNode, Config, EntryPayload, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder,
+    SnapshotPolicy, StoredMembership,
 };
 use pontoon_node::TypedState as _;
 use serde::de::DeserializeOwned;
@@ -28,10 +31,13 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{Error, Map, Put};
 
-openraft::declare_raft_types!(pub Types: D = Put, R = Option<String>);
+openraft::declare_raft_types!(pub(crate) Types: D = Put, R = Option<String>);
 
-type Entry = openraft::Entry<Types>;
-type Stored<T> = Result<T, StorageError<u64>>;
+type Raft = openraft::Raft<Types, Machine>;
+type Entry = EntryOf<Types>;
+type LogId = LogIdOf<Types>;
+type Vote = VoteOf<Types>;
+type Snapshot = SnapshotOf<Types, ()>;
 /// Bytes for the log file, and the callback for when they are durable.
 type Record = (Vec<u8>, Box<dyn FnOnce() + Send>);
 
@@ -47,7 +53,7 @@ fn write_records(mut file: File, records: &mpsc::Receiver<Record>) {
 #[derive(Clone)]
 struct Log {
     group: u64,
-    vote: Option<Vote<u64>>,
+    vote: Arc<Mutex<Option<Vote>>>,
     entries: Arc<Mutex<BTreeMap<u64, Entry>>>,
     file: mpsc::Sender<Record>,
 }
@@ -63,15 +69,19 @@ impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Stored<Vec<Entry>> {
+    ) -> io::Result<Vec<Entry>> {
         Ok(self.entries.lock().unwrap().range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(*self.vote.lock().unwrap())
     }
 }
 
 impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Stored<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let last_log_id = self.entries.lock().unwrap().last_key_value().map(|(_, entry)| entry.log_id);
         Ok(LogState { last_purged_log_id: None, last_log_id })
     }
@@ -80,97 +90,90 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Stored<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, written) = tokio::sync::oneshot::channel();
         self.write(vote, move || _ = done.send(()));
         written.await.expect("the writer runs");
-        self.vote = Some(*vote);
+        *self.vote.lock().unwrap() = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Stored<Option<Vote<u64>>> {
-        Ok(self.vote)
-    }
-
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Stored<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
         let mut cache = self.entries.lock().unwrap();
-        self.write(&entries, move || callback.log_io_completed(Ok(())));
+        self.write(&entries, move || callback.io_completed(Ok(())));
         cache.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Stored<()> {
-        self.write(&from, || ());
-        self.entries.lock().unwrap().split_off(&from.index);
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.write(&last, || ());
+        self.entries.lock().unwrap().split_off(&last.map_or(0, |last| last.index + 1));
         Ok(())
     }
 
-    async fn purge(&mut self, _: LogId<u64>) -> Stored<()> {
+    async fn purge(&mut self, _: LogId) -> io::Result<()> {
         unreachable!("snapshots are disabled")
     }
 }
 
 #[derive(Default)]
-struct Machine {
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, BasicNode>,
+pub(crate) struct Machine {
+    applied: Option<LogId>,
+    membership: StoredMembershipOf<Types>,
     map: Map,
 }
 
 impl RaftSnapshotBuilder<Types> for Machine {
-    async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
+    type SnapshotData = ();
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         unreachable!("snapshots are disabled")
     }
 }
 
 impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = ();
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Stored<(Option<LogId<u64>>, StoredMembership<u64, BasicNode>)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Stored<Vec<Option<String>>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let apply = |entry: Entry| {
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
+            let mut reply = None;
             match entry.payload {
-                EntryPayload::Normal(put) => return self.map.execute(put),
+                EntryPayload::Normal(put) => reply = self.map.execute(put),
                 EntryPayload::Membership(members) => {
                     self.membership = StoredMembership::new(self.applied, members)
                 }
                 EntryPayload::Blank => {}
             }
-            None
-        };
-        Ok(entries.into_iter().map(apply).collect())
+            if let Some(responder) = responder {
+                responder.send(reply);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         unreachable!("snapshots are disabled")
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Cursor<Vec<u8>>>> {
+    async fn install_snapshot(&mut self, _: &SnapshotMetaOf<Types>, (): ()) -> io::Result<()> {
         unreachable!("snapshots are disabled")
     }
 
-    async fn install_snapshot(
-        &mut self,
-        _: &SnapshotMeta<u64, BasicNode>,
-        _: Box<Cursor<Vec<u8>>>,
-    ) -> Stored<()> {
-        unreachable!("snapshots are disabled")
-    }
-
-    async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(None)
     }
 }
@@ -178,7 +181,7 @@ impl RaftStateMachine<Types> for Machine {
 #[derive(Serialize, Deserialize)]
 enum Request {
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<u64>),
+    Vote(VoteRequest<Types>),
 }
 
 struct Connection(BufReader<TcpStream>);
@@ -232,31 +235,35 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-type Rpc<T, E = RaftError<u64>> = Result<T, RPCError<u64, BasicNode, E>>;
+type Rpc<T> = Result<T, RPCError<Types>>;
 
-impl RaftNetwork<Types> for Link {
+impl RaftNetworkV2<Types> for Link {
+    type SnapshotData = ();
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<u64>> {
+    ) -> Rpc<AppendEntriesResponse<Types>> {
         self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error).into())
     }
 
-    async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Rpc<VoteResponse<u64>> {
+    async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Rpc<VoteResponse<Types>> {
         self.call(Request::Vote(request)).await.map_err(|error| Unreachable::new(&error).into())
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        _: InstallSnapshotRequest<Types>,
+        _: Vote,
+        _: Snapshot,
+        _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
-    ) -> Rpc<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         unreachable!("snapshots are disabled")
     }
 }
 
-async fn serve(socket: TcpStream, groups: Arc<[Raft<Types>]>) -> Result<(), Error> {
+async fn serve(socket: TcpStream, groups: Arc<[Raft]>) -> Result<(), Error> {
     let mut connection = Connection::new(socket)?;
     loop {
         let (group, request): (u64, Request) = connection.receive().await?;
@@ -280,7 +287,7 @@ pub(crate) async fn start(
     dir: &Path,
     addresses: &[String],
     groups: u64,
-) -> Result<Vec<Raft<Types>>, Error> {
+) -> Result<Vec<Raft>, Error> {
     std::fs::create_dir_all(dir)?;
     let (log, (file, records)) = (File::create(dir.join("log"))?, mpsc::channel());
     std::thread::spawn(move || write_records(log, &records));
@@ -294,7 +301,7 @@ pub(crate) async fn start(
     };
     let (config, mut all) = (Arc::new(config.validate()?), Vec::new());
     for group in 0..groups {
-        let log = Log { group, vote: None, entries: Arc::default(), file: file.clone() };
+        let log = Log { group, vote: Arc::default(), entries: Arc::default(), file: file.clone() };
         all.push(Raft::new(id, Arc::clone(&config), Network(group), log, Machine::default()).await?);
     }
     let (listener, served) =
