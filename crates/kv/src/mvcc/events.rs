@@ -7,7 +7,7 @@ use pontoon_platform::task::in_order;
 use pontoon_proto::mvccpb::Event;
 use pontoon_proto::mvccpb::event::EventType;
 
-use crate::db::Table;
+use crate::db::{self, Table};
 use crate::error::StoreError;
 use crate::limits::responses::Meter;
 use crate::mvcc::hub::{Interest, Page};
@@ -23,6 +23,10 @@ const PAGE_BYTES: usize = 512 << 10;
 /// A revision whose events take more memory than this is not read for all up-to-date watchers at once. Each watch stream
 /// reads the events that it wants, within the memory budget for responses.
 const SHARED_REVISION_BYTES_MAX: usize = 16 << 20;
+
+/// Bounds on the new events that are distributed on a runtime thread: their memory, and the watchers that they may match.
+const IN_PLACE_BYTES_MAX: usize = 32 << 10;
+const IN_PLACE_WATCHERS_MAX: usize = 128;
 
 /// A read for lagging watchers ends after skipping this many bytes of changes to unwatched keys. That bounds
 /// the time of one read.
@@ -45,19 +49,37 @@ impl Keyspace {
 
     /// Reads the next batch of new events for the up-to-date watchers. Compacted revisions stay readable here
     /// until the background removal reaches them, so a compaction does not cancel those watchers. Returns `None` if the
-    /// first revision exceeds [`SHARED_REVISION_BYTES_MAX`].
-    fn new_events(&self, from: i64, prev_kv: bool) -> Result<Option<Page>, StoreError> {
+    /// first revision exceeds `revision_bytes_max`.
+    fn new_events(
+        &self,
+        from: i64,
+        prev_kv: bool,
+        revision_bytes_max: usize,
+    ) -> Result<Option<Page>, StoreError> {
+        let bytes_max = PAGE_BYTES.min(revision_bytes_max);
         let (read_snapshot, mut is_whole) = (self.read_snapshot()?, true);
-        let mut page =
-            page(&read_snapshot, from, PAGE_BYTES, prev_kv, &|_| true, usize::MAX, &mut |bytes| {
-                is_whole = bytes <= SHARED_REVISION_BYTES_MAX;
-                is_whole
-            })?;
+        let mut page = page(&read_snapshot, from, bytes_max, prev_kv, &|_| true, usize::MAX, &mut |bytes| {
+            is_whole = bytes <= revision_bytes_max;
+            is_whole
+        })?;
         if page.compact_revision > from {
             let removed = compaction::cursor(&read_snapshot.snapshot, read_snapshot.slot)?.revision.main;
             page.compact_revision = page.compact_revision.min(removed + 1);
         }
         Ok(is_whole.then_some(page))
+    }
+
+    /// Distributes a few new events on the calling thread, which saves two hand-offs between threads. An event then usually
+    /// leaves in the same packet as the response to its write. Returns false, and distributes nothing, if that could
+    /// take long.
+    fn distribute_in_place(&self, from: i64, prev_kv: bool) -> bool {
+        if self.reads_at_low_priority() || self.hub.watchers() > IN_PLACE_WATCHERS_MAX {
+            return false;
+        }
+        let read = db::if_in_memory(|| self.new_events(from, prev_kv, IN_PLACE_BYTES_MAX));
+        let Some(Ok(Some(page))) = read else { return false };
+        self.hub.distribute(from, prev_kv, &page);
+        true
     }
 
     /// Like [`events`](Self::events), but may leave out changes that match none of `interests`. The first
@@ -182,8 +204,10 @@ fn event(
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
     let (mut revision, mut ended) = (keyspace.subscribe(), keyspace.ended());
     let unread = &keyspace.physical.unread;
+    let mut was_idle = false;
     while let Some((from, with_prev)) = keyspace.hub.wanted(unread) {
         if *revision.borrow_and_update() < from {
+            was_idle = true;
             pontoon_platform::select! {
                 Ok(()) = in_order(revision.changed()) => continue,
                 () = keyspace.hub.emptied.notified() => continue,
@@ -191,10 +215,14 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
             }
             return unread.store(i64::MAX, Ordering::Release);
         }
+        // A backlog is read on another thread, so that this task does not run without yielding.
+        if std::mem::take(&mut was_idle) && keyspace.distribute_in_place(from, with_prev) {
+            continue;
+        }
         let (reads, (done, handed_out)) = (Arc::clone(&keyspace), tokio::sync::oneshot::channel());
         // Distributing a page to thousands of watchers takes milliseconds, too long for a runtime thread.
         keyspace.run_long_read(move || {
-            if let Ok(Some(page)) = reads.new_events(from, with_prev) {
+            if let Ok(Some(page)) = reads.new_events(from, with_prev, SHARED_REVISION_BYTES_MAX) {
                 reads.hub.distribute(from, with_prev, &page);
                 let _ = done.send(());
             }

@@ -227,6 +227,11 @@ impl Hub {
         granted
     }
 
+    /// Returns the number of watchers that the hub serves.
+    pub(super) fn watchers(&self) -> usize {
+        lock(&self.state).followers
+    }
+
     /// Removes a watcher from the hub, if the hub serves it.
     pub(crate) fn leave(&self, follower: &Arc<SyncedWatcher>) {
         let mut state = lock(&self.state);

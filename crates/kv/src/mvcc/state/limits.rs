@@ -322,9 +322,13 @@ impl Keyspace {
         }
     }
 
+    pub(crate) fn reads_at_low_priority(&self) -> bool {
+        self.allowance.is_low_priority.load(Ordering::Relaxed) || self.pace().is_some()
+    }
+
     /// Runs a read that may take long on a thread where it stalls no other request.
     pub(crate) fn run_long_read(&self, read: impl FnOnce() + Send + 'static) {
-        if self.allowance.is_low_priority.load(Ordering::Relaxed) || self.pace().is_some() {
+        if self.reads_at_low_priority() {
             self.tables.low_priority.run(read);
         } else {
             spawn_blocking(read);
