@@ -37,7 +37,7 @@ use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
 use self::response::ForwardedBody;
-use self::unsent::{Unsent, is_connect_error};
+use self::unsent::Unsent;
 use crate::access::callers::{Caller, Relay, hops};
 use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::Admitted;
@@ -351,31 +351,30 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     // Set no limit on the size of messages here, because the upstream store checks it.
     let (head, mut body) = ReceivingLayer::new(usize::MAX).wrap(request).into_parts();
     let rejected = body.watch_failure();
-    let body = Unsent::new(Body::new(body));
-    let mut unsent = None;
-    // A store that is starting or stopping has live links, but refuses connections to its client listener.
+    let (mut body, mut failure) = (Body::new(body), None);
+    // A store that is starting or stopping has live links, but its client listener refuses connections and new streams.
     for store in stores {
         let (channel, slot) = match channels.reserve(store, Traffic::Forwarded) {
             Ok(reserved) => reserved,
             Err(status) => {
-                unsent = Some(status);
+                failure = Some(status);
                 continue;
             }
         };
-        match channel.oneshot(Request::from_parts(head.clone(), body.attempt())).await {
+        let (unsent, lent) = Unsent::lend(body);
+        let error = match channel.oneshot(Request::from_parts(head.clone(), lent)).await {
             Ok(response) => {
                 let charge = RESPONSE_BYTES.charge(Account::current());
                 return response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
             }
-            Err(error) if is_connect_error(&error) => {
-                unsent = Some(outcome::mark(unreachable(&error), outcome::NOT_EXECUTED));
-            }
-            // The other store may have received the request before the connection broke, so the error must not
-            // tell the client that the request was not executed.
-            Err(error) => return rejected.get().cloned().unwrap_or_else(|| unreachable(&error)).into_http(),
-        }
+            Err(error) => unreachable(&error),
+        };
+        // The other store may have received a body that was read, so the error must not tell the client that the
+        // request was not executed.
+        let Some(unread) = unsent.take() else { return rejected.get().cloned().unwrap_or(error).into_http() };
+        (body, failure) = (unread, Some(outcome::mark(error, outcome::NOT_EXECUTED)));
     }
-    unsent
+    failure
         .unwrap_or_else(|| not_executed(format!("pontoon: no store of the keyspace {name:?} is known yet")))
         .into_http()
 }
