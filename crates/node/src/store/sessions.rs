@@ -7,6 +7,7 @@
 //! update the table, and their replies are unknown.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -78,10 +79,12 @@ struct Table(BTreeMap<u64, Session>);
 impl Table {
     /// Records a command, and returns `false` if it is a duplicate.
     fn admit(&mut self, id: RequestId, index: LogIndex) -> bool {
-        if self.0.get(&id.client).is_some_and(|session| id.sequence <= session.sequence) {
-            return false;
+        let session = Session { sequence: id.sequence, index, reply: None };
+        match self.0.entry(id.client) {
+            Entry::Occupied(last) if id.sequence <= last.get().sequence => return false,
+            Entry::Occupied(mut last) => *last.get_mut() = session,
+            Entry::Vacant(new) => _ = new.insert(session),
         }
-        self.0.insert(id.client, Session { sequence: id.sequence, index, reply: None });
         if self.0.len() > SESSIONS_MAX {
             let mut indexes: Vec<_> = self.0.values().map(|session| session.index).collect();
             let (_, oldest_kept, _) = indexes.select_nth_unstable(SESSIONS_MAX / 4);

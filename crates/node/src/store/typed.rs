@@ -31,8 +31,20 @@ pub trait TypedState: Default + Serialize + DeserializeOwned + Send + 'static {
     fn read(&self, query: Self::Query) -> Self::Reply;
 }
 
+/// The size up to which a message needs no reallocation while it is encoded, and only a small buffer while it is decoded.
+const SMALL_BYTES: usize = 256;
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ciborium::de::Error<std::io::Error>> {
+    if bytes.len() <= SMALL_BYTES {
+        // `from_reader` would clear a buffer of 4 KiB.
+        ciborium::from_reader_with_buffer(bytes, &mut [0; SMALL_BYTES])
+    } else {
+        ciborium::from_reader(bytes)
+    }
+}
+
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, ClusterError> {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(SMALL_BYTES);
     ciborium::into_writer(value, &mut bytes)
         .map_err(|error| ClusterError::refused(format!("cannot encode the request: {error}")))?;
     Ok(bytes)
@@ -40,7 +52,7 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, ClusterError> {
 
 /// Decodes a request, and encodes the reply of `handle`. Returns no bytes if either fails.
 fn serve<T: DeserializeOwned, R: Serialize>(request: &[u8], handle: impl FnOnce(T) -> R) -> Vec<u8> {
-    ciborium::from_reader(request).ok().and_then(|request| encode(&handle(request)).ok()).unwrap_or_default()
+    decode(request).ok().and_then(|request| encode(&handle(request)).ok()).unwrap_or_default()
 }
 
 impl<S: TypedState> MemoryState for S {
@@ -104,7 +116,7 @@ impl<S: TypedState> TypedHandle<S> {
     }
 
     fn decode(reply: &[u8]) -> Result<S::Reply, ClusterError> {
-        ciborium::from_reader(reply).map_err(|error| ClusterError::InvalidReply { reason: error.to_string() })
+        decode(reply).map_err(|error| ClusterError::InvalidReply { reason: error.to_string() })
     }
 }
 
