@@ -144,7 +144,12 @@ async fn users_log_in_at_any_store_but_only_to_their_keyspace() {
     let mut request = Request::new(RangeRequest { key: "app/x".into(), ..RangeRequest::default() });
     request.metadata_mut().insert("token", token.parse().expect("ASCII"));
     let refused = KvClient::new(cluster.channel(2).await).range(request).await.expect_err("no such user");
-    assert!(matches!(refused.code(), Code::Unauthenticated | Code::PermissionDenied), "{refused:?}");
+    // A store that applies the deletion only while the read waits for it responds as etcd does then.
+    let was_behind = refused.message() == "etcdserver: revision of auth store is old";
+    assert!(
+        was_behind || matches!(refused.code(), Code::Unauthenticated | Code::PermissionDenied),
+        "{refused:?}"
+    );
     ok(&at, &["--user=root:rootpw", "auth", "disable"]);
     ok(&at, &["put", "app/x", "2"]);
     cluster.equal_hashes().await;
