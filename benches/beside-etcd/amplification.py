@@ -12,17 +12,14 @@ loopback, and stops only those.
 import argparse
 import base64
 import hashlib
-import http.client
 import itertools
 import pathlib
 import random
-import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterable
 
-from run import free_ports
-from storage import call, connect, size
+from servers import Servers, Usage, start_open
+from storage import NAMES, call, connect, size
 
 TXN_PUTS = 100
 SHAPES: dict[str, Callable[[int], bytes]] = {
@@ -32,36 +29,7 @@ SHAPES: dict[str, Callable[[int], bytes]] = {
 }
 
 
-def start(kind: str, binary: str, directory: pathlib.Path) -> tuple[subprocess.Popen[bytes], str]:
-    client, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-    if kind == "etcd":
-        flags = ["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"]
-        flags += ["--listen-peer-urls", f"http://{peer}"]
-    else:
-        flags = ["serve", "--listen-client", client, "--listen-peer", peer]
-    command = [binary, *flags, "--data-dir", str(directory)]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL), client
-
-
-def until_ready(address: str) -> http.client.HTTPConnection:
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            connection = connect(address)
-            call(connection, "kv/put", key="eA==")
-            return connection
-        except OSError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.2)
-
-
-def written(process: subprocess.Popen[bytes]) -> int:
-    lines = pathlib.Path(f"/proc/{process.pid}/io").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
-
-
-def measure(arguments: argparse.Namespace, shape: str, kind: str, directory: pathlib.Path) -> str:
+def measure(arguments: argparse.Namespace, shape: str, server: Servers) -> str:
     key, generator = SHAPES[shape], random.Random(1)
 
     def put(numbers: Iterable[int]) -> int:
@@ -69,25 +37,20 @@ def measure(arguments: argparse.Namespace, shape: str, kind: str, directory: pat
         puts = [{"key": base64.b64encode(k).decode(), "value": base64.b64encode(v).decode()} for k, v in pairs]
         return int(call(connection, "kv/txn", success=[{"request_put": one} for one in puts])["header"]["revision"])
 
-    process, address = start(kind, getattr(arguments, kind), directory)
-    try:
-        connection = until_ready(address)
-        for first in range(0, arguments.keys, TXN_PUTS):
-            put(range(first, first + TXN_PUTS))
-        time.sleep(2)
-        before, peak = written(process), 0
-        for done in range(TXN_PUTS, arguments.updates + 1, TXN_PUTS):
-            revision = put(generator.sample(range(arguments.keys), TXN_PUTS))
-            if done % arguments.compact_every == 0:
-                call(connection, "kv/compaction", revision=revision, physical=True)
-                peak = max(peak, size(directory / ("member/snap" if kind == "etcd" else "kv/segments")))
-        time.sleep(2)
-        record_bytes = len(key(0)) + arguments.value_size
-        writes = (written(process) - before) / (arguments.updates * record_bytes)
-        return f"{writes:.1f} | {peak / (arguments.keys * record_bytes):.2f}"
-    finally:
-        process.terminate()
-        process.wait()
+    connection = connect(server.clients[0])
+    for first in range(0, arguments.keys, TXN_PUTS):
+        put(range(first, first + TXN_PUTS))
+    time.sleep(2)
+    before, peak = Usage.of(server.processes).written_bytes, 0
+    for done in range(TXN_PUTS, arguments.updates + 1, TXN_PUTS):
+        revision = put(generator.sample(range(arguments.keys), TXN_PUTS))
+        if done % arguments.compact_every == 0:
+            call(connection, "kv/compaction", revision=revision, physical=True)
+            peak = max(peak, size(server.directories[0] / ("member/snap" if server.name == "etcd" else "kv/segments")))
+    time.sleep(2)
+    record_bytes = len(key(0)) + arguments.value_size
+    writes = (Usage.of(server.processes).written_bytes - before) / (arguments.updates * record_bytes)
+    return f"{writes:.1f} | {peak / (arguments.keys * record_bytes):.2f}"
 
 
 def main() -> None:
@@ -104,9 +67,9 @@ def main() -> None:
     parser.add_argument("--compact-every", type=int, default=1_000, help="updates between compactions; a multiple of 100")
     arguments = parser.parse_args()
     print("| keys | system | bytes written per byte | bytes kept per byte, at most |\n|---|---|--:|--:|")
-    for shape, kind in itertools.product(arguments.shape or ["short"], ["Pontoon", "etcd"] if arguments.etcd else ["Pontoon"]):
-        with tempfile.TemporaryDirectory(prefix="amplification-", dir=arguments.directory) as directory:
-            print(f"| {shape} | {kind} | {measure(arguments, shape, kind.lower(), pathlib.Path(directory, kind))} |", flush=True)
+    for shape, kind in itertools.product(arguments.shape or ["short"], NAMES if arguments.etcd else ["pontoon"]):
+        with start_open(kind, arguments, hosts=["127.0.0.1"], parent=arguments.directory) as server:
+            print(f"| {shape} | {NAMES[kind]} | {measure(arguments, shape, server)} |", flush=True)
 
 
 if __name__ == "__main__":

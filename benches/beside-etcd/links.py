@@ -5,9 +5,10 @@
 
 Each server runs in its own network namespace, and so does this script, which bridges them. The namespaces end with the processes.
 """
-import os, statistics, subprocess, sys, tempfile
+import contextlib, os, statistics, subprocess, sys
 
-from run import Cluster, bench, parser_of_both
+from run import parser_of_both
+from servers import start_open
 
 BYTES_A_SECOND = 4_000_000
 
@@ -74,25 +75,21 @@ def main():
         os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv])
     ip("ip", "link", "set", "lo", "up")
     shares, clusters = {}, []
-    with tempfile.TemporaryDirectory(prefix="links-") as directory:
-        try:
-            for number, name in enumerate(("pontoon", "etcd")):
-                network = Network(number)
-                clusters.append(Cluster(name, getattr(arguments, name), directory, network.hosts, network.start))
-                lead_from(clusters[-1], 0)
-                for server in (1, 2):
-                    network.slow(server, clusters[-1].processes[server])
-            for _ in range(arguments.rounds):
-                for cluster in clusters:
-                    words = ["put", "--clients", "64", "--value-size", str(arguments.value_size), "--warm-up", "5s",
-                             "--duration", f"{arguments.seconds}s"]
-                    lead_from(cluster, 0)
-                    figures = bench(arguments, cluster.clients[:1], *words)
-                    share = figures["ops_per_s"] * arguments.value_size / BYTES_A_SECOND
-                    shares.setdefault(cluster.name, []).append((share, figures["p50_us"], figures["p99_us"]))
-        finally:
+    with contextlib.ExitStack() as running:
+        for number, name in enumerate(("pontoon", "etcd")):
+            network = Network(number)
+            clusters.append(running.enter_context(start_open(name, arguments, hosts=network.hosts, popen=network.start)))
+            lead_from(clusters[-1], 0)
+            for server in (1, 2):
+                network.slow(server, clusters[-1].processes[server])
+        for _ in range(arguments.rounds):
             for cluster in clusters:
-                cluster.stop()
+                words = ["put", "--clients", "64", "--value-size", str(arguments.value_size), "--warm-up", "5s",
+                         "--duration", f"{arguments.seconds}s"]
+                lead_from(cluster, 0)
+                figures = cluster.bench(cluster.clients[:1], *words)
+                share = figures["ops_per_s"] * arguments.value_size / BYTES_A_SECOND
+                shares.setdefault(cluster.name, []).append((share, figures["p50_us"], figures["p99_us"]))
     print("| | share of the links | p50 | p99 |\n|---|---|---|---|")
     for name, rounds in shares.items():
         share, p50, p99 = (statistics.median(column) for column in zip(*rounds))

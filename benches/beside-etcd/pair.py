@@ -13,11 +13,9 @@ that of all three servers.
 
 import argparse
 import contextlib
-import os
 import pathlib
 import statistics
-from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import servers
 from servers import Servers
@@ -48,22 +46,12 @@ class Round(NamedTuple):
     cpu_us: float
 
 
-class HasProcesses(Protocol):
-    @property
-    def processes(self) -> Sequence[servers.Process]: ...
-
-
-def processor_seconds(cluster: HasProcesses) -> float:
-    stats = [pathlib.Path(f"/proc/{process.pid}/stat").read_text().rsplit(")", 1)[1].split() for process in cluster.processes]
-    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
-
-
 def run_round(system: Servers, load: Load, seconds: float, stock_client: bool) -> Round:
     endpoints = [system.clients[system.leader()]] if load.at_leader else system.clients
     words = [*load.words.split(), "--warm-up=0s", f"--duration={1000 * seconds:.0f}ms", "--keep"]
-    before = processor_seconds(system)
+    before = system.processor_seconds()
     figures = system.bench(endpoints, *words, *(["--stock-client"] if stock_client else []))
-    cpu_us = 1e6 * (processor_seconds(system) - before) / figures["requests"]
+    cpu_us = 1e6 * (system.processor_seconds() - before) / figures["requests"]
     return Round(figures["ops_per_s"], figures["p50_us"] / 1e3, figures["p99_us"] / 1e3, cpu_us)
 
 

@@ -1,14 +1,16 @@
-"""Three servers of Pontoon or etcd on loopback, secure or open, and what their processes have used.
+"""Starts the servers of the benchmarks in this directory: Pontoon or etcd, secure or open, and reads what they have used.
 
 A secure cluster has mutual TLS for clients and peers. Pontoon then runs as `pontoon init` configures it, with a continuous
 backup to a local S3 server, and its client is a tenant with a certificate of its own.
 """
 
+import argparse
 import contextlib
 import json
 import os
 import pathlib
 import random
+import signal
 import socket
 import ssl
 import subprocess
@@ -17,15 +19,18 @@ import tempfile
 import time
 import urllib.request
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 Json = dict[str, Any]
 Process = subprocess.Popen[bytes]
+# Starts a command with the keyword arguments of `subprocess.Popen`.
+Launch = Callable[..., Process]
 START_TIMEOUT_S = 60
 # The dummy credentials of the local S3 server.
 ACCESS_KEY, SECRET_KEY = "benchmark", "benchmark-secret"
+CREDENTIALS = {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
 
 
 @dataclass
@@ -37,6 +42,7 @@ class Servers:
     clients: list[str]
     processes: list[Process]
     tls: Sequence[pathlib.Path] = ()
+    directories: Sequence[pathlib.Path] = ()
 
     def command(self, endpoints: Sequence[str], *words: object) -> list[str]:
         tls = [f"--{flag}={path}" for flag, path in zip(["cacert", "cert", "key"], self.tls)]
@@ -48,23 +54,61 @@ class Servers:
             raise SystemExit(f"{self.name}: {figures['error_kinds']}")
         return figures
 
-    def leader(self) -> int:
-        """Waits for a leader of the client's keyspace, and returns its index."""
+    def run(self, *words: object) -> Json:
+        """Runs a `pontoon` command, and returns its output."""
+        output: Json = json.loads(subprocess.check_output(self.command(self.clients, *words)))
+        return output
+
+    def ask(self, server: int, call: str, seconds: float = 5, **fields: object) -> Json:
+        """Makes a Maintenance call to one server."""
         context = None
         if self.tls:
             context = ssl.create_default_context(cafile=self.tls[0])
             context.load_cert_chain(self.tls[1], self.tls[2])
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+        url = f"{'https' if self.tls else 'http'}://{self.clients[server]}/v3/maintenance/{call}"
+        with opener.open(url, json.dumps(fields).encode(), timeout=seconds) as response:
+            output: Json = json.load(response)
+            return output
+
+    def leader(self) -> int:
+        """Waits for a leader of the client's keyspace, and returns its index."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
-            for index, client in enumerate(self.clients):
-                url = f"{'https' if self.tls else 'http'}://{client}/v3/maintenance/status"
-                with contextlib.suppress(OSError), opener.open(url, b"{}", timeout=5) as response:
-                    status = json.load(response)
+            for index in range(len(self.clients)):
+                with contextlib.suppress(OSError):
+                    status = self.ask(index, "status")
                     if status.get("leader") == status["header"]["member_id"]:
                         return index
             time.sleep(0.1)
         raise SystemExit(f"{self.name} has no leader after {START_TIMEOUT_S} s")
+
+    def memory(self, server: int, field: str) -> float:
+        """Returns a line of /proc/PID/status, in MiB."""
+        return read_field(pathlib.Path(f"/proc/{self.processes[server].pid}/status"), f"{field}:") / 1024
+
+    def forget_peak(self, server: int) -> None:
+        pathlib.Path(f"/proc/{self.processes[server].pid}/clear_refs").write_text("5")
+
+    def processor_seconds(self) -> float:
+        """Returns the CPU time of all servers, including their threads that have ended."""
+        stats = [pathlib.Path(f"/proc/{process.pid}/stat").read_text().rsplit(")", 1)[1].split() for process in self.processes]
+        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+    def restart(self, server: int, command: Sequence[object] = ()) -> None:
+        """Starts a stopped server again, by default with its last command."""
+        last = cast(list[str], self.processes[server].args)
+        self.processes[server] = launch(command or last, CREDENTIALS)
+
+    def stop(self, kill: bool = False) -> None:
+        for process in self.processes:
+            process.send_signal(signal.SIGKILL if kill else signal.SIGTERM)
+        for process in self.processes:
+            process.wait()
+
+
+def read_field(file: pathlib.Path, name: str) -> int:
+    return next(int(line.split()[1]) for line in file.read_text().splitlines() if line.startswith(name))
 
 
 @dataclass
@@ -77,18 +121,15 @@ class Usage:
 
     @staticmethod
     def of(processes: Sequence[Process]) -> "Usage":
-        def field(file: pathlib.Path, name: str) -> int:
-            return next(int(line.split()[1]) for line in file.read_text().splitlines() if line.startswith(name))
-
         usage = Usage(Counter(), 0, 0)
         for process in processes:
-            usage.written_bytes += field(pathlib.Path(f"/proc/{process.pid}/io"), "write_bytes:")
+            usage.written_bytes += read_field(pathlib.Path(f"/proc/{process.pid}/io"), "write_bytes:")
             for task in pathlib.Path(f"/proc/{process.pid}/task").iterdir():
                 # A thread may exit meanwhile.
                 with contextlib.suppress(OSError):
                     nanoseconds = int((task / "schedstat").read_text().split()[0])
                     usage.threads[(task / "comm").read_text().strip(), task.name] = nanoseconds
-                    usage.sleeps += field(task / "status", "voluntary_ctxt_switches:")
+                    usage.sleeps += read_field(task / "status", "voluntary_ctxt_switches:")
         return usage
 
     def since(self, before: "Usage") -> "Usage":
@@ -109,10 +150,15 @@ def free_ports(count: int) -> int:
             return first
 
 
+def launch(command: Sequence[object], environment: dict[str, str], popen: Launch = subprocess.Popen) -> Process:
+    """Starts a process that inherits no settings or credentials."""
+    environment = {**environment, "PATH": os.environ["PATH"]}
+    return popen([*map(str, command)], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+
+
 def spawn(running: contextlib.ExitStack, command: Sequence[object], **environment: str) -> Process:
-    """Starts a process that inherits no settings or credentials, and is killed when `running` closes."""
-    environment["PATH"] = os.environ["PATH"]
-    process = subprocess.Popen([*map(str, command)], env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+    """Starts a process that is killed when `running` closes."""
+    process = launch(command, environment)
     running.enter_context(process)
     running.callback(process.kill)
     return process
@@ -136,67 +182,92 @@ def start_bucket(running: contextlib.ExitStack, directory: pathlib.Path, port: i
     return f"s3://backups/benchmark?endpoint=http://127.0.0.1:{port}"
 
 
-def etcd_flags(files: pathlib.Path, name: str, ports: dict[str, int], secure: bool) -> list[str]:
-    def url(port: int) -> str:
-        return f"{'https' if secure else 'http'}://127.0.0.1:{port}"
+@dataclass
+class Member:
+    """A server's name, files and addresses."""
 
-    flags = [f"--name={name}", f"--data-dir={files}/data", "--log-level=fatal"]
-    flags += [f"--{flag}-client-urls={url(ports[name])}" for flag in ["listen", "advertise"]]
-    flags += [f"--{flag}-peer-urls={url(ports[name] + 1)}" for flag in ["listen", "initial-advertise"]]
-    flags.append("--initial-cluster=" + ",".join(f"{member}={url(port + 1)}" for member, port in ports.items()))
+    name: str
+    files: pathlib.Path
+    client: str
+    peer: str
+
+
+def etcd_flags(member: Member, members: Sequence[Member], secure: bool) -> list[str]:
+    scheme, files = "https" if secure else "http", member.files
+    flags = [f"--name={member.name}", f"--data-dir={files}/data", "--log-level=fatal"]
+    flags += [f"--{flag}-client-urls={scheme}://{member.client}" for flag in ["listen", "advertise"]]
+    flags += [f"--{flag}-peer-urls={scheme}://{member.peer}" for flag in ["listen", "initial-advertise"]]
+    flags.append("--initial-cluster=" + ",".join(f"{it.name}={scheme}://{it.peer}" for it in members))
     for prefix, stem in [("", "store"), ("peer-", "peer")] if secure else []:
         flags += [f"--{prefix}cert-file={files}/{stem}.pem", f"--{prefix}key-file={files}/{stem}.key"]
         flags += [f"--{prefix}trusted-ca-file={files}/{prefix}ca.pem", f"--{prefix}client-cert-auth"]
     return flags
 
 
-def open_pontoon_flags(files: pathlib.Path, name: str, ports: dict[str, int]) -> list[str]:
-    members = ",".join(f"{member}=127.0.0.1:{port + 1}" for member, port in ports.items())
-    listeners = [f"--listen-client=127.0.0.1:{ports[name]}", f"--listen-peer=127.0.0.1:{ports[name] + 1}"]
-    return [f"--name={name}", f"--data-dir={files}/data", f"--initial-cluster={members}", *listeners]
+def open_pontoon_flags(member: Member, members: Sequence[Member]) -> list[str]:
+    peers = ",".join(f"{it.name}={it.peer}" for it in members)
+    listeners = [f"--listen-client={member.client}", f"--listen-peer={member.peer}"]
+    return [f"--name={member.name}", f"--data-dir={member.files}/data", f"--initial-cluster={peers}", *listeners]
 
 
-def create_tenant(servers: Servers, directory: pathlib.Path) -> None:
-    """Creates a keyspace with the admin's certificate, and replaces that certificate with the tenant's."""
-    create = servers.command(servers.clients, "keyspace", "credentials", "tenant", "--create", f"--out-dir={directory}")
-    deadline = time.monotonic() + START_TIMEOUT_S
-    # A new cluster refuses the admin until it has a registry.
-    while (result := subprocess.run(create, check=False, capture_output=True, text=True)).returncode:
+def until_success(servers: Servers, *words: object) -> None:
+    """Repeats a command, because a new cluster refuses the admin until it has a registry."""
+    deadline, command = time.monotonic() + START_TIMEOUT_S, servers.command(servers.clients, *words)
+    while (result := subprocess.run(command, check=False, capture_output=True, text=True)).returncode:
         if time.monotonic() > deadline:
             raise SystemExit(f"{servers.name}: {result.stderr}")
         time.sleep(0.2)
-    servers.tls = [directory / file for file in ["ca.pem", "client.pem", "client.key"]]
 
 
 @contextlib.contextmanager
 def start(
-    name: str, pontoon: str, *, server: str | None = None, is_etcd: bool = False, secure: bool = True, flags: Sequence[str] = ()
+    name: str,
+    pontoon: str,
+    *,
+    server: str | None = None,
+    is_etcd: bool = False,
+    secure: bool = True,
+    as_admin: bool = False,
+    flags: Sequence[str] = (),
+    hosts: Sequence[str] = ("127.0.0.1",) * 3,
+    popen: Launch = subprocess.Popen,
+    parent: str | None = None,
 ) -> Iterator[Servers]:
-    """Runs three processes of `server`, by default `pontoon`, with their data in a temporary directory."""
-    server = server or pontoon
-    with tempfile.TemporaryDirectory(prefix="servers-") as temporary, contextlib.ExitStack() as running:
-        directory, first = pathlib.Path(temporary, "cluster"), free_ports(10)
-        ports = {f"n{n}": first + 3 * n for n in range(3)}
-        members = [f"{member}=127.0.0.1:{port}" for member, port in ports.items()]
-        # etcd gets its certificates from `pontoon init` too.
-        subprocess.run([pontoon, "init", *members, f"--out-dir={directory}"], check=True, capture_output=True)
-        backup = start_bucket(running, directory / "bucket", first + 9) if secure and not is_etcd else None
-        servers = Servers(name, pontoon, [f"127.0.0.1:{port}" for port in ports.values()], [])
-        for member in ports:
-            files = directory / "stores" / member
-            if is_etcd:
-                own = etcd_flags(files, member, ports, secure)
-            elif secure:
-                own = ["serve", "--log=error", f"--config={files}/pontoon.toml", f"--backup-to={backup}"]
-            else:
-                own = ["serve", "--log=error", *open_pontoon_flags(files, member, ports)]
-            credentials = {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
-            servers.processes.append(spawn(running, [server, *own, *flags], **credentials))
+    """Runs a process of `server`, by default `pontoon`, for each of `hosts`. Their data is in a temporary directory below `parent`."""
+    with tempfile.TemporaryDirectory(prefix="servers-", dir=parent) as temporary, contextlib.ExitStack() as running:
+        directory, first = pathlib.Path(temporary, "cluster"), free_ports(3 * len(hosts) + 1)
+        ports = range(first + 1, first + 1 + 3 * len(hosts), 3)
+        members = [
+            Member(f"n{n}", directory / f"stores/n{n}", f"{host}:{port}", f"{host}:{port + 1}")
+            for n, (host, port) in enumerate(zip(hosts, ports))
+        ]
+        servers = Servers(name, pontoon, [it.client for it in members], [], directories=[it.files / "data" for it in members])
         if secure:
+            # etcd gets its certificates from `pontoon init` too.
+            stores = [f"{it.name}={it.client}" for it in members]
+            subprocess.run([pontoon, "init", *stores, f"--out-dir={directory}"], check=True, capture_output=True)
             servers.tls = [directory / "admin" / file for file in ["ca.pem", "admin.pem", "admin.key"]]
-        if secure and not is_etcd:
-            for port in ports.values():
-                until_listening(port)
-            create_tenant(servers, directory / "tenant")
-        servers.leader()
+        backup = start_bucket(running, directory / "bucket", first) if secure and not is_etcd else None
+        running.callback(servers.stop, kill=True)
+        for member in members:
+            member.files.mkdir(parents=True, exist_ok=True)
+            if is_etcd:
+                own = etcd_flags(member, members, secure)
+            elif secure:
+                own = ["serve", "--log=error", f"--config={member.files}/pontoon.toml", f"--backup-to={backup}"]
+            else:
+                own = ["serve", "--log=error", *open_pontoon_flags(member, members)]
+            servers.processes.append(launch([server or pontoon, *own, *flags], CREDENTIALS, popen))
+        if as_admin:
+            until_success(servers, "put", "ready", "1")
+        else:
+            if backup:
+                until_success(servers, "keyspace", "credentials", "tenant", "--create", f"--out-dir={directory}/tenant")
+                servers.tls = [directory / "tenant" / file for file in ["ca.pem", "client.pem", "client.key"]]
+            servers.leader()
         yield servers
+
+
+def start_open(kind: str, arguments: argparse.Namespace, **options: Any) -> contextlib.AbstractContextManager[Servers]:
+    """Starts an open cluster of `kind`, "pontoon" or "etcd", with the binary that `arguments` has under that name."""
+    return start(kind, arguments.pontoon, server=getattr(arguments, kind), is_etcd=kind == "etcd", secure=False, **options)

@@ -23,17 +23,14 @@ import pathlib
 import shutil
 import statistics
 import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import cast
 
-from pair import processor_seconds
-from run import Cluster
+from servers import Json, Servers, start_open
 
-Json = dict[str, Any]
 MIB = 1 << 20
 NAMES = {"pontoon": "Pontoon", "etcd": "etcd"}
 UNLIMITED = ["--quota-backend-bytes", "-1"]
@@ -54,15 +51,10 @@ DEFAULTS: dict[str, Json] = {
 @contextlib.contextmanager
 def servers(
     arguments: argparse.Namespace, flags: Sequence[str], kind: str = "pontoon"
-) -> Iterator[tuple[Cluster, list[pathlib.Path]]]:
+) -> Iterator[tuple[Servers, Sequence[pathlib.Path]]]:
     """Starts three servers. Yields them and their data directories."""
-    with tempfile.TemporaryDirectory(prefix="storage-", dir=arguments.directory) as directory:
-        cluster = Cluster(kind, getattr(arguments, kind), directory, more=flags)
-        try:
-            cluster.leader()
-            yield cluster, [pathlib.Path(directory, f"{kind}-{n}") for n in range(3)]
-        finally:
-            cluster.stop()
+    with start_open(kind, arguments, flags=flags, parent=arguments.directory) as cluster:
+        yield cluster, cluster.directories
 
 
 def start(arguments: argparse.Namespace, endpoints: Sequence[str], *words: object) -> subprocess.Popen[str]:
@@ -80,11 +72,6 @@ def finish(process: subprocess.Popen[str]) -> Json:
         raise SystemExit(f"storage.py: {process.args!r} failed: {errors}")
     result: Json = json.loads(output)
     return result
-
-
-def restart(cluster: Cluster, store: int, directory: pathlib.Path, command: Sequence[str] = ()) -> None:
-    with open(f"{directory}.log", "a") as log:
-        cluster.processes[store] = subprocess.Popen(command or cluster.processes[store].args, stdout=log, stderr=log)
 
 
 def connect(address: str) -> http.client.HTTPConnection:
@@ -181,16 +168,16 @@ def large(arguments: argparse.Namespace) -> None:
         cluster.processes[0].kill()
         cluster.processes[0].wait()
         began = time.monotonic()
-        restart(cluster, 0, directories[0])
+        cluster.restart(0)
         get = [arguments.pontoon, "--endpoints", cluster.clients[0], "get", "x", "--keyspace", "bench-0"]
         while subprocess.run(get, capture_output=True, check=False).returncode:
             time.sleep(0.05)
         print(f"from a start after kill -9 to a linearizable read: {time.monotonic() - began:.1f} s")
-        began, cpu = time.monotonic(), processor_seconds(cluster)
+        began, cpu = time.monotonic(), cluster.processor_seconds()
         finish(start(arguments, cluster.clients, "keyspace", "delete", "bench-0", "--grace", "0", "--yes"))
         while max(size(path / "kv") for path in directories) > left + 64 * MIB:
             time.sleep(0.1)
-        cpu = (processor_seconds(cluster) - cpu) / 3
+        cpu = (cluster.processor_seconds() - cpu) / 3
         print(f"deleted: the space is back after {time.monotonic() - began:.1f} s, {cpu:.1f} s of CPU per store")
 
 
@@ -213,7 +200,7 @@ def rebuild(arguments: argparse.Namespace) -> None:
             time.sleep(5)
             alone, during = statistics.median(p99(2) for _ in range(5)), []
             wanted, began = metric(others[0], "pontoon_keyspace_bytes"), time.monotonic()
-            restart(cluster, 2, directories[2])
+            cluster.restart(2)
             while True:
                 during.append(p99(2))
                 with contextlib.suppress(OSError):
@@ -242,7 +229,7 @@ def repair(arguments: argparse.Namespace) -> None:
         cluster.processes[2].wait()
         shutil.rmtree(directories[2] / "kv")
         wanted, began = metric(others[0], "pontoon_keyspace_bytes"), time.monotonic()
-        restart(cluster, 2, directories[2])
+        cluster.restart(2)
         during, lost, took = [], 0.0, None
         while took is None:
             if time.monotonic() - began > 300:
@@ -303,16 +290,16 @@ def delete(arguments: argparse.Namespace) -> None:
 def scrub(arguments: argparse.Namespace) -> None:
     """Restarts one cluster with and without the scrub, and measures 64 clients that read and write."""
     off = "--scrub-interval=off"
-    with servers(arguments, [*UNLIMITED, off]) as (cluster, directories):
+    with servers(arguments, [*UNLIMITED, off]) as (cluster, _):
         fill(arguments, cluster.clients, "--keyspaces", 1)
-        commands = [[str(word) for word in process.args if word != off] for process in cluster.processes]
+        commands = [[str(word) for word in cast(list[str], process.args) if word != off] for process in cluster.processes]
         runs: dict[str, list[Json]] = {"off": [], "default": []}
         for number in range(arguments.rounds):
             # Alternate the order, because the data grows from run to run.
             for setting in sorted(runs, reverse=number % 2 == 1):
                 cluster.stop()
                 for store, command in enumerate(commands):
-                    restart(cluster, store, directories[store], [*command, off] if setting == "off" else command)
+                    cluster.restart(store, [*command, off] if setting == "off" else command)
                 cluster.leader()
                 # A pass begins 5 s after the start.
                 words = ["bench", "mixed", "--keep", "--warm-up", "5s", "--duration", "5s"]
@@ -362,7 +349,7 @@ def first_key_ms(connection: http.client.HTTPConnection, prefix: str) -> float:
     return 1000 * statistics.median(times)
 
 
-def resume_watchers(cluster: Cluster, server: int) -> str:
+def resume_watchers(cluster: Servers, server: int) -> str:
     """100 streams resume 30,000 changes back, each for one key that has changed once since."""
     connection = connect(cluster.clients[server])
     revision = call(connection, "kv/put", key=encoded("start"))["header"]["revision"]
@@ -370,7 +357,7 @@ def resume_watchers(cluster: Cluster, server: int) -> str:
         call(connection, "kv/put", key=encoded(f"busy/{n % 1000}"), value=encoded("v" * 1024))
     put_keys(connection, "quiet/", 100, 10)
     cluster.forget_peak(server)
-    began, cpu, memory = time.monotonic(), processor_seconds(cluster), cluster.memory(server, "VmRSS")
+    began, cpu, memory = time.monotonic(), cluster.processor_seconds(), cluster.memory(server, "VmRSS")
     streams = [connect(cluster.clients[server]) for _ in range(100)]
     for n, stream in enumerate(streams):
         request = {"create_request": {"key": encoded(f"quiet/{n:08}"), "start_revision": revision}}
@@ -378,7 +365,7 @@ def resume_watchers(cluster: Cluster, server: int) -> str:
     for response in [stream.getresponse() for stream in streams]:
         while "events" not in json.loads(response.readline())["result"]:
             pass
-    took, cpu, peak = time.monotonic() - began, processor_seconds(cluster) - cpu, cluster.memory(server, "VmHWM")
+    took, cpu, peak = time.monotonic() - began, cluster.processor_seconds() - cpu, cluster.memory(server, "VmHWM")
     for stream in streams:
         stream.close()
     return f"{took:.2f} s, {cpu:.2f} s of CPU, {memory:.0f} MiB before and {peak:.0f} MiB at most"
