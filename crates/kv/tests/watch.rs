@@ -248,13 +248,17 @@ async fn a_compacted_start_is_refused_before_any_event() {
 /// As in etcd, a watcher that is caught up gets each event before a compaction can remove it.
 #[test]
 fn a_compaction_right_after_writes_does_not_cancel_a_watcher_that_keeps_up() {
-    // The hub reads events on the blocking pool. Occupying its only thread delays the hub until after the compaction.
+    // With many watchers, the hub reads events on the blocking pool. Occupying its only thread delays the hub until
+    // after the compaction.
     let runtime = tokio::runtime::Builder::new_multi_thread().max_blocking_threads(1).enable_all().build();
     runtime.unwrap().block_on(async {
         let server = Running::start().await;
         let mut kv = kv(&server).await;
         let mut w = Watching::start(&server).await;
         w.create(one("a")).await;
+        for _ in 0..128 {
+            w.create(one("unwritten")).await;
+        }
         kv.put(put("a", "first")).await.unwrap();
         w.next().await;
         let (resume, paused) = std::sync::mpsc::channel::<()>();
