@@ -13,12 +13,11 @@ import argparse
 import base64
 import hashlib
 import itertools
-import pathlib
 import random
 import time
 from collections.abc import Callable, Iterable
 
-from servers import Servers, Usage, start_open
+from servers import Servers, Usage, new_parser, start_open
 from storage import NAMES, call, connect, size
 
 TXN_PUTS = 100
@@ -54,9 +53,7 @@ def measure(arguments: argparse.Namespace, shape: str, server: Servers) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    built = pathlib.Path(__file__).resolve().parents[2] / "target/dist/pontoon"
-    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon)")
+    parser = new_parser(__doc__, "dist")
     parser.add_argument("--etcd", help="the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--directory", help="where the servers keep their data; not a tmpfs, whose writes are not counted")
     shapes = "keys of 12 bytes, with a common prefix of 1 kB, or random ones of 1 kB; repeatable (default: short)"

@@ -9,7 +9,6 @@ Each starts its own three stores on loopback, and stops only those.
 
 import argparse
 import http.client
-import pathlib
 import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -83,10 +82,8 @@ def authors(arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     benchmarks = {run.__name__: run for run in [usage, authors]}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    built = pathlib.Path(__file__).resolve().parents[2] / "target/release/pontoon"
+    parser = servers.new_parser(__doc__, "release")
     parser.add_argument("benchmark", choices=benchmarks)
-    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/release/pontoon)")
     parser.add_argument("--keys", type=int, default=1_000_000, help="usage: the number of keys")
     parser.add_argument("--value-bytes", type=int, default=256, help="usage: the size of each value")
     parser.add_argument("--pairs", type=int, default=100, help="authors: the number of pairs, 2 or more")

@@ -13,7 +13,6 @@ that of all three servers.
 
 import argparse
 import contextlib
-import pathlib
 import statistics
 from typing import NamedTuple
 
@@ -86,9 +85,7 @@ def compare(arguments: argparse.Namespace, load: Load) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    built = pathlib.Path(__file__).resolve().parents[2] / "target/dist/pontoon"
-    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon, as it is released)")
+    parser = servers.new_parser(__doc__, "dist")
     parser.add_argument("--etcd", help="the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--before", help="also measure this other build of Pontoon")
     parser.add_argument("--store-flag", action="append", default=[], help="a flag for Pontoon, which is also measured without it")

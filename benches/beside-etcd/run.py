@@ -6,9 +6,9 @@
 
 Workloads come from `pontoon bench`. Figures are medians over the repetitions. The script stops only the processes that it started.
 """
-import argparse, contextlib, pathlib, statistics
+import contextlib, statistics
 
-from servers import start_open
+from servers import new_parser, start_open
 
 
 def lists(arguments, clusters):
@@ -50,9 +50,7 @@ def gateway(arguments, clusters):
 
 def parser_of_both(told):
     """The argument parser of a script that measures both systems."""
-    parser = argparse.ArgumentParser(description=told, formatter_class=argparse.RawDescriptionHelpFormatter)
-    built = pathlib.Path(__file__).resolve().parents[2] / "target/release/pontoon"
-    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/release/pontoon)")
+    parser = new_parser(told, "release")
     parser.add_argument("--etcd", required=True, help="the binary of etcd")
     return parser
 

@@ -271,3 +271,11 @@ def start(
 def start_open(kind: str, arguments: argparse.Namespace, **options: Any) -> contextlib.AbstractContextManager[Servers]:
     """Starts an open cluster of `kind`, "pontoon" or "etcd", with the binary that `arguments` has under that name."""
     return start(kind, arguments.pontoon, server=getattr(arguments, kind), is_etcd=kind == "etcd", secure=False, **options)
+
+
+def new_parser(description: str | None, profile: str) -> argparse.ArgumentParser:
+    """Returns a script's argument parser. `--pontoon` defaults to the build of the Cargo `profile`."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    built = f"target/{profile}/pontoon"
+    parser.add_argument("--pontoon", default=str(pathlib.Path(__file__).resolve().parents[2] / built), help=f"the binary (default: {built})")
+    return parser

@@ -128,10 +128,8 @@ def threads(arguments: argparse.Namespace, running: contextlib.ExitStack) -> Non
 
 def main() -> None:
     benchmarks = {run.__name__: run for run in [floor, watch, threads]}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    built = pathlib.Path(__file__).resolve().parents[2] / "target/dist/pontoon"
+    parser = servers.new_parser(__doc__, "dist")
     parser.add_argument("benchmark", choices=benchmarks)
-    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon)")
     parser.add_argument("--etcd", help="also measure this binary of etcd")
     parser.add_argument("--before", help="also measure this other build of Pontoon")
     parser.add_argument("--rounds", type=int, default=3, help="floor: the number of alternating runs")

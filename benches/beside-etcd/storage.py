@@ -29,7 +29,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import cast
 
-from servers import Json, Servers, start_open
+from servers import Json, Servers, new_parser, start_open
 
 MIB = 1 << 20
 NAMES = {"pontoon": "Pontoon", "etcd": "etcd"}
@@ -389,10 +389,8 @@ def reads(arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     benchmarks = {run.__name__: run for run in [overwrite, large, rebuild, repair, delete, scrub, renew, reads]}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    built = pathlib.Path(__file__).resolve().parents[2] / "target/dist/pontoon"
+    parser = new_parser(__doc__, "dist")
     parser.add_argument("benchmark", choices=benchmarks)
-    parser.add_argument("--pontoon", default=str(built), help="the binary (default: target/dist/pontoon)")
     parser.add_argument("--etcd", help="delete, reads: the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--directory", help="where the servers keep their data (default: the temporary directory)")
     parser.add_argument("--gigabytes", type=float, default=1, help="overwrite, rebuild, repair, scrub: how much to write")
