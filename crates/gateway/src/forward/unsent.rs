@@ -19,7 +19,7 @@ impl Unsent {
         (Self(Arc::clone(&shared)), Body::new(Attempt { unsent: Self(shared), taken: None }))
     }
 
-    /// Takes the body if nobody has read from it. The other store has then received no message, and never will.
+    /// Takes the body if the connection has not polled it yet. In that case the upstream store cannot execute the request.
     pub(super) fn take(&self) -> Option<Body> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

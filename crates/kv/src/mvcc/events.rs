@@ -69,9 +69,8 @@ impl Keyspace {
         Ok(is_whole.then_some(page))
     }
 
-    /// Distributes a few new events on the calling thread, which saves two hand-offs between threads. An event then usually
-    /// leaves in the same packet as the response to its write. Returns false, and distributes nothing, if that could
-    /// take long.
+    /// Distributes a few new events on the calling thread, which saves two hand-offs between threads. Returns false, and
+    /// distributes nothing, if that could take long.
     fn distribute_in_place(&self, from: i64, prev_kv: bool) -> bool {
         if self.reads_at_low_priority() || self.hub.watchers() > IN_PLACE_WATCHERS_MAX {
             return false;
