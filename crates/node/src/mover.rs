@@ -106,6 +106,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 struct StepOptions {
     /// See [`is_repair`].
     is_repair: bool,
+    /// See [`kept_before_placement`].
+    lacks_voter: bool,
     /// Whether every store could complete a swap of voters as the group's next leader.
     may_swap: bool,
     /// The pending swap, if the group is the meta group.
@@ -171,11 +173,13 @@ impl Mover {
                 }
                 continue;
             }
-            if self.revert_swap(registry, group, &status.core, pace).await {
+            let kept = kept_before_placement(registry, group, &status.core.configuration, alive);
+            if self.revert_swap(registry, group, &status.core, kept, pace).await {
                 continue;
             }
             let meta_swap = MetaSwap::pending(registry, group, &status.core.configuration, alive);
-            let options = StepOptions { is_repair: is_repair(group, alive), may_swap, meta_swap };
+            let (is_repair, lacks_voter) = (is_repair(group, alive), kept.is_some());
+            let options = StepOptions { is_repair, lacks_voter, may_swap, meta_swap };
             for replica in group.replicas.iter().filter(|r| !is_settled(r)) {
                 self.step(group, replica, &status.core, options, pace).await;
             }
@@ -194,6 +198,7 @@ impl Mover {
         registry: &Registry,
         group: &GroupRecord,
         core: &Status,
+        kept: Option<&ReplicaRecord>,
         pace: &mut StepThrottle,
     ) -> bool {
         let configuration = &core.configuration;
@@ -207,7 +212,7 @@ impl Mover {
             }
             return demoted.is_some();
         }
-        let Some(heir) = missing_voter(registry, group, configuration) else {
+        let Some(heir) = kept.or_else(|| missing_voter(registry, group, configuration)) else {
             return false;
         };
         let goes = |id: &&ReplicaId| {
@@ -219,7 +224,7 @@ impl Mover {
             return true;
         }
         // Without a record of the move, the local registry may merely be stale.
-        if group.voters().any(|new| new.replaces == heir.store) {
+        if kept.is_some() || group.voters().any(|new| new.replaces == heir.store) {
             self.add(group, self.node.add_server(group.id(), heir.id()), pace).await;
         }
         false
@@ -275,7 +280,9 @@ impl Mover {
         let configuration = &core.configuration;
         let settled = core.configuration_index <= core.commit_index && !configuration.is_joint();
         let done = match replica.state() {
-            ReplicaState::Joining if configuration.voters.contains(&id) => settled.then_some(Step::Placed),
+            ReplicaState::Joining if configuration.voters.contains(&id) => {
+                (settled && !options.lacks_voter).then_some(Step::Placed)
+            }
             ReplicaState::JoiningLearner if configuration.learners.contains(&id) => {
                 settled.then_some(Step::Placed)
             }
@@ -457,6 +464,25 @@ pub(crate) fn is_kept(registry: &Registry, group: &GroupRecord, old: u64) -> boo
     })
 }
 
+/// Returns a live voter that a swap has just demoted, although the group has lost another one meanwhile. It is promoted again
+/// before its successor is reported as a voter. Otherwise the registry would count both votes while the group has only one.
+fn kept_before_placement<'a>(
+    registry: &Registry,
+    group: &'a GroupRecord,
+    configuration: &Configuration,
+    alive: &BTreeSet<u64>,
+) -> Option<&'a ReplicaRecord> {
+    let staying = || group.voters().filter(|r| registry.stores.get(&r.store).is_some_and(|it| it.stays()));
+    let is_succeeded = |old: &ReplicaRecord| {
+        let has_vote = |new: &ReplicaRecord| configuration.voters.contains(&new.id());
+        let mut joining = group.replicas.iter().filter(|new| new.state() == ReplicaState::Joining);
+        configuration.learners.contains(&old.id())
+            && joining.any(|new| new.replaces == old.store && has_vote(new))
+    };
+    let old = staying().find(|old| is_succeeded(old) && alive.contains(&old.store))?;
+    (staying().count() < registry.target_voters(group)).then_some(old)
+}
+
 /// Returns the replica that has to take the vote of a voter that a swap has demoted: that voter if the planner keeps it, or its
 /// successor if its store was lost before it could be promoted again.
 fn missing_voter<'a>(
@@ -589,6 +615,26 @@ mod tests {
         assert_eq!(missing_voter(&registry, &group, &configuration).map(|it| it.store), Some(5));
         configuration.voters.insert(group.replicas[4].id());
         assert_eq!(missing_voter(&registry, &group, &configuration), None);
+    }
+
+    #[test]
+    fn a_swap_in_a_group_that_lacks_a_voter_is_reverted_before_it_is_reported() {
+        let registry = Registry::bootstrap(
+            (1..=4).map(|store| crate::meta::StoreRecord { store, ..Default::default() }),
+        );
+        let kept = |voters: u64, alive: &[u64]| {
+            let mut replicas: Vec<_> =
+                (1..=voters).map(|store| ReplicaRecord::new(store, 1, ReplicaState::Voter)).collect();
+            replicas.push(ReplicaRecord { replaces: 1, ..ReplicaRecord::new(4, 1, ReplicaState::Joining) });
+            let mut configuration = Configuration::of_voters(replicas[1..].iter().map(ReplicaRecord::id));
+            configuration.learners.insert(replicas[0].id());
+            let group = GroupRecord { replicas, wished: 3, ..GroupRecord::default() };
+            let alive = alive.iter().copied().collect();
+            kept_before_placement(&registry, &group, &configuration, &alive).map(|it| it.store)
+        };
+        assert_eq!(kept(2, &[1, 2, 4]), Some(1));
+        assert_eq!(kept(3, &[1, 2, 3, 4]), None);
+        assert_eq!(kept(2, &[2, 4]), None, "a replica that is down cannot catch up");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_proto::v1::{GroupSample, Replication};
 
-use super::records::{GroupRecord, Registry, ReplicaState};
+use super::records::{GroupRecord, Registry, ReplicaRecord, ReplicaState};
 use super::voter_count::FAULT_TOLERANT_VOTERS_MIN;
 
 /// The most group names in a [`GroupSample`].
@@ -90,16 +90,59 @@ impl GroupRecord {
         2 * self.live_voters(alive) > self.voters().count()
     }
 
-    /// Returns whether the group's quorum depends on `store`: it has a voter there, and the other voters whose stores satisfy
-    /// `is_fit` are no majority.
+    /// Returns whether the group's quorum may depend on `store`. Only stores that satisfy `is_fit` count towards a quorum.
+    ///
+    /// The registry learns of a membership change after the group has made it. So this assumes the worst Raft configuration
+    /// that the changes in progress allow.
     #[must_use]
     pub fn needs(&self, store: u64, is_fit: impl Fn(u64) -> bool) -> bool {
-        // A replica that is being removed counts as a voter, because it may still be in the Raft
-        // configuration.
-        let votes = |state| matches!(state, ReplicaState::Voter | ReplicaState::Removing);
-        let voters =
-            || self.replicas.iter().filter(|replica| votes(replica.state())).map(|replica| replica.store);
-        let others = voters().filter(|other| *other != store && is_fit(*other)).count();
-        voters().any(|voter| voter == store) && 2 * others <= voters().count()
+        let is_up = |replica: &ReplicaRecord| replica.store != store && is_fit(replica.store);
+        let may_vote = || self.replicas.iter().filter(|replica| replica.state() != ReplicaState::Learner);
+        // A move may have passed a voter's vote to the new replica, even if the move was cancelled afterwards.
+        let keeps_vote = |old: &ReplicaRecord| {
+            may_vote()
+                .all(|new| new.replaces != old.store || new.state() == ReplicaState::Voter || is_up(new))
+        };
+        let up = self.voters().filter(|voter| is_up(voter) && keeps_vote(voter)).count();
+        let down = may_vote().filter(|replica| !is_up(replica)).count();
+        may_vote().any(|replica| replica.store == store) && up <= down
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the stores that a group needs. Stores `1..=voters` vote, and store 9 has a replica in the state `state`.
+    fn needed(voters: u64, state: ReplicaState, replaces: u64, down: &[u64]) -> Vec<u64> {
+        let mut replicas: Vec<_> =
+            (1..=voters).map(|store| ReplicaRecord::new(store, store, ReplicaState::Voter)).collect();
+        replicas.push(ReplicaRecord { replaces, ..ReplicaRecord::new(9, 9, state) });
+        let group = GroupRecord { replicas, ..GroupRecord::default() };
+        let running = (1..=9).filter(|store| !down.contains(store));
+        running.filter(|store| group.needs(*store, |other| !down.contains(&other))).collect()
+    }
+
+    #[test]
+    fn a_membership_change_of_a_healthy_group_needs_no_store() {
+        use ReplicaState::{Joining, JoiningLearner, Learner, Removing, Voter};
+        for state in [Joining, JoiningLearner, Learner, Removing, Voter] {
+            for replaces in [0, 1] {
+                assert_eq!(needed(3, state, replaces, &[]), [0; 0], "{state:?} replaces {replaces}");
+            }
+        }
+        assert_eq!(needed(3, Learner, 0, &[9]), [0; 0]);
+    }
+
+    #[test]
+    fn a_replica_that_may_vote_already_or_still_is_needed() {
+        for state in [ReplicaState::Joining, ReplicaState::Removing] {
+            // The voters may be 2 and 9.
+            assert_eq!(needed(2, state, 1, &[]), [1, 2, 9], "{state:?}");
+            // The voters may be 2, 3 and 9.
+            assert_eq!(needed(3, state, 1, &[3]), [1, 2, 9], "{state:?}");
+            // The voters may be 1 and 2, or all three.
+            assert_eq!(needed(2, state, 0, &[]), [1, 2], "{state:?}");
+        }
     }
 }

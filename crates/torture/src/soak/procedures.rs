@@ -41,8 +41,16 @@ impl<F: AsyncFn(usize) -> anyhow::Result<()>> Procedure<'_, F> {
 
     /// Fails a random store other than `except`, and waits until it is ready again.
     async fn fail_other(&mut self, except: usize) -> anyhow::Result<()> {
+        let victim = self.choose_other(except);
+        self.fail_until_ready(victim).await
+    }
+
+    fn choose_other(&mut self, except: usize) -> usize {
         let others: Vec<_> = (self.first..STORES).filter(|other| *other != except).collect();
-        let victim = others[self.random.below(others.len())];
+        others[self.random.below(others.len())]
+    }
+
+    async fn fail_until_ready(&self, victim: usize) -> anyhow::Result<()> {
         (self.fail)(victim).await?;
         self.until_ready(victim).await
     }
@@ -100,12 +108,21 @@ impl<F: AsyncFn(usize) -> anyhow::Result<()>> Procedure<'_, F> {
         Ok(())
     }
 
-    /// Starts the successor of a store that was lost and removed. The failure comes once it is ready, because until then it could
-    /// cost a keyspace two of its three replicas.
+    /// Starts the successor of a store that was lost and removed. The failure comes before its start, or once it is ready.
     pub(super) async fn finish_replacement(mut self) -> anyhow::Result<()> {
+        let fails_first = self.random.below(2) == 0;
+        if fails_first {
+            // Until the lost replicas are rebuilt, a second failure costs their keyspaces the quorum.
+            let victim = self.choose_other(self.store);
+            self.context.cli.run_until_success(&format!("store can-stop {}", name(victim))).await?;
+            self.fail_until_ready(victim).await?;
+        }
         self.context.stores.start(self.store)?;
         self.until_ready(self.store).await?;
-        self.fail_other(self.store).await
+        if !fails_first {
+            self.fail_other(self.store).await?;
+        }
+        Ok(())
     }
 
     /// Runs `pontoon init` with the flags of each step. The failure follows directly on one step, so that the store restarts with
