@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use tokio::time::Instant;
 
-use super::cli::items;
+use super::cli::{items, names_problem};
 use super::context::Context;
 use super::recorder::{Check, retry};
 use super::stores::name;
@@ -17,16 +17,44 @@ use crate::random::SplitMix64;
 /// The setting that makes the stores find the damage that no client reads.
 pub(super) const SCRUB_FLAG: &str = "--scrub-interval=10s";
 
-/// The bits that are flipped in each file. Most bytes of a busy store's files are garbage.
+/// The bits that the first round flips in each file; each further round doubles them. Most bytes of a busy store's files are garbage.
 const FLIPS_PER_FILE: usize = 8;
 
+/// The problems by which `status` reports damage.
+pub(super) const PROBLEMS: [&str; 2] = ["data-damaged", "damage-repaired"];
+
+/// How often the fault flips bits in a store that finds no damage.
+const ROUNDS_MAX: usize = 8;
+
+/// Damages both stores, and waits for their scrubs. The first store is damaged again until it reports damage, because all
+/// bits can hit garbage, or pages that the store replaces before it reads them.
+pub(super) async fn inject(
+    context: &Context,
+    victims: [usize; 2],
+    random: &mut SplitMix64,
+) -> anyhow::Result<()> {
+    for round in 0..ROUNDS_MAX {
+        let victims = if round == 0 { &victims[..] } else { &victims[..1] };
+        for victim in victims {
+            let kv = context.stores.engine_to_damage(*victim);
+            tokio::task::block_in_place(|| flip_bits(&kv, FLIPS_PER_FILE << round, random))?;
+        }
+        expect_scrubs(context, victims, Instant::now()).await?;
+        let status = retry(async || context.cli.run("status --problems").await).await?;
+        if names_problem(&status, &PROBLEMS, Some(victims[0])) {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Flips bits in all segment files of the engine in `kv`. Blocks.
-pub(super) fn flip_bits(kv: &Path, random: &mut SplitMix64) -> io::Result<()> {
+fn flip_bits(kv: &Path, flips: usize, random: &mut SplitMix64) -> io::Result<()> {
     for entry in std::fs::read_dir(kv.join("segments"))? {
         // The store may have deleted the file meanwhile.
         let Ok(file) = File::options().read(true).write(true).open(entry?.path()) else { continue };
         let len = usize::try_from(file.metadata()?.len()).unwrap_or_default();
-        for _ in 0..FLIPS_PER_FILE.min(len) {
+        for _ in 0..flips.min(len) {
             let (at, mut byte) = (random.below(len) as u64, [0]);
             file.read_exact_at(&mut byte, at)?;
             file.write_all_at(&[byte[0] ^ (1 << random.below(8))], at)?;
@@ -37,11 +65,7 @@ pub(super) fn flip_bits(kv: &Path, random: &mut SplitMix64) -> io::Result<()> {
 }
 
 /// Waits until each of `stores` has completed a scrub that began after `damaged`.
-pub(super) async fn expect_scrubs(
-    context: &Context,
-    stores: &[usize],
-    damaged: Instant,
-) -> anyhow::Result<()> {
+async fn expect_scrubs(context: &Context, stores: &[usize], damaged: Instant) -> anyhow::Result<()> {
     let scrubbed = retry(async || {
         let elapsed_ms = damaged.elapsed().as_millis();
         let status = context.cli.run("status").await?;

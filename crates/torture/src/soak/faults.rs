@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::cli::items;
+use super::cli::names_problem;
 use super::context::{Context, shuffled};
 use super::procedures::Procedure;
 use super::recorder::{Check, lock, retry};
@@ -67,14 +67,6 @@ impl Fault {
     pub(super) fn needs_simulated_disks(self) -> bool {
         matches!(self, Self::PowerCut | Self::Blackout | Self::FullDisk)
     }
-}
-
-/// Whether the output of `status --problems` has one of the problems `names`, about `store` if that is given.
-fn names_problem(status: &Value, names: &[&str], store: Option<usize>) -> bool {
-    items(&status["problems"]).iter().any(|problem| {
-        names.iter().any(|name| problem["name"] == *name)
-            && store.is_none_or(|store| items(&problem["stores"]).iter().any(|s| *s == name(store)))
-    })
 }
 
 /// Problems that the soak causes on purpose: it sets tight rate limits, revokes credentials that are in use, and has each tenant try
@@ -309,11 +301,8 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
         Fault::Damage => {
             let victims = [store, (store + 1 + random.below(STORES - 1)) % STORES];
             let work = async {
-                for kv in victims.map(|victim| stores.engine_to_damage(victim)) {
-                    tokio::task::block_in_place(|| damage::flip_bits(&kv, &mut random))?;
-                }
-                damage::expect_scrubs(context, &victims, Instant::now()).await?;
-                hold(context, &["data-damaged", "damage-repaired"], store, extra).await
+                damage::inject(context, victims, &mut random).await?;
+                hold(context, &damage::PROBLEMS, store, extra).await
             };
             recorder.span(true, format!("damaged files of {victim} and {}", name(victims[1])), work).await
         }
