@@ -29,8 +29,11 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const FIELDS_BYTES_MAX: usize = 16 << 10;
 
 /// The payload of the ping that follows the first GOAWAY of a graceful shutdown. Once the client acknowledges
-/// it, no new request is in flight.
+/// it, the client starts no new request.
 const SHUTDOWN_PING: [u8; 8] = *b"farewell";
+/// The payload of the ping that follows that acknowledgement. Clients such as the `h2` crate acknowledge a ping ahead of
+/// the requests that they have already queued, so those requests need one more round trip to arrive.
+const LAST_PING: [u8; 8] = *b"last one";
 
 /// The flow-control window for receiving data on a stream or on the connection.
 #[derive(Debug)]

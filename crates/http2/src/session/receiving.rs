@@ -8,7 +8,8 @@ use futures_util::future::AbortHandle;
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::{
-    Arrival, Block, FIELDS_BYTES_MAX, Phase, SHUTDOWN_PING, STREAM_WINDOW_BYTES, Session, Stream, Window,
+    Arrival, Block, FIELDS_BYTES_MAX, LAST_PING, Phase, SHUTDOWN_PING, STREAM_WINDOW_BYTES, Session, Stream,
+    Window,
 };
 use crate::frame::{self, ACK, Code, END_HEADERS, END_STREAM, Fault, Frame, NUMBER_MAX};
 use crate::head;
@@ -271,6 +272,8 @@ impl Session {
             }
             frame::put(&mut self.out, frame::PING, ACK, 0, &payload);
         } else if payload == SHUTDOWN_PING && self.phase == Phase::Draining {
+            self.ping(LAST_PING);
+        } else if payload == LAST_PING && self.phase == Phase::Draining {
             self.phase = Phase::Closing;
             self.go_away(self.last_stream, Fault(Code::NoError, ""));
         }

@@ -151,3 +151,16 @@ async fn shutdown_completes_requests_in_flight() {
     assert_eq!(whole(long).await.unwrap().1.len(), 1 << 20);
     server.ended.await.unwrap().unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_serves_a_request_that_the_client_queued_before_it_read_goaway() {
+    let (socket, server) = start(4096);
+    let (client, mut connection) = Builder::new().handshake::<_, Bytes>(socket).await.unwrap();
+    tokio::select! { _ = &mut connection => panic!("the connection has ended"), () = settle() => {} }
+    server.stop.send(()).unwrap();
+    settle().await;
+    let queued = get(&client, "/long").await;
+    tokio::spawn(connection);
+    assert_eq!(whole(queued).await.unwrap().1.len(), 1 << 20);
+    server.ended.await.unwrap().unwrap();
+}
