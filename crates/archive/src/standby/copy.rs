@@ -8,7 +8,6 @@ use pontoon_kv::archive::{Joined, Replayer};
 use pontoon_node::meta::RestoreCommand;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{FollowRequest, GiveUpRequest, LookResponse, OpenRequest, Replay, UnfinishedRestore};
-use tokio::sync::Semaphore;
 
 use super::state::{Cluster, Pending};
 use crate::continuous::source::RECOVERED_TERMS;
@@ -21,9 +20,9 @@ use crate::session::{Store, addressed};
 use crate::snapshot::definition::KeyspaceSpec;
 use crate::snapshot::{Scratch, Source};
 
-/// Limits the copies that are created concurrently, because a store accepts only a few restores at a time.
-static CREATIONS: Semaphore = Semaphore::const_new(4);
 const CHUNK_BYTES: u64 = 1 << 20;
+/// A request of at least this size is sent without waiting for further pieces.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// The copy is not the one that the earlier pieces were applied to, so the follower must look the keyspace up again.
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +34,18 @@ pub(super) struct StandbyCopy<'a> {
     store: Store,
     name: &'a str,
     restore: UnfinishedRestore,
+    /// The request that completes the pieces which were read so far, if it is not sent yet.
+    batch: Option<Replay>,
+}
+
+/// Returns one request with the effect of `first`, and then of the incremental piece `next`.
+fn followed_by(first: Replay, next: &Replay) -> Replay {
+    Replay {
+        records: [&first.records[..], &next.records[..]].concat().into(),
+        revision: first.revision.max(next.revision),
+        compact_revision: first.compact_revision.max(next.compact_revision),
+        ..first
+    }
 }
 
 impl<'a> StandbyCopy<'a> {
@@ -47,7 +58,7 @@ impl<'a> StandbyCopy<'a> {
         let found = store.look(name).await?;
         let restore =
             found.and_then(|found| found.restore).filter(|restore| restore.follows && !restore.given_up);
-        Ok((found, restore.map(|restore| Self { store, name, restore })))
+        Ok((found, restore.map(|restore| Self { store, name, restore, batch: None })))
     }
 
     /// Returns the copy of `group` to which `next` applies, and creates it if there is none. `applied` is the piece before.
@@ -90,7 +101,7 @@ impl<'a> StandbyCopy<'a> {
             None => {}
         }
         // Restore a blank snapshot. The data then arrives as pieces, so that an interrupted load is resumed.
-        let (_permit, blank) = (CREATIONS.acquire().await?, Joined::new(Scratch::new()?, 1, -1).finish()?);
+        let blank = Joined::new(Scratch::new()?, 1, -1).finish()?;
         let (path, length) = (blank.path().to_owned(), blank.file().metadata()?.len());
         let wanted = KeyspaceSpec::as_saved(&group.name, group.definition());
         let attempt = Attempt { source, follows_as: Some(attempt), bump: RevisionBump::default() };
@@ -135,8 +146,36 @@ impl<'a> StandbyCopy<'a> {
         Ok(())
     }
 
-    /// Applies a piece of the primary's group `id`, unless the copy is past it. Returns the fence that the piece carries.
+    /// Applies pieces of the primary's group `id`, except those that the copy is past. Calls `applied` with the last piece of
+    /// each batch, and the fence that it carries.
+    ///
+    /// Small incremental pieces share one request, so that a standby which is behind catches up with fewer writes than the
+    /// primary makes.
     pub(super) async fn apply(
+        &mut self,
+        cluster: &Cluster<'_>,
+        id: u64,
+        pieces: &[Pending],
+        mut applied: impl FnMut(Piece, Option<u64>),
+    ) -> anyhow::Result<()> {
+        for (at, pending) in pieces.iter().enumerate() {
+            let fence = self.read(cluster, id, pending).await?;
+            let has_room = self.batch.as_ref().is_some_and(|batch| batch.records.len() < BATCH_BYTES);
+            if !(has_room && pieces.get(at + 1).is_some_and(|next| next.piece.kind == Kind::Changes)) {
+                self.flush().await?;
+                applied(pending.piece, fence);
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self) -> anyhow::Result<()> {
+        let Some(batch) = self.batch.take() else { return Ok(()) };
+        self.send(batch).await
+    }
+
+    /// Sends the requests of a piece, but adds the last one to the batch. Returns the fence that the piece carries.
+    async fn read(
         &mut self,
         cluster: &Cluster<'_>,
         id: u64,
@@ -149,7 +188,9 @@ impl<'a> StandbyCopy<'a> {
         }
         let (header, mut payload) = pending.locations.open(&cluster.bucket, id, &piece).await?;
         let replaces_keys = piece.kind == Kind::Whole && piece.revision > self.reached();
-        let mut replayer = Replayer::new(self.reached(), replaces_keys, piece.kind != Kind::Changes);
+        // A request must not have a version twice, and the batch has all versions of its revision.
+        let first = self.reached().max(self.batch.as_ref().map_or(0, |batch| batch.revision + 1));
+        let mut replayer = Replayer::new(first, replaces_keys, piece.kind != Kind::Changes);
         if let Payload::Memory(bytes) = &mut payload {
             self.feed(&mut replayer, &bytes.take().unwrap_or_default()).await?;
         } else {
@@ -165,12 +206,20 @@ impl<'a> StandbyCopy<'a> {
                 self.feed(&mut replayer, &chunk).await?;
             }
         }
-        self.send(replayer.finish()?).await?;
+        let last = replayer.finish()?;
+        if last.records.len() >= BATCH_BYTES {
+            self.flush().await?;
+        }
+        self.batch = Some(match self.batch.take() {
+            Some(batch) => followed_by(batch, &last),
+            None => last,
+        });
         Ok(header.and_then(|header| header.fence))
     }
 
     async fn feed(&mut self, replayer: &mut Replayer, bytes: &[u8]) -> anyhow::Result<()> {
         for replay in replayer.feed(bytes)? {
+            self.flush().await?;
             self.send(replay).await?;
         }
         Ok(())

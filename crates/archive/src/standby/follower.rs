@@ -234,10 +234,8 @@ impl Follower<'_> {
         }
         // A definition that cannot be applied does not hold up the data.
         let defined = if is_defined { Ok(()) } else { copy.define(group).await };
-        for pending in &pieces {
-            let fence = copy.apply(self.cluster, group.id, pending).await?;
-            self.with_group(group.id, |followed| followed.applied = Some((pending.piece, fence)));
-        }
+        let applied = |piece, fence| self.with_group(group.id, |it| it.applied = Some((piece, fence)));
+        copy.apply(self.cluster, group.id, &pieces, applied).await?;
         self.with_group(group.id, |followed| followed.defined = defined.is_ok().then(|| group.clone()));
         defined
     }
