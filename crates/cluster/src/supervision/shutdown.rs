@@ -9,6 +9,8 @@ use tokio_util::sync::CancellationToken;
 /// The timeout for transferring this store's leaderships at shutdown. Most transfers take one round trip, and
 /// the remaining groups hold ordinary elections.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLLS_PER_REQUEST: u32 = 10;
 
 /// Cancels the token at the first SIGTERM or SIGINT and ends the process at the second.
 ///
@@ -38,10 +40,16 @@ pub fn watch_signals(stop: CancellationToken) -> std::io::Result<()> {
 
 /// Transfers all leaderships, and waits until none is left or the timeout expires.
 pub async fn hand_over(node: &Node) {
-    node.transfer_all_leaderships();
     let moved = async {
-        while node.groups_led() > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+        for poll in 0_u32.. {
+            // Repeat the request for transfers that could not start, and for leaderships that arrived meanwhile.
+            if poll % POLLS_PER_REQUEST == 0 {
+                node.transfer_all_leaderships();
+            }
+            if node.groups_led() == 0 {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     if tokio::time::timeout(HAND_OVER_TIMEOUT, moved).await.is_err() {
