@@ -111,3 +111,22 @@ async fn quiesced_groups_wake_when_the_leaders_store_is_lost_and_when_it_returns
     until_all_quiesced(&cluster).await;
     cluster.stop().await;
 }
+
+/// The replica learns its leader without an append, and the idle group has no further event.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_that_waits_for_a_restarted_replica_to_find_its_leader_completes() {
+    let mut cluster = quiesced_cluster().await;
+    let voters: Vec<_> = (1..=3).map(|store| ReplicaId { store: StoreId(store), number: 1 }).collect();
+    let disk = cluster.kill(2).await;
+    cluster.restart(2, disk).await;
+    let mut reads = tokio::task::JoinSet::new();
+    for group in SILENT.map(GroupId) {
+        let node = cluster.stores[2].node.clone();
+        open(&node, group, &voters, &Applied::default()).await;
+        reads.spawn(async move { node.read_barrier(group).await });
+    }
+    for read in reads.join_all().await {
+        read.expect("the group has a leader and a quorum");
+    }
+    cluster.stop().await;
+}

@@ -119,6 +119,11 @@ impl Shard {
                         mark(&mut self.dirty, host);
                     }
                 }
+                // Reads that waited for a leader have lost their retry timer, and an idle group has no later event
+                // that would start them.
+                if !host.readers.is_empty() {
+                    mark(&mut self.dirty, host);
+                }
             }
             if let Some(persist) = ready.persist.take() {
                 writes = true;
