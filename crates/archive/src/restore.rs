@@ -5,6 +5,7 @@
 //! saved one is completed. Any other group of the same name is left unchanged and reported.
 
 use anyhow::{Context as _, bail};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_kv::archive::{Contents, ContentsHasher};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
@@ -13,6 +14,7 @@ use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::{AddRevocationsRequest, KeyspaceCertificate, NewKeyspace};
 use serde::Serialize;
+use tokio::sync::Semaphore;
 
 use crate::error::Error;
 use crate::format::SAFE_BUMP;
@@ -24,7 +26,7 @@ use crate::snapshot::definition::{KeyspaceSpec, Overrides};
 use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
 use crate::{SavedGroup, Until, format_time, now_ms};
-use keyspace::{Attempt, RestoredKeyspace, RevisionBump, create_empty, fingerprint, restore_from};
+use keyspace::{Attempt, RestoredKeyspace, RevisionBump, TRANSFERS, create_empty, fingerprint, restore_from};
 use operators::{OperatorRestore, has_admin};
 
 pub(crate) mod definition;
@@ -34,6 +36,13 @@ pub(crate) mod operators;
 
 /// The most revocations in one call.
 const REVOCATIONS_PER_CALL: usize = 1000;
+/// The most groups that are restored concurrently. A group takes a dozen round trips, and each is slow while the waiting
+/// clients of all other groups reconnect.
+const CONCURRENT_GROUPS_MAX: usize = 32;
+/// A backup gets one concurrent job for this many groups, so a small one is restored in order.
+const GROUPS_PER_JOB: usize = 8;
+/// Limits the backup data of concurrent groups, and so their temporary files. A larger group is restored alone.
+const CONCURRENT_BYTES_MAX: u32 = 64 << 20;
 
 /// Choices that all kinds of restore share. The default is the safe choice for each.
 #[derive(Clone, Copy, Debug, Default)]
@@ -311,12 +320,12 @@ async fn run(
     };
     let mut failed: Vec<_> =
         backup.failed.iter().map(|(group, error)| failure(group, error.clone())).collect();
-    let mut groups = Vec::new();
-    let mut names = std::collections::HashMap::new();
-    for (n, (group, data)) in backup.groups.iter().enumerate() {
+    let budget = Semaphore::new(CONCURRENT_BYTES_MAX as usize);
+    let restore = async |n: usize| {
+        let (group, data) = &backup.groups[n];
+        let _space = budget.acquire_many(data.bytes().clamp(1, CONCURRENT_BYTES_MAX.into()) as u32).await?;
         let noun = GroupKind::of(group).noun();
         session.note(&format!("{} of {total}: {noun} {}", n + 1, group.name));
-        task.at(n as u64, total as u64, "keyspaces");
         let name = match &args.rename {
             Some(name) => name.clone(),
             None if group.name == AUDIT_NAME => audit_name(backup.groups.iter().map(|(group, _)| group)),
@@ -324,18 +333,28 @@ async fn run(
         };
         let restored = restore_group(session, (group, data), &name, args.user.as_deref(), mode);
         match session.failures.around_async(DriverStep::RestoreGroup, restored).await {
-            Ok(reached) => {
-                names.insert(group.id, name);
-                groups.push(reached);
-            }
             // Each further group would wait for the same timeout if the whole cluster is unavailable.
-            Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => {
-                return Err(error.context(format!(
-                    "{noun} {}: not everything is restored; run it again to continue",
-                    group.name
-                )));
+            Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => Err(error.context(
+                format!("{noun} {}: not everything is restored; run it again to continue", group.name),
+            )),
+            restored => Ok((group, restored)),
+        }
+    };
+    let (mut groups, mut names, mut done) = (Vec::new(), std::collections::HashMap::new(), 0);
+    task.at(done, total as u64, "keyspaces");
+    {
+        let concurrency = (total / GROUPS_PER_JOB).clamp(1, CONCURRENT_GROUPS_MAX);
+        let mut results = stream::iter(0..total).map(|n| restore(n)).buffered(concurrency);
+        while let Some((group, restored)) = results.try_next().await? {
+            match restored {
+                Ok(reached) => {
+                    names.insert(group.id, reached.name.clone());
+                    groups.push(reached);
+                }
+                Err(error) => failed.push(failure(group, one_line(&error))),
             }
-            Err(error) => failed.push(failure(group, one_line(&error))),
+            done += 1;
+            task.at(done, total as u64, "keyspaces");
         }
     }
     if !mode.dry_run {
@@ -578,8 +597,12 @@ async fn contents(
     user: Option<&str>,
     session: &Session,
 ) -> anyhow::Result<Contents> {
-    let (mut download, mut hasher) =
-        (SnapshotStream::as_cluster(name, user, session).await?, ContentsHasher::new(revision));
+    let open = async |store| {
+        let permit = TRANSFERS.acquire().await?;
+        Ok((SnapshotStream::as_cluster_at(store, name, user, session).await?, permit))
+    };
+    let ((mut download, _permit), mut hasher) =
+        (session.with_failover(open).await?, ContentsHasher::new(revision));
     while let Some((bytes, _)) = download.next().await? {
         hasher.feed(&bytes)?;
     }

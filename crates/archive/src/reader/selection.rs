@@ -82,6 +82,14 @@ impl Data {
         }
     }
 
+    /// The size of the data in the backup, which may be compressed.
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Pieces(_, point) => point.plan.pieces.iter().map(|(_, bytes)| bytes).sum(),
+            Self::File(_, entry, _) => entry.bytes,
+        }
+    }
+
     /// The highest revision that a restore to a time may wrongly omit, because its commit time was not
     /// recorded. See [`RestorePoint::uncertain_until`].
     pub(crate) fn uncertain_until(&self) -> Option<i64> {

@@ -61,8 +61,8 @@ const ATTEMPTS: usize = 3;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Limits the concurrent uploads of this process, because a store accepts only a few restores at a time.
-static UPLOADS: Semaphore = Semaphore::const_new(4);
+/// Limits the concurrent uploads and read-backs of this process, because a store accepts only a few at a time.
+pub(super) static TRANSFERS: Semaphore = Semaphore::const_new(4);
 
 /// Options that raise a restored keyspace's revision, so that clients that have seen later revisions than the
 /// snapshot's do not see it go backwards. They match the flags of `etcdutl snapshot restore`.
@@ -466,7 +466,7 @@ impl<'a> Restore<'a> {
 
     /// Uploads the snapshot. The outer error is local; the inner one comes from the store.
     async fn fill(&self, from: Source) -> anyhow::Result<Result<FillResponse, Status>> {
-        let _permit = UPLOADS.acquire().await?;
+        let _permit = TRANSFERS.acquire().await?;
         let (pieces, stream) = mpsc::channel(2);
         let (attempt, bump, goes_on) = (self.attempt, self.bump, self.goes_on);
         let task = self.session.begin(if goes_on { "import" } else { "restore" }, self.name, "");

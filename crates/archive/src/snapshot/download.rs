@@ -164,7 +164,8 @@ impl SnapshotStream {
         session.with_failover(async |store| Self::as_cluster_at(store, name, user, session).await).await
     }
 
-    async fn as_cluster_at(
+    /// Like [`Self::as_cluster`], at one store.
+    pub(crate) async fn as_cluster_at(
         store: Store,
         name: &str,
         user: Option<&str>,
