@@ -42,6 +42,7 @@ mod exposure;
 mod open;
 mod peers;
 mod placement;
+mod side_runtime;
 mod standby;
 
 /// The longest time that a store delays its `ready` line while it cannot complete its peer handshakes or announce its addresses.
@@ -187,7 +188,9 @@ impl Store {
                 bucket: archive.bucket.clone(),
                 keep: archive.keep,
             };
-            runtime.background(archivist.run_every(archive.interval));
+            // The backup hashes, compresses and encrypts objects of many megabytes.
+            let backup = side_runtime::spawn("backup", archivist.run_every(archive.interval));
+            runtime.background(backup.context("cannot start the thread of the continuous backup")?);
         }
         let own = ReportService::new(node.clone(), engine.clone(), runtime.registry.clone(), config.limits);
         runtime.background(own.watch(times.clone(), config.data_dir.join("log")));
