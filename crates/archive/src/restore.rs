@@ -321,6 +321,8 @@ async fn run(
     let mut failed: Vec<_> =
         backup.failed.iter().map(|(group, error)| failure(group, error.clone())).collect();
     let budget = Semaphore::new(CONCURRENT_BYTES_MAX as usize);
+    // A new connection would queue behind the handshakes of all clients that wait for their keyspaces.
+    let connected = session.reusing_connections();
     let restore = async |n: usize| {
         let (group, data) = &backup.groups[n];
         let _space = budget.acquire_many(data.bytes().clamp(1, CONCURRENT_BYTES_MAX.into()) as u32).await?;
@@ -331,7 +333,7 @@ async fn run(
             None if group.name == AUDIT_NAME => audit_name(backup.groups.iter().map(|(group, _)| group)),
             None => group.name.clone(),
         };
-        let restored = restore_group(session, (group, data), &name, args.user.as_deref(), mode);
+        let restored = restore_group(&connected, (group, data), &name, args.user.as_deref(), mode);
         match session.failures.around_async(DriverStep::RestoreGroup, restored).await {
             // Each further group would wait for the same timeout if the whole cluster is unavailable.
             Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => Err(error.context(

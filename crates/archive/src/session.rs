@@ -17,6 +17,7 @@ use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{DescribeRecoveryRequest, IdentityRequest, LookRequest, LookResponse};
+use tokio::sync::OnceCell;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -98,6 +99,31 @@ impl Connector for Channel {
 
     fn explain(&self, _: usize, status: &Status) -> String {
         format!("{} ({:?})", status.message(), status.code())
+    }
+}
+
+/// Connects to each store once.
+struct Reusing {
+    connector: Arc<dyn Connector>,
+    channels: Vec<OnceCell<Channel>>,
+}
+
+impl Connector for Reusing {
+    fn endpoints(&self) -> usize {
+        self.channels.len()
+    }
+
+    fn address(&self, endpoint: usize) -> String {
+        self.connector.address(endpoint)
+    }
+
+    fn connect(&self, endpoint: usize) -> BoxFuture<'_, Result<Channel, String>> {
+        let channel = self.channels[endpoint].get_or_try_init(move || self.connector.connect(endpoint));
+        channel.map(Result::<&Channel, _>::cloned).boxed()
+    }
+
+    fn explain(&self, endpoint: usize, status: &Status) -> String {
+        self.connector.explain(endpoint, status)
     }
 }
 
@@ -246,6 +272,16 @@ impl Session {
     #[must_use]
     pub fn failures(self, failures: Arc<Failures>) -> Self {
         Self { failures, ..self }
+    }
+
+    /// Returns a session whose calls share one connection to each store. Its [`Self::connect`] does not notice a store's
+    /// failure until a call through either session has failed over.
+    pub(crate) fn reusing_connections(&self) -> Self {
+        let channels = vec![OnceCell::new(); self.connector.endpoints()];
+        Self {
+            connector: Arc::new(Reusing { connector: Arc::clone(&self.connector), channels }),
+            ..self.clone()
+        }
     }
 
     /// Passes a line for the user to the callback.
