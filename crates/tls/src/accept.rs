@@ -28,6 +28,7 @@ use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
 use crate::summary::Summary;
 use crate::trust::{BoundCredential, Verifier, with_refused_certificate};
+use crate::turns::Turns;
 use crate::verify::describe;
 
 /// The most concurrent TLS handshakes of one listener. Further connections wait in the kernel's accept queue.
@@ -171,7 +172,7 @@ async fn accept_all(
 ) {
     let mut stop = pin!(stop);
     let (mut listener, mut last) = (Some(listener), Vec::new().into_iter());
-    let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let (handshakes, turns) = (Arc::new(Semaphore::new(HANDSHAKES_MAX)), Arc::new(Turns::new()));
     let refusals = Arc::new(RejectionLog::new("a TLS handshake failed"));
     let full = RejectionLog::new("rejected a connection: the connection limit is reached");
     let failures = RejectionLog::new("cannot accept a connection");
@@ -216,7 +217,7 @@ async fn accept_all(
         // Acquiring a handshake permit cannot fail, because the semaphore is never closed.
         let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await else { return };
         let ((acceptor, verifier), ready, refusals) = (tls.acceptor(), ready.clone(), Arc::clone(&refusals));
-        let is_for_peers = tls.is_for_peers();
+        let (is_for_peers, turns) = (tls.is_for_peers(), Arc::clone(&turns));
         tokio::spawn(async move {
             let release_permit = async {
                 tokio::time::sleep(HANDSHAKE_COUNTED_MAX).await;
@@ -224,11 +225,11 @@ async fn accept_all(
                 std::future::pending::<()>().await;
             };
             let mut server_name = None;
-            let negotiation = async {
+            let negotiation = turns.run(async {
                 let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), socket).await?;
                 server_name = start.client_hello().server_name().map(str::to_owned);
                 start.into_stream(Arc::clone(acceptor.config())).await
-            };
+            });
             let (accepted, refused) = tokio::select! {
                 accepted = with_refused_certificate(tokio::time::timeout(HANDSHAKE_MAX, negotiation)) => accepted,
                 () = std::future::poll_fn(|cx| slot.poll_evicted(cx)) => return,

@@ -47,6 +47,7 @@ mod summary;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod trust;
+mod turns;
 mod verify;
 
 pub use accept::{ClientStream, ConnectionInfo, accept, accept_local, accept_until, accept_within};
