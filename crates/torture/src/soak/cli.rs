@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::audit::Expected;
-use super::recorder::{DEADLINE, Recorder, lock, retry};
+use super::recorder::{Recorder, lock, retry};
 use super::stores::name;
 
 /// A command that runs longer is killed and counts as failed.
@@ -138,12 +138,12 @@ impl Cli {
         serde_json::from_str(&output).with_context(|| format!("pontoon {line} printed no JSON: {output}"))
     }
 
-    /// Runs a command once that may take until [`DEADLINE`]. Dropping the future kills the command.
-    pub(super) async fn run_long(&self, line: &str) -> anyhow::Result<()> {
+    /// Runs a command once, with a timeout of its own. Dropping the future kills the command.
+    pub(super) async fn run_long(&self, line: &str, timeout: Duration) -> anyhow::Result<()> {
         let (program, full) =
             (lock(&self.program).clone(), format!("{line} --config cluster/admin/pontoon.toml"));
         self.launcher
-            .output_within(DEADLINE, &program, &full)
+            .output_within(timeout, &program, &full)
             .await
             .map(drop)
             .with_context(|| format!("pontoon {line}"))

@@ -34,6 +34,8 @@ const LAG_SAMPLES: usize = 10;
 const LAG_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that a new standby gets to work off the writes of its initial load.
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// A recovery counts as stuck after this time for each keyspace, if that is longer than [`DEADLINE`].
+const DEADLINE_PER_KEYSPACE: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of certificates that are issued, and of keyspaces that are compared, at a time.
 const CONCURRENCY: usize = 8;
@@ -176,14 +178,19 @@ impl Drill<'_> {
         });
     }
 
+    fn deadline(&self) -> Duration {
+        DEADLINE.max(DEADLINE_PER_KEYSPACE * self.tenants.len() as u32)
+    }
+
     /// Waits until the current cluster has acknowledged writes of enough tenants: [`Tenant::any`] or [`Tenant::all`].
     async fn until_served(&self, is_enough: fn(&[Arc<Tenant>], usize) -> bool) -> anyhow::Result<()> {
         let (cluster, start) = (self.destination.borrow().cluster, Instant::now());
+        let deadline = self.deadline();
         while !is_enough(&self.tenants, cluster) {
-            if start.elapsed() > DEADLINE {
+            if start.elapsed() > deadline {
                 let waiting = self.tenants.iter().find(|tenant| !tenant.is_served_by(cluster));
                 anyhow::bail!(
-                    "not served after {DEADLINE:?}: {}",
+                    "not served after {deadline:?}: {}",
                     waiting.map(|it| it.last_error()).unwrap_or_default()
                 );
             }
@@ -239,11 +246,11 @@ impl Drill<'_> {
         let commands = async {
             // Dropping the future kills the command's process.
             let first_run = tokio::select! {
-                ended = site.cli.run_long(line) => ended.map(|()| "ended before it could be killed")?,
+                ended = site.cli.run_long(line, self.deadline()) => ended.map(|()| "ended before it could be killed")?,
                 served = self.until_served(Tenant::any) => served.map(|()| "is killed")?,
             };
             self.log(&format!("`{name}` {first_run}, and runs again"));
-            site.cli.run_long(line).await
+            site.cli.run_long(line, self.deadline()).await
         };
         let served = async { self.until_served(Tenant::all).await.map(|()| start.elapsed()) };
         let ((), took) = tokio::try_join!(commands, served)?;
