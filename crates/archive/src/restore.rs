@@ -346,7 +346,7 @@ async fn run(
     task.at(done, total as u64, "keyspaces");
     {
         let concurrency = (total / GROUPS_PER_JOB).clamp(1, CONCURRENT_GROUPS_MAX);
-        let mut results = stream::iter(0..total).map(|n| restore(n)).buffered(concurrency);
+        let mut results = stream::iter(0..total).map(restore).buffered(concurrency);
         while let Some((group, restored)) = results.try_next().await? {
             match restored {
                 Ok(reached) => {
