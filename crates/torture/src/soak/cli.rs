@@ -12,7 +12,6 @@ use tokio::process::Command;
 
 use super::audit::Expected;
 use super::recorder::{Recorder, lock, retry};
-use super::stores::name;
 
 /// A command that runs longer is killed and counts as failed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -212,14 +211,6 @@ impl Cli {
             items(&list["stores"]).iter().find(|store| store["name"] == name && store["state"] != "left");
         Ok(store.and_then(|store| Some(store["state"].as_str()?.to_owned())))
     }
-}
-
-/// Whether the output of `status --problems` has one of the problems `names`, about `store` if that is given.
-pub(super) fn names_problem(status: &Value, names: &[&str], store: Option<usize>) -> bool {
-    items(&status["problems"]).iter().any(|problem| {
-        names.iter().any(|name| problem["name"] == *name)
-            && store.is_none_or(|store| items(&problem["stores"]).iter().any(|s| *s == name(store)))
-    })
 }
 
 /// The elements of a JSON array; none for any other value.

@@ -8,10 +8,10 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use tokio::time::Instant;
 
-use super::cli::{items, names_problem};
+use super::cli::items;
 use super::context::Context;
 use super::recorder::{Check, retry};
-use super::stores::name;
+use super::stores::{name, names_problem};
 use crate::random::SplitMix64;
 
 /// The setting that makes the stores find the damage that no client reads.

@@ -10,11 +10,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::cli::names_problem;
 use super::context::{Context, shuffled};
 use super::procedures::Procedure;
 use super::recorder::{Check, lock, retry};
-use super::stores::{Binary, STORES, name};
+use super::stores::{Binary, STORES, name, names_problem};
 use super::tenant::Tenant;
 use super::watch::Watch;
 use super::{busy, damage};

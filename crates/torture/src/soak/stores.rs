@@ -8,9 +8,10 @@ use std::sync::{Mutex, MutexGuard};
 
 use anyhow::{Context as _, ensure};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use tokio::process::Child;
 
-use super::cli::{Cli, Launcher};
+use super::cli::{Cli, Launcher, items};
 use super::recorder::{Check, DEADLINE, lock, retry};
 use crate::cluster::tail;
 use crate::ports::free_ports;
@@ -101,6 +102,14 @@ pub(super) struct Stores {
 
 pub(super) fn name(store: usize) -> String {
     format!("n{}", store + 1)
+}
+
+/// Whether the output of `status --problems` has one of the problems `names`, about `store` if that is given.
+pub(super) fn names_problem(status: &Value, names: &[&str], store: Option<usize>) -> bool {
+    items(&status["problems"]).iter().any(|problem| {
+        names.iter().any(|name| problem["name"] == *name)
+            && store.is_none_or(|store| items(&problem["stores"]).iter().any(|s| *s == name(store)))
+    })
 }
 
 impl Stores {
