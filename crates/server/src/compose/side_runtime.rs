@@ -48,7 +48,7 @@ mod tests {
         let task = async move {
             started.send(()).unwrap();
             result.send(released.recv_timeout(Duration::from_secs(60))).unwrap();
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         let running = tokio::spawn(super::spawn("test", task).unwrap());
         has_started.await.unwrap();
