@@ -272,7 +272,8 @@ fn exercise(pair: &mut Pair, random: &mut TestRng) -> BTreeSet<usize> {
 #[test]
 fn random_damage_fails_only_damaged_keyspaces_and_is_repaired() {
     let (mut repaired, mut spared) = (0, 0);
-    for seed in seeds() {
+    // Seed 56 damages the metadata together with the roots of other tables, while the engine is open.
+    for seed in seeds().chain([56]) {
         eprintln!("PONTOON_FIRST_SEED={seed} PONTOON_SEEDS=1");
         let (mut pair, random) = (Pair::new(), &mut rng(seed));
         pair.fill(random);

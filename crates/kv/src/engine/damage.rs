@@ -165,7 +165,11 @@ impl Damage {
             return Ok(());
         }
         db.review_holes()?;
-        self.rebuild_metadata()?;
+        if !self.tables().snapshot().holes(Table::Meta, &all_keys()).is_empty() {
+            self.rebuild_metadata()?;
+            // The other tables' holes can now release the unused slots, in which replacements are created.
+            db.review_holes()?;
+        }
         let in_use = groups().into_iter().filter_map(|group| Some((group, self.of(group)?)));
         let mut damaged: BTreeMap<_, _> =
             in_use.map(|(group, what)| (group, DamagedState { what, is_set_aside: false })).collect();
