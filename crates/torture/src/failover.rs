@@ -94,7 +94,8 @@ async fn attempt(
 ) -> anyhow::Result<(Duration, Duration)> {
     let mut survivors = Vec::new();
     for index in (0..STORES).filter(|&index| index != leader) {
-        let connection = Connection::open(&cluster.stores[index].client, Duration::from_secs(2)).await;
+        let connection =
+            Connection::open(&cluster.stores[index].client_address(), Duration::from_secs(2)).await;
         survivors.push(connection.map_err(|error| anyhow::anyhow!("{}", error.text()))?);
     }
     let origin = Instant::now();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::args::Fault;
-use super::cluster::{Cluster, STORES, tail};
+use super::cluster::{Cluster, STORES};
 use super::random::SplitMix64;
 use super::scarce::ResourceFaults;
 
@@ -55,7 +55,7 @@ pub(crate) async fn inject(
             let text = format!(
                 "{} exited unexpectedly: {status}; {}",
                 cluster.stores[dead].name,
-                tail(&cluster.log(dead))
+                cluster.tail(dead)
             );
             log.note(origin, &text);
             log.deaths.push(text);

@@ -30,7 +30,7 @@ const KEYS: u64 = 1000;
 
 pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
     let mut cluster = Cluster::start(&arguments.cluster).await?;
-    make_keyspaces(&cluster.stores[0].client, arguments.groups, STORES).await?;
+    make_keyspaces(&cluster.stores[0].client_address(), arguments.groups, STORES).await?;
     let plan = Plan {
         // Clients avoid the store that is removed later, so that they need not fail over.
         addresses: cluster.clients().split_off(1),
@@ -56,7 +56,7 @@ pub(crate) async fn run(arguments: &GrowArguments) -> anyhow::Result<bool> {
     let index = cluster.add_joining()?;
     cluster.spawn(index)?;
     cluster.wait_store(index).await?;
-    scene.calls.push(cluster.stores[index].client.clone());
+    scene.calls.push(cluster.stores[index].client_address());
     let joined = scene.measure("a fourth store joins", &mut load, per_second, timeout, STORES + 1).await?;
     verdict.at_most("p99 while it joins / before", ratio(&joined, &before), P99_RATIO_MAX);
 

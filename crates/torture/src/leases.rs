@@ -64,7 +64,7 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
     let mut ids = Vec::new();
     for number in 0..arguments.owners * STORES as u32 {
         let id = i64::from(number) + 1;
-        grant(&field.cluster.stores[0].client, id, arguments.ttl).await?;
+        grant(&field.cluster.stores[0].client_address(), id, arguments.ttl).await?;
         let owner = LeaseHolder {
             addresses: field.cluster.clients(),
             store: number as usize % STORES,
@@ -87,7 +87,8 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
             tokio::time::sleep(random.millis(500, 2_000)).await;
             let leader = leader_of(&field.cluster.clients()).await?;
             let abandoned = i64::from(u32::MAX);
-            grant(&field.cluster.stores[(leader + 1) % STORES].client, abandoned, arguments.ttl).await?;
+            grant(&field.cluster.stores[(leader + 1) % STORES].client_address(), abandoned, arguments.ttl)
+                .await?;
             *seen.lock().unwrap_or_else(PoisonError::into_inner) = Seen::default();
             stopped.store(if loss == Loss::Stopped { leader } else { NO_STORE }, Ordering::Relaxed);
             lose(&mut field, &doors, leader, loss, true).await?;
@@ -96,12 +97,12 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
             stopped.store(NO_STORE, Ordering::Relaxed);
             field.cluster.all_up().await?;
             let mut now = std::mem::take(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner));
-            let there = keys(&field.cluster.stores[leader].client).await?;
+            let there = keys(&field.cluster.stores[leader].client_address()).await?;
             now.ended.extend(ids.iter().filter(|id| !there.contains(id)));
             ended += now.ended.len();
             longest.push(now.longest.0);
             let until = Instant::now() + EXPIRY_DELAY_MAX;
-            while keys(&field.cluster.stores[leader].client).await?.contains(&abandoned) {
+            while keys(&field.cluster.stores[leader].client_address()).await?.contains(&abandoned) {
                 if Instant::now() > until {
                     bail!("an abandoned lease did not expire");
                 }
@@ -109,7 +110,7 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
             }
             for id in &now.ended {
                 // Grant expired leases again, so that all leases exist before the next leader failure.
-                grant(&field.cluster.stores[0].client, *id, arguments.ttl).await?;
+                grant(&field.cluster.stores[0].client_address(), *id, arguments.ttl).await?;
             }
         }
         longest.sort_unstable();

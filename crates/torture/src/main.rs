@@ -35,7 +35,6 @@ mod grow;
 mod leases;
 mod memory;
 mod metrics;
-mod ports;
 mod power;
 mod random;
 mod record;
@@ -62,6 +61,10 @@ use cluster::become_child;
 use soak::{DiagnosisArguments, DrillArguments, SoakArguments};
 use weather::WeatherArguments;
 use zones::ZonesArguments;
+
+// The benchmarks' clients share the machine with the servers, so they should take little CPU time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Tests a cluster on this machine under load and faults, and checks the results that its clients got.
 #[derive(Debug, Parser)]

@@ -76,7 +76,7 @@ pub(crate) async fn run(arguments: &MemoryArguments) -> anyhow::Result<bool> {
 
     let (start, limit) = (Instant::now(), Duration::from_secs(arguments.catch_up_seconds));
     let probe =
-        tokio::spawn(until_caught_up([leader, stopped].map(|index| cluster.stores[index].client.clone())));
+        tokio::spawn(until_caught_up([leader, stopped].map(|index| cluster.stores[index].client_address())));
     let catch_up =
         measure(&cluster, "catching up", &puts, |time| probe.is_finished() || time >= limit).await?;
     let (caught_up, took) = (probe.is_finished(), start.elapsed());
@@ -193,7 +193,7 @@ fn load(
 ) -> JoinSet<()> {
     let up: Vec<String> = (0..STORES)
         .filter(|&index| index != stopped)
-        .map(|index| cluster.stores[index].client.clone())
+        .map(|index| cluster.stores[index].client_address())
         .collect();
     let mut tasks = JoinSet::new();
     for client in 0..arguments.clients {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 
 use super::args::RollingArguments;
-use super::cluster::{Cluster, tail};
+use super::cluster::Cluster;
 use super::faults::FaultLog;
 use super::metrics::is_ready;
 use super::run::phase;
@@ -34,7 +34,7 @@ pub(crate) async fn run(arguments: &RollingArguments) -> anyhow::Result<bool> {
     if created > 0 {
         // Wait until the stores have reported their zones, or the new replicas would have to move.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        make_all(&cluster.stores[0].client, created).await?;
+        make_all(&cluster.stores[0].client_address(), created).await?;
     }
     let origin = Instant::now();
     let plan = Arc::new(Plan {
@@ -106,10 +106,10 @@ pub(crate) async fn run(arguments: &RollingArguments) -> anyhow::Result<bool> {
 
 async fn ready(cluster: &mut Cluster, index: usize) -> anyhow::Result<()> {
     let until = Instant::now() + READY_MAX;
-    while !is_ready(&cluster.stores[index].client).await {
+    while !is_ready(&cluster.stores[index].client_address()).await {
         if Instant::now() > until || cluster.deaths().iter().any(|(dead, _)| *dead == index) {
             cluster.keep();
-            bail!("{} is not ready; {}", cluster.stores[index].name, tail(&cluster.log(index)));
+            bail!("{} is not ready; {}", cluster.stores[index].name, cluster.tail(index));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -130,7 +130,7 @@ impl ResourceFaults {
         mut random: SplitMix64,
     ) -> anyhow::Result<String> {
         let name = cluster.stores[index].name.clone();
-        let client = cluster.stores[index].client.clone();
+        let client = cluster.stores[index].client_address();
         // The store may still be recovering from the previous fault.
         cluster.wait_store(index).await?;
         Ok(match loss {
@@ -247,7 +247,7 @@ async fn prlimit(process: u32, limit: &str) -> anyhow::Result<()> {
 
 async fn log_level(cluster: &Cluster, index: usize, level: &str) -> anyhow::Result<()> {
     let output = Command::new(cluster.program())
-        .args(["--endpoints", &cluster.stores[index].client, "log-level", level])
+        .args(["--endpoints", &cluster.stores[index].client_address(), "log-level", level])
         .kill_on_drop(true)
         .output()
         .await?;

@@ -1,9 +1,9 @@
 //! A real single-member etcd.
 
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Instant;
 
+use pontoon_launcher::Server;
 use tonic::transport::Endpoint;
 
 use crate::cluster::PATIENCE;
@@ -17,41 +17,25 @@ pub(crate) fn is_older() -> bool {
 /// A running etcd. It is killed when dropped.
 pub(crate) struct Etcd {
     pub(crate) port: u16,
-    child: Child,
+    _server: Server,
     _directory: tempfile::TempDir,
 }
 
 impl Etcd {
     pub(crate) async fn start() -> Self {
-        let held: Vec<_> = (0..2).map(|_| TcpListener::bind("127.0.0.1:0").expect("a free port")).collect();
-        let ports: Vec<_> = held.iter().map(|l| l.local_addr().expect("bound").port()).collect();
-        drop(held);
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
         let directory = tempfile::tempdir().expect("a directory");
-        let child = Command::new("etcd")
-            .args(["--name", "e", "--log-level", "error", "--data-dir"])
-            .arg(directory.path())
-            .args(["--listen-client-urls", &url(ports[0]), "--advertise-client-urls", &url(ports[0])])
-            .args(["--listen-peer-urls", &url(ports[1]), "--initial-advertise-peer-urls", &url(ports[1])])
-            .args(["--initial-cluster", &format!("e={}", url(ports[1]))])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
+        let (mut server, mut etcd) = (Server::new(directory.path(), 0), Command::new("etcd"));
+        etcd.args(server.etcd_identity(std::slice::from_ref(&server))).args(server.etcd_listeners());
+        server
+            .spawn(etcd.arg("--log-level=error"))
             .expect("the etcd server is on the PATH (Debian: etcd-server)");
         let start = Instant::now();
-        let endpoint = Endpoint::from_shared(url(ports[0])).expect("an address");
+        let endpoint =
+            Endpoint::from_shared(format!("http://{}", server.client_address())).expect("an address");
         while endpoint.connect().await.is_err() {
             assert!(start.elapsed() < PATIENCE, "etcd does not listen");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
-        Self { port: ports[0], child, _directory: directory }
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Self { port: server.client, _server: server, _directory: directory }
     }
 }

@@ -6,18 +6,16 @@
 mod background;
 mod bucket;
 mod open;
-#[path = "../../../torture/src/ports.rs"]
-mod ports;
 mod profile;
 mod remote;
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+pub(crate) use pontoon_launcher::{Process, Signal, free_ports};
+use pontoon_launcher::{Server, initial_cluster};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, RangeResponse, StatusRequest};
@@ -30,7 +28,6 @@ use tonic::transport::Channel;
 pub(crate) use self::background::Task;
 use self::background::block_on;
 pub(crate) use self::open::Open;
-pub(crate) use self::ports::free_ports;
 pub(crate) use self::profile::KEEP_HISTORY;
 use self::profile::Profile;
 pub(crate) use self::remote::Remote;
@@ -38,20 +35,9 @@ pub(crate) use self::remote::Remote;
 /// The timeout of every wait, generous enough for a loaded machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One store of a test cluster: its ports, its data directory and its process.
-pub(crate) struct Store {
-    pub(crate) name: String,
-    pub(crate) client: u16,
-    pub(crate) peer: u16,
-    directory: PathBuf,
-    child: Option<Child>,
-    /// Whether the store joined later, and so is not in `--initial-cluster`.
-    joined: bool,
-}
-
 /// The stores, and the directory that holds their data and logs.
 pub(crate) struct Cluster {
-    pub(crate) stores: Vec<Store>,
+    pub(crate) stores: Vec<Server>,
     initial_cluster: String,
     extra: Vec<String>,
     /// Environment variables for the stores.
@@ -63,33 +49,31 @@ pub(crate) struct Cluster {
 }
 
 /// A store process that listens on other ports than the ones that its cluster has recorded for it.
-pub(crate) struct Elsewhere {
-    child: Child,
-    log: PathBuf,
-}
+pub(crate) struct Elsewhere(Server);
 
 impl Elsewhere {
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+        self.0.read_log()
     }
 
     /// Waits for the process to exit, and returns its exit code.
     pub(crate) fn wait_exit(&mut self) -> Option<i32> {
-        let start = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait().expect("waits") {
-                return status.code();
-            }
-            assert!(start.elapsed() < PATIENCE, "it does not stop:\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        exit_code(&mut self.0)
     }
 }
 
-impl Drop for Elsewhere {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+fn exit_code(store: &mut Server) -> Option<i32> {
+    store.wait_exit(PATIENCE).unwrap_or_else(|error| panic!("{error}")).code()
+}
+
+/// Returns the signal with this name, as `kill` takes it.
+pub(crate) fn signal_named(name: &str) -> Signal {
+    match name {
+        "CONT" => Signal::CONT,
+        "KILL" => Signal::KILL,
+        "STOP" => Signal::STOP,
+        "TERM" => Signal::TERM,
+        _ => panic!("add the signal {name} here"),
     }
 }
 
@@ -139,21 +123,10 @@ impl Cluster {
     }
 
     fn prepare(n: usize, extra: &[&str], profile: impl FnOnce(&Path) -> Result<Profile, Open>) -> Self {
-        let ports = free_ports(2 * n);
         let directory = tempfile::tempdir().expect("a directory");
         let profile = profile(directory.path());
-        let stores: Vec<_> = (0..n)
-            .map(|i| Store {
-                name: format!("n{}", i + 1),
-                client: ports[2 * i],
-                peer: ports[2 * i + 1],
-                directory: directory.path().join(format!("n{}", i + 1)),
-                child: None,
-                joined: false,
-            })
-            .collect();
-        let initial_cluster =
-            stores.iter().map(|s| format!("{}=127.0.0.1:{}", s.name, s.peer)).collect::<Vec<_>>().join(",");
+        let stores: Vec<_> = (0..n).map(|i| Server::new(directory.path(), i)).collect();
+        let initial_cluster = initial_cluster(&stores, "");
         let extra = extra.iter().map(|s| (*s).to_owned()).collect();
         Self {
             stores,
@@ -256,17 +229,8 @@ impl Cluster {
     /// Prepares an additional store that will join.
     pub(crate) fn add(&mut self, i: usize) {
         assert_eq!(i, self.stores.len(), "stores are added in order");
-        let ports = free_ports(2);
-        let name = format!("n{}", i + 1);
-        let directory = self.directory.path().join(&name);
-        self.stores.push(Store {
-            name,
-            client: ports[0],
-            peer: ports[1],
-            directory,
-            child: None,
-            joined: true,
-        });
+        self.stores.push(Server::new(self.directory.path(), i));
+        self.stores[i].joins = true;
     }
 
     /// Extra flags for the stores that are started from now on.
@@ -277,19 +241,19 @@ impl Cluster {
     /// Starts a store and does not wait for it.
     pub(crate) fn spawn(&mut self, i: usize) {
         let first = ["--initial-cluster".to_owned(), self.initial_cluster.clone()];
-        self.spawn_with(i, if self.stores[i].joined { &[] } else { &first });
+        self.spawn_with(i, if self.stores[i].joins { &[] } else { &first });
     }
 
     /// Starts a store that joins through the stores in `via`.
     pub(crate) fn spawn_joining(&mut self, i: usize, via: &[usize]) {
-        let via: Vec<_> = via.iter().map(|i| format!("127.0.0.1:{}", self.stores[*i].peer)).collect();
-        self.stores[i].joined = true;
+        let via: Vec<_> = via.iter().map(|i| self.stores[*i].peer_address()).collect();
+        self.stores[i].joins = true;
         self.spawn_with(i, &["--join".to_owned(), via.join(",")]);
     }
 
     /// Starts a store from its prepared data directory.
     pub(crate) fn spawn_prepared(&mut self, i: usize) {
-        self.stores[i].joined = true;
+        self.stores[i].joins = true;
         self.spawn_with(i, &[]);
     }
 
@@ -297,7 +261,7 @@ impl Cluster {
     pub(crate) fn spawn_existing(&mut self, i: usize) {
         let (name, peer) = (self.stores[i].name.clone(), self.stores[i].peer);
         let all = format!("{},{name}=127.0.0.1:{peer}", self.initial_cluster);
-        self.stores[i].joined = true;
+        self.stores[i].joins = true;
         let how =
             ["--initial-cluster", all.as_str(), "--initial-cluster-state", "existing"].map(str::to_owned);
         self.spawn_with(i, &how);
@@ -329,54 +293,19 @@ impl Cluster {
     }
 
     fn spawn_with(&mut self, i: usize, how: &[String]) {
-        let mut serve = self.serve(i);
-        let store = &mut self.stores[i];
-        assert!(store.child.is_none(), "{} runs already", store.name);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.directory.path().join(format!("{}.log", store.name)))
-            .expect("a log file");
-        let child = serve
-            .arg("--data-dir")
-            .arg(&store.directory)
-            .args(["--name", &store.name])
-            .args(["--listen-client", &format!("127.0.0.1:{}", store.client)])
-            .args(["--listen-peer", &format!("127.0.0.1:{}", store.peer)])
-            .args(how)
-            .args(&self.extra)
-            .envs(self.environment.iter().copied())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .expect("starts");
-        store.child = Some(child);
+        let (mut serve, store) = (self.serve(i), &mut self.stores[i]);
+        serve.args(store.pontoon_flags()).args(["--name", &store.name]).args(how).args(&self.extra);
+        store.spawn(serve.envs(self.environment.iter().copied())).expect("starts");
     }
 
     /// Waits for the store's `ready` line.
     pub(crate) fn wait_ready(&mut self, i: usize) {
-        let store = &mut self.stores[i];
-        let stdout = store.child.as_mut().expect("runs").stdout.take().expect("piped");
-        let (line_tx, line_rx) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            let mut line = String::new();
-            let _ = BufReader::new(stdout).read_line(&mut line);
-            let _ = line_tx.send(line);
-        });
-        let line = line_rx.recv_timeout(PATIENCE).unwrap_or_default();
-        assert!(
-            line.starts_with(&format!("ready name={} store=", store.name)) && line.ends_with('\n'),
-            "{} said {line:?}; its log:\n{}",
-            self.stores[i].name,
-            self.log(i)
-        );
+        self.stores[i].wait_ready(PATIENCE).unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// The store's log so far.
     pub(crate) fn log(&self, i: usize) -> String {
-        let path = self.directory.path().join(format!("{}.log", self.stores[i].name));
-        std::fs::read_to_string(path).unwrap_or_default()
+        self.stores[i].read_log()
     }
 
     /// Verifies the continuous backup if the stores still run. Then kills them, and checks their data directories against
@@ -389,18 +318,14 @@ impl Cluster {
     /// Like [`Self::kill_and_check`], but checks only the given stores.
     pub(crate) fn kill_and_check_of(mut self, stores: &[usize]) {
         if self.profile.is_ok()
-            && let Some(running) = stores.iter().find(|i| self.stores[**i].child.is_some())
+            && let Some(running) = stores.iter().find(|i| self.stores[**i].pid().is_some())
         {
             self.verify_backup(*running, &[self.keyspace()]);
         }
-        for i in 0..self.stores.len() {
-            if self.stores[i].child.is_some() {
-                self.kill(i);
-            }
-        }
+        self.stores.iter_mut().for_each(Server::kill);
         let checked = Command::new(env!("CARGO_BIN_EXE_pontoon"))
             .arg("check-cluster")
-            .args(stores.iter().map(|i| &self.stores[*i].directory))
+            .args(stores.iter().map(|i| &self.stores[*i].data_dir))
             .output()
             .expect("the binary runs");
         let (found, error) =
@@ -410,7 +335,7 @@ impl Cluster {
 
     /// The store's data directory.
     pub(crate) fn data_dir(&self, i: usize) -> &Path {
-        &self.stores[i].directory
+        &self.stores[i].data_dir
     }
 
     /// Returns a path next to the data directories.
@@ -420,63 +345,36 @@ impl Cluster {
 
     /// Whether the process of store `i` is running.
     pub(crate) fn runs(&mut self, i: usize) -> bool {
-        self.stores[i].child.as_mut().is_some_and(|c| c.try_wait().expect("waits").is_none())
+        self.stores[i].pid().is_some() && self.stores[i].exit_status().is_none()
     }
 
     /// Starts a store from `directory` on different ports.
     pub(crate) fn spawn_elsewhere(&self, directory: &Path) -> Elsewhere {
-        let ports = free_ports(2);
-        let log = directory.with_extension("log");
-        let child = self
-            .serve(0)
-            .arg("--data-dir")
-            .arg(directory)
-            .args(["--listen-client", &format!("127.0.0.1:{}", ports[0])])
-            .args(["--listen-peer", &format!("127.0.0.1:{}", ports[1])])
-            .args(&self.extra)
-            .stdin(Stdio::null())
-            .stdout(File::create(directory.with_extension("out")).expect("a file"))
-            .stderr(File::create(&log).expect("a log file"))
-            .spawn()
-            .expect("starts");
-        Elsewhere { child, log }
+        let (mut store, mut serve) = (Server::new(self.directory.path(), 0), self.serve(0));
+        (store.data_dir, store.log) = (directory.to_owned(), directory.with_extension("log"));
+        std::fs::write(&store.log, "").expect("an empty log");
+        serve.args(store.pontoon_flags()).args(&self.extra);
+        store.spawn(&mut serve).expect("starts");
+        Elsewhere(store)
     }
 
     pub(crate) fn pid(&self, i: usize) -> u32 {
-        self.stores[i].child.as_ref().expect("runs").id()
+        self.stores[i].pid().expect("runs")
     }
 
     /// Kills a store with SIGKILL.
     pub(crate) fn kill(&mut self, i: usize) {
-        let mut child = self.stores[i].child.take().expect("runs");
-        child.kill().expect("kills");
-        child.wait().expect("ends");
+        drop(self.stores[i].take_process().expect("runs"));
     }
 
     /// Sends a signal, named as for `kill`.
     pub(crate) fn signal(&self, i: usize, signal: &str) {
-        let done = Command::new("kill").args([&format!("-{signal}"), &self.pid(i).to_string()]).status();
-        assert!(done.expect("kill runs").success());
+        self.stores[i].signal(signal_named(signal)).expect("runs");
     }
 
     /// Waits for a stopping store to exit, and returns its exit code.
     pub(crate) fn wait_exit(&mut self, i: usize) -> Option<i32> {
-        let start = Instant::now();
-        loop {
-            // The child stays in `self`, so that it is killed if the test fails.
-            let child = self.stores[i].child.as_mut().expect("runs");
-            if let Some(status) = child.try_wait().expect("waits") {
-                self.stores[i].child = None;
-                return status.code();
-            }
-            assert!(
-                start.elapsed() < PATIENCE,
-                "{} does not stop; its log:\n{}",
-                self.stores[i].name,
-                self.log(i)
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        exit_code(&mut self.stores[i])
     }
 
     /// Starts a store that was killed and waits until it serves clients.
@@ -497,7 +395,7 @@ impl Cluster {
     }
 
     pub(crate) fn endpoint(&self, i: usize) -> String {
-        format!("127.0.0.1:{}", self.stores[i].client)
+        self.stores[i].client_address()
     }
 
     /// The tenant's keyspace, on which [`Self::put`], [`Self::range`], [`Self::leader`] and the hashes work.
@@ -670,23 +568,13 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for store in &mut self.stores {
-            if let Some(mut child) = store.child.take() {
-                let _ = child.kill();
-                let _ = child.wait();
-            }
-        }
+        self.stores.iter_mut().for_each(Server::kill);
         if std::thread::panicking() {
             if let Err(reason) = &self.profile {
                 eprintln!("--- the cluster is open: {reason:?}");
             }
-            for i in 0..self.stores.len() {
-                let log = self.log(i);
-                let tail: Vec<_> = log.lines().rev().take(30).collect();
-                eprintln!("--- the end of {}'s log", self.stores[i].name);
-                for line in tail.into_iter().rev() {
-                    eprintln!("{line}");
-                }
+            for store in &self.stores {
+                eprintln!("--- {}", store.log_tail(30));
             }
         }
     }

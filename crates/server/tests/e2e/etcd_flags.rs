@@ -1,12 +1,12 @@
 //! Tests that a store accepts etcd's flags, including those with which deployments raise etcd's limits.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::archive::{Stage, catalogued, hash, of, shipped};
-use crate::cluster::{Cluster, free_ports, retry};
+use crate::cluster::{Cluster, Process, free_ports, retry};
 use crate::health::page;
 
 fn serve(directory: &tempfile::TempDir, flags: &str) -> Command {
@@ -14,15 +14,6 @@ fn serve(directory: &tempfile::TempDir, flags: &str) -> Command {
     command.args(["--timeout", "9s", "serve", "--data-dir"]).arg(directory.path().join("data"));
     command.args(flags.split_whitespace()).stdout(Stdio::null());
     command
-}
-
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,7 +32,7 @@ async fn a_store_starts_with_the_command_line_of_etcd() {
     let log = directory.path().join("log");
     let mut command = serve(&directory, &flags);
     command.env("ETCD_MAX_TXN_OPS", "9").stderr(std::fs::File::create(&log).expect("a file"));
-    let _store = Running(command.spawn().expect("starts"));
+    let _store = Process::spawn(&mut command).expect("starts");
     let logged = || std::fs::read_to_string(&log).expect("a log");
     for address in [first, second, metrics] {
         retry("ready", || async {
@@ -73,7 +64,7 @@ async fn the_file_and_the_environment_take_the_spellings_of_etcd() {
     let mut command = serve(&directory, &format!("--config {} --metrics-listen {metrics}", file.display()));
     command.env("PONTOON_LISTEN_CLIENT_URLS", format!("http://{client}")).env("PONTOON_LOG_LEVEL", "warn");
     let _store =
-        Running(command.stderr(std::fs::File::create(&log).expect("a file")).spawn().expect("starts"));
+        Process::spawn(command.stderr(std::fs::File::create(&log).expect("a file"))).expect("starts");
     let logged = || std::fs::read_to_string(&log).expect("a log");
     for address in [client, metrics] {
         retry("ready", || async {

@@ -2,12 +2,12 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Remote, retry};
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, retry};
 
 /// Whether `etcdctl` is installed. Reports the test as skipped if not.
 pub(crate) fn available() -> bool {
@@ -115,33 +115,21 @@ async fn common_etcdctl_commands_work_against_each_store() {
 }
 
 /// A background etcdctl process. It is killed when dropped.
-struct Running(Child);
+struct Running(Process);
 
 impl Running {
     fn start(store: &Remote, args: &[&str]) -> Self {
-        let child = store
-            .etcdctl()
-            .args(args)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn();
-        Self(child.expect("etcdctl runs"))
+        let mut command = store.etcdctl();
+        command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        Self(Process::spawn(&mut command).expect("etcdctl runs"))
     }
 
     /// Reads the next `count` lines of its output.
     fn lines(&mut self, count: usize) -> Vec<String> {
-        let out = BufReader::new(self.0.stdout.take().expect("piped"));
+        let out = BufReader::new(self.0.take_stdout().expect("piped"));
         let (told, lines) = mpsc::channel();
         thread::spawn(move || out.lines().map_while(Result::ok).take(count).try_for_each(|l| told.send(l)));
         (0..count).map(|_| lines.recv_timeout(PATIENCE).expect("it prints")).collect()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -1,24 +1,14 @@
 //! Readiness, leadership and supervision while stores are replaced, lost or slow.
 
 use std::os::unix::net::UnixDatagram;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, addressed, free_ports, retry};
+use crate::cluster::{Cluster, PATIENCE, Process, addressed, free_ports, retry};
 use crate::keyspaces::pontoon;
 use crate::placement::{json, put};
-
-/// A process that is killed when the test ends.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn create(cluster: &Cluster, count: usize) -> Vec<String> {
     let (names, file): (Vec<_>, _) = ((0..count).map(|n| format!("t{n}")).collect(), cluster.beside("names"));
@@ -87,7 +77,7 @@ async fn a_leader_with_slow_syncs_hands_its_leadership_over() {
     let mut strace = Command::new("strace");
     strace.args(["-f", "-qq", "-o", "/dev/null", "-p", &cluster.pid(leader).to_string()]);
     strace.args(["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=400000"]);
-    let _slow = Running(strace.spawn().expect("strace is installed"));
+    let _slow = Process::spawn(&mut strace).expect("strace is installed");
     retry("another leader", || async {
         let request = PutRequest { key: "k".into(), ..PutRequest::default() };
         cluster.kv(leader).await.put(addressed(request, "default")).await.map_err(|e| e.to_string())?;
@@ -106,7 +96,7 @@ fn a_store_reports_readiness_to_systemd() {
     serve.args(["serve", "--log=error", "--data-dir"]).arg(directory.path().join("data"));
     serve.arg(format!("--listen-client=127.0.0.1:{}", ports[0]));
     serve.arg(format!("--listen-peer=127.0.0.1:{}", ports[1]));
-    let _store = Running(serve.env("NOTIFY_SOCKET", &path).stdout(Stdio::null()).spawn().expect("starts"));
+    let _store = Process::spawn(serve.env("NOTIFY_SOCKET", &path).stdout(Stdio::null())).expect("starts");
     let mut message = [0; 64];
     let length = socket.recv(&mut message).expect("a notification");
     assert_eq!(&message[..length], b"READY=1");

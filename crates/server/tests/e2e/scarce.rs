@@ -6,19 +6,19 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, PATIENCE, free_ports, retry};
+use crate::cluster::{Cluster, PATIENCE, Process, Signal, free_ports, retry};
 use crate::keyspaces::pontoon;
 
 /// A single store whose process environment the test controls.
 struct Alone {
-    child: Child,
+    process: Process,
     client: u16,
     metrics: u16,
 }
@@ -34,7 +34,8 @@ impl Alone {
         more: &[&str],
     ) -> Self {
         let at = |port: u16| format!("127.0.0.1:{port}");
-        let child = Command::new("sh")
+        let mut command = Command::new("sh");
+        command
             .args(["-c", &format!("{shell}\nexec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_pontoon"), "serve"])
             .args(["--data-dir", data.to_str().expect("UTF-8")])
             .args([
@@ -48,10 +49,8 @@ impl Alone {
             .args(more)
             .stdin(Stdio::null())
             .stdout(out)
-            .stderr(err)
-            .spawn()
-            .expect("starts");
-        Self { child, client, metrics }
+            .stderr(err);
+        Self { process: Process::spawn(&mut command).expect("starts"), client, metrics }
     }
 
     async fn kv(&self) -> KvClient<Channel> {
@@ -78,27 +77,12 @@ impl Alone {
     }
 
     fn exit(&mut self) -> Option<i32> {
-        let start = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait().expect("waits") {
-                return status.code();
-            }
-            assert!(start.elapsed() < PATIENCE, "it does not end");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        self.process.wait(PATIENCE).expect("it exits").code()
     }
 
     fn terminate(&mut self) -> Option<i32> {
-        let done = Command::new("kill").args(["-TERM", &self.child.id().to_string()]).status();
-        assert!(done.expect("kill runs").success());
+        self.process.signal(Signal::TERM).expect("runs");
         self.exit()
-    }
-}
-
-impl Drop for Alone {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -127,7 +111,7 @@ async fn an_unread_log_pipe_only_loses_log_lines() {
             _ => Alone::start("", &data, ports(), Stdio::null(), Stdio::piped(), &noisy),
         };
         // The pipe is either held open without being read, or closed.
-        let reader = store.child.stderr.take().filter(|_| what == "reader stopped");
+        let reader = store.process.take_stderr().filter(|_| what == "reader stopped");
         let kv = store.kv().await;
         let start = Instant::now();
         while store.metric("pontoon_lost_log_lines_total") == 0 {
@@ -218,13 +202,13 @@ fn a_file_limit_that_is_too_low_is_reported_at_start() {
         Alone::start("ulimit -n 100", &home.path().join("data"), ports(), Stdio::null(), Stdio::piped(), &[]);
     assert_eq!(store.exit(), Some(2));
     let mut error = String::new();
-    store.child.stderr.take().expect("piped").read_to_string(&mut error).expect("text");
+    store.process.take_stderr().expect("piped").read_to_string(&mut error).expect("text");
     assert!(error.contains("100 open files") && error.contains("160"), "{error}");
 }
 
 /// Returns an iterator over the lines of the store's standard error.
 fn lines_of(store: &mut Alone) -> impl Iterator<Item = String> + use<> {
-    BufReader::new(store.child.stderr.take().expect("piped")).lines().map_while(Result::ok)
+    BufReader::new(store.process.take_stderr().expect("piped")).lines().map_while(Result::ok)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -297,7 +281,7 @@ fn clients_are_never_told_to_dial_an_unspecified_address() {
         let more = ["--advertise-client", &advertise, "--advertise-peer", &peer];
         let mut store = Alone::start("", &data, ports, Stdio::piped(), Stdio::piped(), &more);
         let mut line = String::new();
-        BufReader::new(store.child.stdout.take().expect("piped")).read_line(&mut line).expect("a line");
+        BufReader::new(store.process.take_stdout().expect("piped")).read_line(&mut line).expect("a line");
         assert!(line.starts_with("ready ") && !line.contains(any), "{line}");
         assert!(
             line.contains(&format!(":{} ", ports[0])) && line.ends_with(&format!(":{}\n", ports[1])),
@@ -405,7 +389,7 @@ async fn a_store_that_cannot_start_threads_keeps_serving() {
     let mut store = unprivileged(home.path(), &home.path().join("data"));
     let kv = store.kv().await;
     put_soon(&kv, "before").await;
-    let pid = store.child.id();
+    let pid = store.process.id();
     let limit = |threads: &str| {
         // Run as the store's user, because root may lack the capability to change another user's limits.
         let change = format!("prlimit --pid={pid} --nproc={threads}:");
@@ -422,7 +406,7 @@ async fn a_store_that_cannot_start_threads_keeps_serving() {
         let (mut kv, key) = (kv.clone(), format!("during{n}"));
         let _ = tokio::time::timeout(Duration::from_secs(1), put(&mut kv, &key)).await;
     }
-    assert!(store.child.try_wait().expect("waits").is_none(), "it ended");
+    assert!(store.process.exit_status().is_none(), "it ended");
     limit(threads);
     put_soon(&kv, "after").await;
     assert!(store.get("/readyz").contains(" 200 "));

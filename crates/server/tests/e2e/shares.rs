@@ -1,9 +1,9 @@
 //! One client or keyspace takes all the watchers, response memory or connections that it can get. Others must still be served.
 
-use std::io::{BufRead as _, BufReader};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
+use pontoon_launcher::Server;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -14,7 +14,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::blocking::cap::MemoryCap;
 use crate::blocking::raw::{RawClient, message};
-use crate::cluster::{Cluster, Open, PATIENCE, free_ports, retry};
+use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::health::page;
 use crate::keyspaces::addressed;
 use crate::placement::{json, put};
@@ -93,34 +93,24 @@ async fn unread_large_responses_leave_memory_for_other_connections_and_keyspaces
 
 /// A store with a limit of 88 client connections.
 struct SmallStore {
-    child: Child,
+    _server: Server,
     address: SocketAddr,
     _directory: tempfile::TempDir,
 }
 
 impl SmallStore {
     fn start() -> Self {
-        let (ports, directory) = (free_ports(2), tempfile::tempdir().expect("a directory"));
-        let address = SocketAddr::from(([127, 0, 0, 1], ports[0]));
-        let mut command = Command::new("sh");
-        command.args([
-            "-c",
-            "ulimit -n 256; exec \"$@\"",
-            "sh",
-            env!("CARGO_BIN_EXE_pontoon"),
-            "serve",
-            "--data-dir",
-        ]);
-        command.arg(directory.path().join("data")).arg(format!("--listen-client={address}"));
-        command
-            .arg(format!("--listen-peer=127.0.0.1:{}", ports[1]))
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null());
-        let mut store = Self { child: command.spawn().expect("starts"), address, _directory: directory };
-        BufReader::new(store.child.stdout.take().expect("piped"))
-            .read_line(&mut String::new())
-            .expect("ready");
-        store
+        let directory = tempfile::tempdir().expect("a directory");
+        let (mut server, mut command) = (Server::new(directory.path(), 0), Command::new("sh"));
+        command.args(["-c", "ulimit -n 256; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"]);
+        command.args(["--name", &server.name]).args(server.pontoon_flags());
+        server.spawn(&mut command).expect("starts");
+        server.wait_ready(PATIENCE).expect("ready");
+        Self {
+            address: SocketAddr::from(([127, 0, 0, 1], server.client)),
+            _server: server,
+            _directory: directory,
+        }
     }
 
     fn run(&self, args: &str) {
@@ -146,13 +136,6 @@ impl SmallStore {
             .expect("a response");
         assert!(status.ends_with(b"200") || status.ends_with(b"429"), "{}", status.escape_ascii());
         (status.ends_with(b"200"), socket)
-    }
-}
-
-impl Drop for SmallStore {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -75,7 +75,7 @@ async fn play(arguments: &PowerArguments, round: Round) -> anyhow::Result<bool> 
         disks.push(Mount::new(&disk, round.rules).with_context(|| format!("mounting {}", disk.display()))?);
         // Use a subdirectory of the mount point, so that the test also covers the store's creation of its
         // data directory.
-        cluster.stores[store].data_dir = Some(disk.join("data"));
+        cluster.stores[store].data_dir = disk.join("data");
     }
     let outcome = cuts(arguments, round, &mut cluster, &disks).await;
     if !matches!(outcome, Ok(true)) {
@@ -83,7 +83,7 @@ async fn play(arguments: &PowerArguments, round: Round) -> anyhow::Result<bool> 
         for store in 0..STORES {
             // The simulated disks are in memory and vanish with this process, so copy the stores' data out
             // for inspection.
-            let from = cluster.stores[store].data_dir.clone().context("it was set")?;
+            let from = cluster.data_dir(store);
             let to = cluster.dir().join(format!("{}.data", cluster.stores[store].name));
             // Best effort: files that cannot be read are skipped.
             let _ = tokio::process::Command::new("cp").arg("-r").args([from, to]).status().await;

@@ -12,6 +12,7 @@ use tokio::process::Command;
 
 use super::audit::Expected;
 use super::recorder::{Recorder, lock, retry};
+use crate::cluster::child_command;
 
 /// A command that runs longer is killed and counts as failed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,8 +29,8 @@ impl Launcher {
     /// Builds a command whose process dies with this one. It inherits no environment, so it cannot pick up the user's cloud
     /// credentials or `PONTOON_*` settings.
     pub(super) fn command(&self, program: &Path) -> anyhow::Result<Command> {
-        let mut command = Command::new(std::env::current_exe()?);
-        command.arg("child").arg(program).arg("--").current_dir(&self.dir);
+        let mut command = Command::from(child_command(program)?);
+        command.current_dir(&self.dir);
         command.env_clear().envs(self.bucket_credentials).env("AWS_EC2_METADATA_DISABLED", "true");
         command.env("TMPDIR", &self.dir).stdin(Stdio::null()).kill_on_drop(true);
         // Start the process in its own process group. If it shared this one and that group were orphaned, as

@@ -1,20 +1,17 @@
 //! The store processes of a secure cluster, their disks, and the proxies on their peer links.
 
-use std::fs::OpenOptions;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::{Mutex, MutexGuard};
 
 use anyhow::{Context as _, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use pontoon_launcher::{Server, Signal, free_ports};
 use serde_json::Value;
-use tokio::process::Child;
 
 use super::cli::{Cli, Launcher, items};
 use super::recorder::{Check, DEADLINE, lock, retry};
-use crate::cluster::tail;
-use crate::ports::free_ports;
+use crate::cluster::{TAIL_LINES, exit_of};
 use crate::power::{Cut, Mount, Rules};
 use crate::random::SplitMix64;
 use crate::weather::proxy::Proxy;
@@ -74,12 +71,10 @@ impl Binary {
 /// One store's process and disk. Field order matters: the process is killed before its disk is unmounted.
 #[derive(Debug)]
 struct Store {
-    process: Option<Child>,
+    server: Server,
     /// The store's simulated disk; `None` if the store uses the machine's file system.
     disk: Option<Mount>,
     binary: Binary,
-    /// Whether the store replaces a removed one, and therefore joins instead of bootstrapping.
-    joins: bool,
     /// Whether a fault has damaged the store's files.
     was_damaged: bool,
 }
@@ -155,13 +150,9 @@ impl Stores {
             std::fs::create_dir(this.disk_dir(from))?;
             let disk = simulated_disks.then(|| Mount::new(&this.disk_dir(from), Rules::Posix)).transpose();
             let disk = disk.context("cannot mount a simulated disk; --real-disks needs none")?;
-            this.stores.push(Mutex::new(Store {
-                process: None,
-                disk,
-                binary: binary.clone(),
-                joins: false,
-                was_damaged: false,
-            }));
+            let mut server = Server::on_ports(&this.launcher.dir, from, ports[from], ports[from] + 1);
+            server.data_dir = this.disk_dir(from).join("data");
+            this.stores.push(Mutex::new(Store { server, disk, binary: binary.clone(), was_damaged: false }));
         }
         Ok(this)
     }
@@ -184,36 +175,33 @@ impl Stores {
     }
 
     pub(super) fn log(&self, store: usize) -> PathBuf {
-        self.launcher.dir.join(format!("{}.log", name(store)))
+        self.store(store).server.log.clone()
     }
 
     /// Returns the directory of a store's engine, whose files the caller is going to damage.
     pub(super) fn engine_to_damage(&self, store: usize) -> PathBuf {
-        self.store(store).was_damaged = true;
-        self.data_dir(store).join("kv")
+        let mut store = self.store(store);
+        store.was_damaged = true;
+        store.server.data_dir.join("kv")
     }
 
     pub(super) fn was_damaged(&self, store: usize) -> bool {
         self.store(store).was_damaged
     }
 
-    fn data_dir(&self, store: usize) -> PathBuf {
-        self.disk_dir(store).join("data")
-    }
-
     pub(super) fn pid(&self, store: usize) -> Option<u32> {
-        self.store(store).process.as_ref().and_then(Child::id)
+        self.store(store).server.pid()
     }
 
     /// Starts a store's process without waiting for it to serve.
     pub(super) fn start(&self, index: usize) -> anyhow::Result<()> {
         let mut store = self.store(index);
-        let mut command = self.launcher.command(&store.binary.path)?;
+        let mut command = self.launcher.command(&store.binary.path)?.into_std();
         let dir = self.launcher.dir.join("cluster/stores").join(name(index));
         let settings = store.binary.supported_settings(&std::fs::read_to_string(dir.join("pontoon.toml"))?);
         std::fs::write(dir.join("supported.toml"), settings)?;
         command.args(["serve", "--config"]).arg(dir.join("supported.toml"));
-        command.arg("--data-dir").arg(self.data_dir(index));
+        command.arg("--data-dir").arg(&store.server.data_dir);
         command.args(self.flags.iter().filter(|flag| store.binary.accepts(flag)).chain(&self.user_flags));
         for (_, to, proxy) in self.links.iter().filter(|(from, ..)| *from == index) {
             command.arg(format!("--dial={}={}", name(*to), proxy.address));
@@ -221,26 +209,22 @@ impl Stores {
         if store.binary.accepts("--zone") {
             command.args(["--zone", self.zones[index]]);
         }
-        if store.joins {
+        if store.server.joins {
             command.arg("--initial-cluster-state=existing");
         }
-        let log = OpenOptions::new().create(true).append(true).open(self.log(index))?;
-        store.process = Some(command.stdout(Stdio::null()).stderr(log).spawn()?);
-        Ok(())
+        Ok(store.server.spawn(&mut command)?)
     }
 
     pub(super) fn signal(&self, store: usize, signal: Signal) -> anyhow::Result<()> {
-        let pid = self.pid(store).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        Ok(kill_process(pid.with_context(|| format!("{} has no process", name(store)))?, signal)?)
+        Ok(self.store(store).server.signal(signal)?)
     }
 
     /// Waits for a store's process to exit. From this call on, not from the first poll, `check_running` ignores that process.
     pub(super) fn wait(&self, store: usize) -> impl Future<Output = anyhow::Result<ExitStatus>> + use<> {
-        let process = self.store(store).process.take();
+        let process = self.store(store).server.take_process();
         async move {
-            let mut process = process.context("the store has no process")?;
-            let status = tokio::time::timeout(DEADLINE, process.wait()).await;
-            Ok(status.with_context(|| format!("{} did not exit within {DEADLINE:?}", name(store)))??)
+            let status = exit_of(process?, DEADLINE).await;
+            status.with_context(|| format!("{} did not exit within {DEADLINE:?}", name(store)))
         }
     }
 
@@ -263,7 +247,7 @@ impl Stores {
             status.success(),
             "{} ended with {status} after SIGTERM; {}",
             name(store),
-            tail(&self.log(store))
+            self.store(store).server.log_tail(TAIL_LINES)
         );
         Ok(())
     }
@@ -272,7 +256,8 @@ impl Stores {
     pub(super) async fn upgrade(&self, store: usize, binary: &Binary) -> anyhow::Result<()> {
         self.stop(store).await?;
         // Move the old release's log aside, because only the log of the binary under test is checked.
-        std::fs::rename(self.log(store), self.log(store).with_extension("old.log"))?;
+        let log = self.log(store);
+        std::fs::rename(&log, log.with_extension("old.log"))?;
         self.store(store).binary = binary.clone();
         self.start(store)
     }
@@ -284,12 +269,12 @@ impl Stores {
     /// Fails if a store has exited without being told to.
     pub(super) fn check_running(&self) -> anyhow::Result<()> {
         for store in 0..self.stores.len() {
-            let status = self.store(store).process.as_mut().and_then(|process| process.try_wait().ok()?);
+            let status = self.store(store).server.exit_status();
             if let Some(status) = status {
                 anyhow::bail!(
                     "{} exited unexpectedly with {status}; {}",
                     name(store),
-                    tail(&self.log(store))
+                    self.store(store).server.log_tail(TAIL_LINES)
                 );
             }
         }
@@ -328,12 +313,12 @@ impl Stores {
     /// Gives a stopped store an empty disk. It joins the cluster at its next start.
     pub(super) fn wipe(&self, index: usize) -> anyhow::Result<()> {
         let mut store = self.store(index);
-        store.joins = true;
+        store.server.joins = true;
         if store.disk.take().is_some() {
             store.disk = Some(Mount::new(&self.disk_dir(index), Rules::Posix)?);
             return Ok(());
         }
-        Ok(std::fs::remove_dir_all(self.data_dir(index))?)
+        Ok(std::fs::remove_dir_all(&store.server.data_dir)?)
     }
 
     /// Blocks the peer links for which `is_cut(from, to)` holds, and unblocks all others.

@@ -66,7 +66,7 @@ impl ProxiedCluster {
         for from in 0..cluster.stores.len() {
             let (mut row, mut dials) = (Vec::new(), Vec::new());
             for store in &cluster.stores {
-                let proxy = Proxy::to(store.peer.parse()?).await.context("a proxy")?;
+                let proxy = Proxy::to(store.peer_address().parse()?).await.context("a proxy")?;
                 dials.push(format!("{}={}", store.name, proxy.address));
                 row.push(proxy);
             }

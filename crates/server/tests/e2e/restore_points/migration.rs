@@ -1,7 +1,7 @@
 //! Imports and exports that must not lose or expose data. A Pontoon store stands in for the etcd.
 
 use std::io::{BufRead as _, BufReader, Lines};
-use std::process::{Child, ChildStderr, Stdio};
+use std::process::{ChildStderr, Stdio};
 use std::time::Duration;
 
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -12,23 +12,23 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Cli, text};
-use crate::cluster::{Cluster, KEEP_HISTORY, Open};
+use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process};
 use crate::saved::hash;
 
 pub(super) const AT_ONCE: [&str; 3] = ["--cut-over", "--quiet-for=0s", "--watch-for=0s"];
 
 /// An import in the background. It is killed when dropped.
 pub(super) struct Import {
-    child: Child,
+    process: Process,
     notes: Lines<BufReader<ChildStderr>>,
 }
 
 impl Import {
     pub(super) fn start(cli: &Cli, name: &str, from: &str, flags: &[&str]) -> Self {
         let mut command = cli.command(&[&["keyspace", "import", name, "--from", from], flags].concat());
-        let mut child =
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
-        Self { notes: BufReader::new(child.stderr.take().expect("piped")).lines(), child }
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut process = Process::spawn(&mut command).expect("runs");
+        Self { notes: BufReader::new(process.take_stderr().expect("piped")).lines(), process }
     }
 
     #[track_caller]
@@ -42,14 +42,7 @@ impl Import {
     /// Returns the exit code and the rest of the standard error.
     pub(super) fn finish(mut self) -> (Option<i32>, String) {
         let rest: Vec<_> = self.notes.by_ref().map_while(Result::ok).collect();
-        (self.child.wait().expect("ends").code(), rest.join("\n"))
-    }
-}
-
-impl Drop for Import {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        (self.process.wait(PATIENCE).expect("ends").code(), rest.join("\n"))
     }
 }
 

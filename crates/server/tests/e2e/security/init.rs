@@ -4,33 +4,26 @@ use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
 use super::Cli;
 use crate::cluster::{PATIENCE, free_ports, retry};
 
-/// A process that is killed when the test ends.
-pub(crate) struct Process(Child);
+/// A `pontoon` command in the background.
+pub(crate) struct Process(pontoon_launcher::Process);
 
 impl Process {
     pub(crate) fn start(args: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        Self(
-            command
-                .args(args)
-                .stdin(Stdio::null())
-                .stdout(Stdio::piped())
-                .args(["--log", "error"])
-                .spawn()
-                .expect("the binary runs"),
-        )
+        command.args(args).args(["--log", "error"]).stdin(Stdio::null()).stdout(Stdio::piped());
+        Self(pontoon_launcher::Process::spawn(&mut command).expect("the binary runs"))
     }
 
     /// Waits for the `ready` line of a store.
     pub(crate) fn wait_ready(&mut self) {
-        let (stdout, (send, received)) = (self.0.stdout.take().expect("piped"), std::sync::mpsc::channel());
+        let (stdout, (send, received)) = (self.0.take_stdout().expect("piped"), std::sync::mpsc::channel());
         std::thread::spawn(move || send.send(BufReader::new(stdout).lines().next()));
         let line = received.recv_timeout(PATIENCE).expect("a line in time");
         assert!(matches!(&line, Some(Ok(line)) if line.starts_with("ready ")), "{line:?}");
@@ -40,13 +33,6 @@ impl Process {
         let mut store = Self::start(&["serve", "--config", config.to_str().expect("a printable path")]);
         store.wait_ready();
         store
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -122,9 +108,12 @@ async fn dev_runs_a_secure_cluster() {
     let flags =
         ["dev", "--nodes=1", "--keyspaces=1", "--output=json", "--timeout=60s", &data_dir, &base_port];
     let mut dev = Process::start(&[&flags[..], &["--secure"]].concat());
-    let stdout = dev.0.stdout.as_mut().expect("piped");
-    let summary: Value =
-        serde_json::Deserializer::from_reader(stdout).into_iter().next().expect("a summary").expect("JSON");
+    let mut stdout = dev.0.take_stdout().expect("piped");
+    let summary: Value = serde_json::Deserializer::from_reader(&mut stdout)
+        .into_iter()
+        .next()
+        .expect("a summary")
+        .expect("JSON");
     let admin = with_config(Path::new(summary["admin_config"].as_str().expect("a path")));
     admin.run(&["put", "k", "v", "--keyspace=ks-1"]);
     assert!(is_closed(&admin, "default") && is_closed(&admin, "ks-1"));

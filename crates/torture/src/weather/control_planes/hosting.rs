@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use pontoon_bucket::testing::Server;
+use pontoon_launcher::{free_ports, initial_cluster};
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_tls::{Certificate, ClientTls};
@@ -21,7 +22,6 @@ use super::super::flood::connect_with;
 use super::super::proxied_cluster::make_keyspaces;
 use crate::args::ClusterArguments;
 use crate::cluster::Cluster;
-use crate::ports::free_ports;
 
 /// The time limit for a cluster to serve its first read.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -132,7 +132,7 @@ fn secure_pontoon(cluster: &mut Cluster, dir: &Path, bucket: &Server) {
     for store in &mut cluster.stores {
         store.flags.extend([
             format!("--config={}", store_file(dir, &store.name, "pontoon.toml")),
-            format!("--advertise-client={}", store.client),
+            format!("--advertise-client={}", store.client_address()),
             format!("--metrics-listen=127.0.0.1:{}", free_ports(1)[0]),
             format!("--backup-to={}", bucket.url("benchmark")),
         ]);
@@ -141,16 +141,15 @@ fn secure_pontoon(cluster: &mut Cluster, dir: &Path, bucket: &Server) {
 
 /// Overrides the plaintext URLs of an etcd cluster; etcd takes the last value of a repeated flag.
 fn secure_etcd(cluster: &mut Cluster, dir: &Path) {
-    let members: Vec<_> =
-        cluster.stores.iter().map(|it| format!("{}=https://{}", it.name, it.peer)).collect();
+    let members = initial_cluster(&cluster.stores, "https://");
     for store in &mut cluster.stores {
         let file = |file| store_file(dir, &store.name, file);
         let flags = [
-            format!("--listen-client-urls=https://{}", store.client),
-            format!("--advertise-client-urls=https://{}", store.client),
-            format!("--listen-peer-urls=https://{}", store.peer),
-            format!("--initial-advertise-peer-urls=https://{}", store.peer),
-            format!("--initial-cluster={}", members.join(",")),
+            format!("--listen-client-urls=https://{}", store.client_address()),
+            format!("--advertise-client-urls=https://{}", store.client_address()),
+            format!("--listen-peer-urls=https://{}", store.peer_address()),
+            format!("--initial-advertise-peer-urls=https://{}", store.peer_address()),
+            format!("--initial-cluster={members}"),
             format!("--cert-file={}", file("store.pem")),
             format!("--key-file={}", file("store.key")),
             format!("--trusted-ca-file={}", file("ca.pem")),

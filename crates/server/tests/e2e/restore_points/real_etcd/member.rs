@@ -1,15 +1,15 @@
 //! Real etcd processes on free loopback ports.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
+use pontoon_launcher::Server;
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-use crate::cluster::{free_ports, retry};
+use crate::cluster::{PATIENCE, retry, signal_named};
 use crate::restore_points::text;
 
 /// Whether `etcd` and `etcdctl` are on the `PATH`. Reports the test as skipped if not.
@@ -29,35 +29,26 @@ pub(super) struct Member {
     pub(super) url: String,
     pub(super) directory: PathBuf,
     /// The flags that `etcd` and `etcdctl snapshot restore` share.
-    identity: Vec<String>,
-    peer: String,
+    identity: [String; 4],
     /// Additional flags for the next start.
     pub(super) flags: Vec<&'static str>,
-    child: Option<Child>,
+    server: Server,
 }
 
 impl Member {
     /// Chooses the ports of a cluster's members, with data directories below `directory`. Starts none of them.
     pub(super) fn cluster(directory: &Path, count: usize) -> Vec<Self> {
-        let urls: Vec<_> =
-            free_ports(2 * count).iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
-        let (clients, peers) = urls.split_at(count);
-        let all: Vec<_> = peers.iter().enumerate().map(|(n, peer)| format!("e{n}={peer}")).collect();
         std::fs::create_dir_all(directory).expect("a directory");
-        let member = |n: usize| {
-            let directory = directory.join(format!("e{n}"));
-            let identity = vec![
-                format!("--name=e{n}"),
-                format!("--data-dir={}", text(&directory)),
-                format!("--initial-cluster={}", all.join(",")),
-                format!("--initial-advertise-peer-urls={}", peers[n]),
-            ];
+        let servers: Vec<_> = (0..count).map(|n| Server::new(directory, n)).collect();
+        let identities: Vec<_> = servers.iter().map(|server| server.etcd_identity(&servers)).collect();
+        let member = |(server, identity): (Server, _)| {
             // Shorten the timeouts of a single-member etcd, whose start only waits for its own election.
             let flags =
                 if count == 1 { vec!["--heartbeat-interval=5", "--election-timeout=50"] } else { Vec::new() };
-            Self { url: clients[n].clone(), directory, identity, peer: peers[n].clone(), flags, child: None }
+            let (url, directory) = (format!("http://{}", server.client_address()), server.data_dir.clone());
+            Self { url, directory, identity, flags, server }
         };
-        (0..count).map(member).collect()
+        servers.into_iter().zip(identities).map(member).collect()
     }
 
     /// Prepares a cluster of one member.
@@ -73,12 +64,9 @@ impl Member {
 
     /// Starts the process, and does not wait for it.
     pub(super) fn spawn(&mut self) {
-        let log = File::create(self.directory.with_extension("log")).expect("a file");
         let mut etcd = Command::new("etcd");
-        etcd.args(&self.identity).args(["--listen-peer-urls", &self.peer]).args(&self.flags);
-        etcd.args(["--listen-client-urls", &self.url, "--advertise-client-urls", &self.url]);
-        etcd.args(["--max-request-bytes=6291456", "--bcrypt-cost=4"]);
-        self.child = Some(etcd.stderr(log).spawn().expect("starts"));
+        etcd.args(&self.identity).args(self.server.etcd_listeners()).args(&self.flags);
+        self.server.spawn(etcd.args(["--max-request-bytes=6291456", "--bcrypt-cost=4"])).expect("starts");
     }
 
     /// Starts the process, and waits until it serves.
@@ -106,25 +94,23 @@ impl Member {
 
     /// Sends a signal, named as for `kill`.
     pub(super) fn signal(&self, signal: &str) {
-        let pid = self.child.as_ref().expect("runs").id().to_string();
-        assert!(Command::new("kill").args([&format!("-{signal}"), &pid]).status().expect("runs").success());
+        self.server.signal(signal_named(signal)).expect("runs");
     }
 
     /// Sends a signal that ends the process, and waits for its exit.
     pub(super) fn stop(&mut self, signal: &str) {
         self.signal(signal);
-        self.child.take().expect("runs").wait().expect("ends");
+        self.server.wait_exit(PATIENCE).expect("ends");
     }
 
     /// Stops the member so that it commits its database. etcd serves requests shortly before it installs its handler
     /// for SIGTERM, and an earlier signal kills it. The member is then started and stopped again.
     pub(super) async fn shut_down(&mut self) {
-        let log = self.directory.with_extension("log");
-        let shutdowns = || std::fs::read_to_string(&log).expect("a log").matches("shutting down").count();
+        let shutdowns = |member: &Self| member.server.read_log().matches("shutting down").count();
         for _ in 0..10 {
-            let before = shutdowns();
+            let before = shutdowns(self);
             self.stop("TERM");
-            if shutdowns() > before {
+            if shutdowns(self) > before {
                 return;
             }
             self.start().await;
@@ -135,18 +121,8 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
         if std::thread::panicking() {
-            let log = std::fs::read_to_string(self.directory.with_extension("log")).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            eprintln!(
-                "--- the end of the log of {}\n{}",
-                self.url,
-                lines[lines.len().saturating_sub(20)..].join("\n")
-            );
+            eprintln!("--- {}", self.server.log_tail(20));
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Loopback ports for test clusters. The server's end-to-end tests include this file too, so that all runs on a machine
-//! respect each other's reservations.
+//! Loopback ports for test clusters. All runs on a machine respect each other's reservations.
 
 use std::net::TcpListener;
 use std::sync::{LazyLock, Mutex};
@@ -33,7 +32,7 @@ impl PortAllocator {
 }
 
 /// Free ports that no other test gets, in this run or in a concurrent one.
-pub(crate) fn free_ports(n: usize) -> Vec<u16> {
+pub fn free_ports(n: usize) -> Vec<u16> {
     static ALLOCATOR: LazyLock<Mutex<PortAllocator>> = LazyLock::new(Mutex::default);
     let mut allocator = ALLOCATOR.lock().expect("no allocation has failed");
     (0..n).map(|_| allocator.next()).collect()
