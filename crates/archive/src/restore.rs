@@ -599,12 +599,9 @@ async fn contents(
     user: Option<&str>,
     session: &Session,
 ) -> anyhow::Result<Contents> {
-    let open = async |store| {
-        let permit = TRANSFERS.acquire().await?;
-        Ok((SnapshotStream::as_cluster_at(store, name, user, session).await?, permit))
-    };
-    let ((mut download, _permit), mut hasher) =
-        (session.with_failover(open).await?, ContentsHasher::new(revision));
+    let _permit = TRANSFERS.acquire().await?;
+    let mut download = SnapshotStream::as_cluster(name, user, session).await?;
+    let mut hasher = ContentsHasher::new(revision);
     while let Some((bytes, _)) = download.next().await? {
         hasher.feed(&bytes)?;
     }

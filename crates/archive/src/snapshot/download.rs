@@ -165,7 +165,7 @@ impl SnapshotStream {
     }
 
     /// Like [`Self::as_cluster`], at one store.
-    pub(crate) async fn as_cluster_at(
+    async fn as_cluster_at(
         store: Store,
         name: &str,
         user: Option<&str>,

@@ -40,8 +40,11 @@ pub(super) struct StandbyCopy<'a> {
 
 /// Returns one request with the effect of `first`, and then of the incremental piece `next`.
 fn followed_by(first: Replay, next: &Replay) -> Replay {
+    // The conversions keep the buffer and its capacity, so a batch is not copied for each piece.
+    let mut records = Vec::from(first.records);
+    records.extend_from_slice(&next.records);
     Replay {
-        records: [&first.records[..], &next.records[..]].concat().into(),
+        records: records.into(),
         revision: first.revision.max(next.revision),
         compact_revision: first.compact_revision.max(next.compact_revision),
         ..first

@@ -165,8 +165,7 @@ impl Damage {
             return Ok(());
         }
         db.review_holes()?;
-        if !self.tables().snapshot().holes(Table::Meta, &all_keys()).is_empty() {
-            self.rebuild_metadata()?;
+        if self.rebuild_metadata()? {
             // The other tables' holes can now release the unused slots, in which replacements are created.
             db.review_holes()?;
         }
@@ -189,13 +188,14 @@ impl Damage {
         Ok(())
     }
 
-    /// Ends the parts of holes in the table `meta` whose records can be derived, or never existed.
-    pub(super) fn rebuild_metadata(&self) -> Result<(), StoreError> {
+    /// Ends the parts of holes in the table `meta` whose records can be derived, or never existed. Returns whether the
+    /// table had a hole.
+    pub(super) fn rebuild_metadata(&self) -> Result<bool, StoreError> {
+        if self.tables().snapshot().holes(Table::Meta, &all_keys()).is_empty() {
+            return Ok(false);
+        }
         let _exclusive = self.exclusive();
         let (unused, snapshot) = (self.0.next_slot(), self.tables().snapshot());
-        if snapshot.holes(Table::Meta, &all_keys()).is_empty() {
-            return Ok(());
-        }
         let mut batch = Batch::default();
         for key in [slot::meta_key, slot::cursor_key, slot::aside_key].map(|key| key(unused)) {
             let range = key.to_vec()..vec![key[0] + 1];
@@ -212,7 +212,10 @@ impl Damage {
                 overwrite(&mut batch, &cursor, None);
             }
         }
-        if batch.is_empty() { Ok(()) } else { self.tables().db.commit(&batch).map(drop) }
+        if !batch.is_empty() {
+            self.tables().db.commit(&batch)?;
+        }
+        Ok(true)
     }
 
     /// Tries to repair a keyspace from its own records, while it keeps serving. Returns whether it is intact now.
