@@ -3,14 +3,18 @@
 
 use std::sync::{Arc, OnceLock, PoisonError};
 
-use pontoon_platform::sync::Mutex;
+use pontoon_platform::sync::{Mutex, MutexGuard};
 
 use crate::db::Batch;
 use crate::error::StoreError;
 
 /// The write batch that keyspaces share. Each keyspace adds either all of its changes or none.
 #[derive(Default)]
-pub(crate) struct SharedBatch(Mutex<Open>);
+pub(crate) struct SharedBatch {
+    open: Mutex<Open>,
+    /// Held during a commit. Other apply workers keep preparing keyspaces meanwhile, which join the next batch.
+    committing: Mutex<()>,
+}
 
 /// The batch that keyspaces are joining.
 #[derive(Default)]
@@ -36,7 +40,7 @@ pub(crate) struct Ticket {
 
 impl SharedBatch {
     pub(crate) fn join_shared_batch(&self, changes: Batch) -> Ticket {
-        let Open { batch, ends, outcome } = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Open { batch, ends, outcome } = &mut *lock(&self.open);
         batch.append(changes);
         ends.push(batch.len());
         Ticket { outcome: Arc::clone(outcome), part: ends.len() - 1 }
@@ -49,15 +53,16 @@ impl SharedBatch {
         ticket: Ticket,
         commit: impl Fn(&Batch) -> Result<u64, StoreError>,
     ) -> Result<u64, StoreError> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if Arc::ptr_eq(&open.outcome, &ticket.outcome) {
-            let Open { batch, ends, outcome } = std::mem::take(&mut *open);
-            let committed = commit(&batch);
-            if !committed.as_ref().is_err_and(StoreError::is_damage) {
-                outcome.get_or_init(|| Outcome::Shared(committed.as_ref().ok().copied()));
-                return committed;
+        if ticket.outcome.get().is_none() {
+            let _committing = lock(&self.committing);
+            if let Some(Open { batch, ends, outcome }) = self.close(&ticket) {
+                let committed = commit(&batch);
+                if !committed.as_ref().is_err_and(StoreError::is_damage) {
+                    outcome.get_or_init(|| Outcome::Shared(committed.as_ref().ok().copied()));
+                    return committed;
+                }
+                outcome.get_or_init(|| Outcome::Split(batch, ends));
             }
-            outcome.get_or_init(|| Outcome::Split(batch, ends));
         }
         match ticket.outcome.get() {
             Some(Outcome::Shared(Some(commit))) => Ok(*commit),
@@ -71,10 +76,23 @@ impl SharedBatch {
             }
         }
     }
+
+    /// Takes the open batch, if the ticket belongs to it.
+    fn close(&self, ticket: &Ticket) -> Option<Open> {
+        let mut open = lock(&self.open);
+        Arc::ptr_eq(&open.outcome, &ticket.outcome).then(|| std::mem::take(&mut *open))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
     use pontoon_node::state_machine::{Committed, StateMachine as _};
     use pontoon_proto::etcdserverpb::PutRequest;
     use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
@@ -104,6 +122,29 @@ mod tests {
         }
         drop(machines);
         assert_eq!(engine.open_keyspace(GroupId(3)).unwrap().applied(), LogIndex(3));
+    }
+
+    #[test]
+    fn a_commit_delays_neither_the_next_batch_nor_the_keyspaces_of_an_earlier_one() {
+        let common = &SharedBatch::default();
+        let [first, second] = [(); 2].map(|()| common.join_shared_batch(Batch::default()));
+        assert_eq!(common.settle(first, |_| Ok(1)).unwrap(), 1);
+        let slow = common.join_shared_batch(Batch::default());
+        let ((started, has_started), (release, released)) = (mpsc::channel(), mpsc::channel());
+        std::thread::scope(|scope| {
+            let commit = move |_: &Batch| {
+                started.send(()).unwrap();
+                released.recv_timeout(Duration::from_secs(60)).expect("the other worker is not blocked");
+                Ok(2)
+            };
+            let slow = scope.spawn(move || common.settle(slow, commit));
+            has_started.recv().unwrap();
+            assert_eq!(common.settle(second, |_| unreachable!("it is committed")).unwrap(), 1);
+            let next = common.join_shared_batch(Batch::default());
+            release.send(()).unwrap();
+            assert_eq!(common.settle(next, |_| Ok(3)).unwrap(), 3);
+            assert_eq!(slow.join().unwrap().unwrap(), 2);
+        });
     }
 
     #[test]
