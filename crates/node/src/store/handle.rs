@@ -129,7 +129,8 @@ impl GroupHandle {
         let result = if store == node.store() {
             self.managed.execute(self.id, call).await
         } else {
-            self.forward(store, call).await
+            // Boxed, so that a gRPC call does not add kilobytes to the future of every request.
+            Box::pin(self.forward(store, call)).await
         };
         if matches!(result, Err(ClusterError::Unavailable { .. })) {
             self.cursor.store(cursor.wrapping_add(1), Ordering::Relaxed);

@@ -202,7 +202,7 @@ impl Managed {
                     Err(error) => Err(ClusterError::refused(error.to_string())),
                 }
             }
-            Call::Join(store) => Ok(self.admit(store).await?.encode_to_vec().into()),
+            Call::Join(store) => Ok(Box::pin(self.admit(store)).await?.encode_to_vec().into()),
         }
     }
 

@@ -6,13 +6,14 @@
 //! state. After a restart, the node replays the log from the file's index; entries that the state already includes only
 //! update the table, and their replies are unknown.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
+use pontoon_platform::hash::RandomState;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use super::snapshot_file::SnapshotFile;
@@ -69,21 +70,24 @@ struct Session {
     sequence: u64,
     /// The entry that had this sequence number first.
     index: LogIndex,
-    /// The reply, including its last byte.
-    reply: Option<Bytes>,
+    /// The reply, including its last byte; empty if it is unknown. The client's next command reuses the buffer.
+    reply: Vec<u8>,
 }
 
 #[derive(Debug, Default)]
-struct Table(BTreeMap<u64, Session>);
+struct Table(HashMap<u64, Session, RandomState>);
 
 impl Table {
     /// Records a command, and returns `false` if it is a duplicate.
     fn admit(&mut self, id: RequestId, index: LogIndex) -> bool {
-        let session = Session { sequence: id.sequence, index, reply: None };
         match self.0.entry(id.client) {
             Entry::Occupied(last) if id.sequence <= last.get().sequence => return false,
-            Entry::Occupied(mut last) => *last.get_mut() = session,
-            Entry::Vacant(new) => _ = new.insert(session),
+            Entry::Occupied(last) => {
+                let last = last.into_mut();
+                (last.sequence, last.index) = (id.sequence, index);
+                last.reply.clear();
+            }
+            Entry::Vacant(new) => _ = new.insert(Session { sequence: id.sequence, index, reply: Vec::new() }),
         }
         if self.0.len() > SESSIONS_MAX {
             let mut indexes: Vec<_> = self.0.values().map(|session| session.index).collect();
@@ -93,18 +97,33 @@ impl Table {
         true
     }
 
-    fn current(&mut self, id: RequestId) -> Option<&mut Session> {
-        self.0.get_mut(&id.client).filter(|session| session.sequence == id.sequence)
+    /// Keeps the reply of a command that was just executed, if it is the client's latest.
+    fn record(&mut self, id: RequestId, reply: &[u8]) {
+        if let Some(session) = self.0.get_mut(&id.client)
+            && session.sequence == id.sequence
+            && reply.len() <= REPLY_BYTES_MAX
+        {
+            session.reply.reserve_exact(reply.len() + 1);
+            session.reply.extend_from_slice(reply);
+            session.reply.push(REPLIED);
+        }
+    }
+
+    /// Returns the reply to a duplicate, including its last byte.
+    fn recorded(&self, id: RequestId) -> Bytes {
+        let session = self.0.get(&id.client).filter(|it| it.sequence == id.sequence && !it.reply.is_empty());
+        Bytes::copy_from_slice(session.map_or(&[REPLY_LOST], |session| &session.reply))
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        for (client, session) in &self.0 {
+        let (mut out, mut sessions) = (Vec::new(), Vec::from_iter(&self.0));
+        sessions.sort_unstable_by_key(|(client, _)| **client);
+        for (client, session) in sessions {
             out.put_u64_le(*client);
             out.put_u64_le(session.sequence);
             out.put_u64_le(session.index.0);
-            out.put_u32_le(session.reply.as_ref().map_or(NO_REPLY, |reply| reply.len() as u32));
-            out.put_slice(session.reply.as_deref().unwrap_or_default());
+            out.put_u32_le(if session.reply.is_empty() { NO_REPLY } else { session.reply.len() as u32 });
+            out.put_slice(&session.reply);
         }
         out
     }
@@ -114,11 +133,10 @@ impl Table {
         while !bytes.is_empty() {
             let (client, sequence) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
             let (index, len) = (LogIndex(bytes.try_get_u64_le()?), bytes.try_get_u32_le()?);
-            let mut reply = (len != NO_REPLY).then(|| vec![0; (len as usize).min(REPLY_BYTES_MAX + 1)]);
-            if let Some(reply) = &mut reply {
-                bytes.try_copy_to_slice(reply)?;
-            }
-            table.0.insert(client, Session { sequence, index, reply: reply.map(Bytes::from) });
+            let mut reply =
+                vec![0; if len == NO_REPLY { 0 } else { (len as usize).min(REPLY_BYTES_MAX + 1) }];
+            bytes.try_copy_to_slice(&mut reply)?;
+            table.0.insert(client, Session { sequence, index, reply });
         }
         Ok(table)
     }
@@ -216,21 +234,17 @@ impl StateMachine for Deduplicated {
         let executed =
             entries.iter().zip(replies).map(|(entry, reply)| entry.command.is_some().then_some(reply));
         let executed = std::iter::repeat_n(None, batch.len() - entries.len()).chain(executed);
-        let reply = |(id, executed): (Option<RequestId>, Option<Bytes>)| {
-            let Some(id) = id else { return executed.unwrap_or_default() };
-            let session = self.table.current(id);
-            let Some(reply) = executed else {
-                return session
-                    .and_then(|it| it.reply.clone())
-                    .unwrap_or(const { Bytes::from_static(&[REPLY_LOST]) });
-            };
-            let framed = Bytes::from([&reply[..], &[REPLIED]].concat());
-            if let Some(session) = session.filter(|_| reply.len() <= REPLY_BYTES_MAX) {
-                session.reply = Some(framed.clone());
+        let reply = |((id, executed), entry): ((Option<RequestId>, Option<Bytes>), &Committed)| match (
+            id, executed,
+        ) {
+            (None, executed) => executed.unwrap_or_default(),
+            (Some(id), None) => self.table.recorded(id),
+            (Some(id), Some(reply)) => {
+                self.table.record(id, &reply);
+                if entry.wants_reply { [&reply[..], &[REPLIED]].concat().into() } else { Bytes::new() }
             }
-            framed
         };
-        let replies = ids.into_iter().zip(executed).map(reply).collect();
+        let replies = ids.into_iter().zip(executed).zip(batch).map(reply).collect();
         self.applied = batch.last().map_or(self.applied, |entry| entry.index);
         Ok(replies)
     }
@@ -384,7 +398,7 @@ mod tests {
             term: Term(1),
             id: EntryId::NONE,
             command: Some(RequestId { client, sequence }.attach(b"add")),
-            wants_reply: false,
+            wants_reply: true,
         };
         let batch: Vec<_> = (machine.applied().0 + 1..).zip(ids).map(entry).collect();
         machine.apply(&batch).unwrap().iter().map(|reply| open_reply(reply).map(|reply| reply[0])).collect()
@@ -411,6 +425,17 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_without_a_waiting_caller_keeps_the_reply_for_a_retry() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut machine = open(dir.path());
+        let command = Some(RequestId { client: 7, sequence: 1 }.attach(b"add"));
+        let entry =
+            Committed { index: LogIndex(1), term: Term(1), id: EntryId::NONE, command, wants_reply: false };
+        machine.apply(&[entry]).unwrap();
+        assert_eq!(apply(&mut machine, &[(7, 1)]), [Some(1)]);
+    }
+
+    #[test]
     fn a_state_that_is_ahead_of_the_table_applies_nothing_twice() {
         let dir = tempfile::tempdir().unwrap();
         let mut machine = open(dir.path());
@@ -427,7 +452,7 @@ mod tests {
         let mut table = Table::default();
         let id = |client| RequestId { client, sequence: 1 };
         (0..=SESSIONS_MAX as u64).for_each(|n| assert!(table.admit(id(n), LogIndex(n))));
-        assert_eq!(table.0.keys().next(), Some(&(SESSIONS_MAX as u64 / 4)));
+        assert_eq!(table.0.keys().min(), Some(&(SESSIONS_MAX as u64 / 4)));
         assert!(!table.admit(id(SESSIONS_MAX as u64), LogIndex(u64::MAX)));
     }
 }

@@ -31,7 +31,7 @@ pub trait TypedState: Default + Serialize + DeserializeOwned + Send + 'static {
     fn read(&self, query: Self::Query) -> Self::Reply;
 }
 
-/// The size up to which a message needs no reallocation while it is encoded, and only a small buffer while it is decoded.
+/// The size up to which a message is encoded and decoded in a buffer on the stack.
 const SMALL_BYTES: usize = 256;
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ciborium::de::Error<std::io::Error>> {
@@ -44,7 +44,14 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ciborium::de::Error<st
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, ClusterError> {
-    let mut bytes = Vec::with_capacity(SMALL_BYTES);
+    // A vector without spare capacity becomes `Bytes` without a second allocation.
+    let mut small = [0; SMALL_BYTES];
+    let mut rest = &mut small[..];
+    if ciborium::into_writer(value, &mut rest).is_ok() {
+        let len = SMALL_BYTES - rest.len();
+        return Ok(small[..len].to_vec());
+    }
+    let mut bytes = Vec::with_capacity(2 * SMALL_BYTES);
     ciborium::into_writer(value, &mut bytes)
         .map_err(|error| ClusterError::refused(format!("cannot encode the request: {error}")))?;
     Ok(bytes)
