@@ -281,8 +281,11 @@ impl Worker {
     fn run(mut self, work: &Receiver<Work>) {
         loop {
             let Ok(next) = work.recv() else { return };
-            if !self.work(next) {
-                return;
+            // The groups whose work is already queued share one write.
+            for next in std::iter::once(next).chain(work.try_iter().take(WORK_BETWEEN_BATCHES_MAX)) {
+                if !self.work(next) {
+                    return;
+                }
             }
             loop {
                 self.publish();

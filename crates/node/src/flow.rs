@@ -296,6 +296,11 @@ impl GroupFlow {
         self.log.applied(index);
     }
 
+    /// Returns the approximate size of the entries that are appended but not applied.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        self.log.backlog_bytes()
+    }
+
     /// Records the flow-control classes of the commands that were appended at the indexes in `range`.
     pub(crate) fn note_proposed(&mut self, range: Range<LogIndex>, classes: impl Iterator<Item = Class>) {
         for (index, class) in (range.start.0..range.end.0).zip(classes) {

@@ -50,10 +50,9 @@ impl Shard {
     }
 }
 
-/// Returns whether to sync the state machine so that the log can be compacted. The decision uses the log's
-/// growth since the last sync rather than its size, which a slow follower can keep large.
-pub(crate) fn wants_sync(host: &GroupHost, config: &NodeConfig) -> bool {
-    let applied = host.shared.applied();
+/// Returns whether to sync a state machine that has reached `applied`, so that the log can be compacted. The decision
+/// uses the log's growth since the last sync rather than its size, which a slow follower can keep large.
+pub(crate) fn wants_sync(host: &GroupHost, config: &NodeConfig, applied: LogIndex) -> bool {
     !host.syncing
         && applied > host.synced
         && (host.size.total().saturating_sub(host.synced_total) >= config.compact_after_bytes

@@ -29,6 +29,8 @@ pub(crate) struct GroupShared {
     pub(crate) waiters: Waiters,
     /// The applied index. The apply worker writes it after the state machine has the entries.
     applied: AtomicU64,
+    /// Whether the apply worker reports its progress to the shard. Written by the shard; see `needs_apply_report`.
+    reports_applied: AtomicBool,
     /// The commit index. The shard writes it, and status calls read it.
     commit: AtomicU64,
     /// The current term. The shard writes it, and it is read for response headers, for which a recent value
@@ -61,6 +63,7 @@ impl GroupShared {
             worker,
             waiters: Waiters::default(),
             applied: AtomicU64::new(applied.0),
+            reports_applied: AtomicBool::new(true),
             commit: AtomicU64::new(applied.0),
             term: AtomicU64::new(0),
             leader: AtomicU64::new(0),
@@ -76,6 +79,14 @@ impl GroupShared {
 
     pub(crate) fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn reports_applied(&self) -> bool {
+        self.reports_applied.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_reports_applied(&self, reports: bool) {
+        self.reports_applied.store(reports, Ordering::Relaxed);
     }
 
     pub(crate) fn commit(&self) -> LogIndex {

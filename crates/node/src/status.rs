@@ -32,11 +32,14 @@ pub struct GroupStatus {
 
 impl GroupStatus {
     pub(crate) fn of(host: &GroupHost, now: u64) -> Self {
+        let (mut core, applied) = (host.core.status(), host.shared.applied());
+        // The apply worker does not report every batch to the core.
+        core.applied_index = core.applied_index.max(applied);
         Self {
             group: host.shared.id,
-            core: host.core.status(),
+            core,
             first_index: host.begins_after.next(),
-            applied: host.shared.applied(),
+            applied,
             log_bytes: host.size.bytes(),
             last_election: host.election.as_deref().copied(),
             now_ms: now,

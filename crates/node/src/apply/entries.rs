@@ -166,7 +166,9 @@ impl Applying {
         applier.meta.term = term;
         applier.shared.set_applied(index);
         Self::answer(applier, &part.entries, replies);
-        (applier.report)(Done::Applied { index, term });
+        if applier.shared.reports_applied() {
+            (applier.report)(Done::Applied { index, term });
+        }
         Ok((index.next() < part.end).then(|| index.next()..part.end))
     }
 

@@ -15,6 +15,7 @@ use pontoon_raft_core::types::{LogIndex, Role, Term};
 use pontoon_storage::{Batch, GroupWrite, NoSpace};
 
 use crate::apply::{Restore, Work};
+use crate::config::NodeConfig;
 use crate::elections::full_disks::quorum_is_full;
 use crate::elections::leader_transfer::DiskHealth;
 use crate::flow::ReadyEffects;
@@ -61,6 +62,7 @@ impl Shard {
             if host.retry_at.is_some_and(|at| at <= now) {
                 host.retry_at = None;
             }
+            host.flow.note_applied(host.shared.applied());
             let mean = host.size.mean_entry_bytes();
             host.flow.begin(&mut host.core, &host.shared, mean, &self.flow, now);
             // If a snapshot has replaced the log, record the commands in flight before routing new ones. Only
@@ -203,9 +205,10 @@ impl Shard {
                 batch.groups.push(write);
             }
             if let Some(range) = ready.committed {
+                host.shared.set_reports_applied(needs_apply_report(host, &self.config, range.end.prev()));
                 applies.push((host.shared.worker, Work::Apply(group, range)));
             }
-            if wants_sync(host, &self.config) {
+            if wants_sync(host, &self.config, host.shared.applied()) {
                 host.syncing = true;
                 host.synced_total = host.size.total();
                 host.synced_for = host.expiring;
@@ -261,6 +264,18 @@ impl Shard {
 
 static LEADERSHIP: LogDigest = LogDigest::new("more groups changed their term or leader");
 static MEMBERS: LogDigest = LogDigest::new("further membership changes finished");
+
+/// Returns whether the shard must act when the entries up to `last` are applied. Usually it need not, and reads the
+/// applied index at the group's next event. That saves a wake-up of the shard and one pass over the group.
+fn needs_apply_report(host: &GroupHost, config: &NodeConfig, last: LogIndex) -> bool {
+    let backlog_max = config.flow_backlog.regular_bytes.min(config.flow_backlog.elastic_bytes);
+    // The first entry of a term settles the commands that were sent to earlier leaders.
+    host.applied_term != host.core.term()
+        || host.lost.is_some()
+        || host.flow.backlog_bytes() > backlog_max / 2
+        || host.syncing
+        || wants_sync(host, config, last)
+}
 
 /// Returns the current term if this replica leads and has not yet recorded that in the log store. The log
 /// entries alone do not show which store led a term.
