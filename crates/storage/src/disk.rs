@@ -444,7 +444,10 @@ mod tests {
         let written = counter("write_bytes:");
         // An unaligned write goes through the page cache.
         file.write_at(0, &[7; BLOCK + 1]).unwrap();
-        if pontoon_testing::require(counter("write_bytes:") > written, "I/O accounting and a TMPDIR on a disk") {
+        if pontoon_testing::require(
+            counter("write_bytes:") > written,
+            "I/O accounting and a TMPDIR on a disk",
+        ) {
             file.read_from_disk().unwrap();
             let (read, mut contents) = (counter("read_bytes:"), [0; BLOCK + 1]);
             file.read_at(0, &mut contents).unwrap();
