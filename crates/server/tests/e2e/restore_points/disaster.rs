@@ -1,5 +1,8 @@
 //! Restores with clients connected, with writes lost, with a damaged keyspace, and after a key rotation.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
@@ -10,7 +13,7 @@ use tonic::Status;
 
 use super::{Cli, files, text};
 use crate::archive::{Stage, catalogued, of, shipped};
-use crate::cluster::{Cluster, Open};
+use crate::cluster::{Cluster, Open, PATIENCE, Process, retry};
 
 /// Puts a key at store 0, without retries, and returns the revision.
 pub(super) async fn write(cluster: &Cluster, keyspace: &str, key: &str, value: &str) -> Result<i64, Status> {
@@ -105,6 +108,29 @@ async fn one_damaged_keyspace_does_not_stop_the_restore_of_the_others() {
     }
 }
 
+/// The restore has several keyspaces in flight, and some stores have no replica of each.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_concurrent_restore_that_loses_its_store_is_completed_by_the_next_run() {
+    let names: Vec<_> = (0..24).map(|n| format!("k{n}")).collect();
+    let (_old, dir) = backed_up(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let mut new = Cluster::start_with_forwarding(&[]);
+    let cli = Cli { endpoint: [4, 0, 1].map(|store| new.endpoint(store)).join(","), ..Cli::at(&new, 0) };
+    let mut command = cli.command(&["restore", &dir]);
+    let mut first = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped())).expect("runs");
+    let mut notes = BufReader::new(first.take_stderr().expect("piped")).lines().map_while(Result::ok);
+    assert!(notes.any(|note| note.contains("12 of 25")), "the restore reports its progress");
+    new.kill(4);
+    let rest: Vec<_> = notes.collect();
+    assert!(matches!(first.wait(PATIENCE).and_then(|status| status.code()), Some(0 | 1)), "{rest:?}");
+
+    assert_eq!(cli.done(&["restore", &dir])["keyspaces"], 25);
+    for name in &names {
+        let value =
+            retry("a read", || async { read(&new, name, "k").await.map_err(|it| it.to_string()) }).await;
+        assert_eq!(value, "saved", "{name}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compressed_history_outlives_its_first_key() {
     let Some(stage) = Stage::new() else { return };
@@ -118,7 +144,7 @@ async fn a_compressed_history_outlives_its_first_key() {
         std::fs::write(&path, keys).expect("written");
         cluster.restart_all();
         let revision = write(&cluster, "default", "k", &value.repeat(100_000)).await.expect("writes");
-        crate::cluster::retry("the upload", || async {
+        retry("the upload", || async {
             let (_, listed, error) = cli.run(&["backup", "list", &url, &key]);
             (listed["groups"][0]["ranges"][0]["last_revision"] == revision).then_some(()).ok_or(error)
         })
