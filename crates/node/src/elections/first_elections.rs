@@ -10,6 +10,10 @@
 //! after a delay. Large batches of new groups are treated alike: each has a designated first leader, and the other
 //! stores campaign only if that one does not.
 //!
+//! The same queue ends an election storm. In an overloaded shard, elections time out and repeat, and so sustain the
+//! overload. While more than [`CROWDED_GROUPS`] groups are awake, an idle replica therefore repeats its election only
+//! through the queue.
+//!
 //! [`Group::suspend_elections`]: pontoon_raft_core::Group::suspend_elections
 
 use std::collections::{BTreeSet, VecDeque};
@@ -23,6 +27,8 @@ use pontoon_storage::GroupLog;
 
 use crate::meta::META_GROUP;
 
+/// The number of awake groups in a shard above which repeated elections go through the queue.
+pub(crate) const CROWDED_GROUPS: usize = 2048;
 /// The initial and maximum number of concurrent elections per shard. The limit adapts by AIMD: plus one for each
 /// election that completes, and halved when one times out.
 const CONCURRENT_ELECTIONS_INITIAL: usize = 16;
@@ -109,7 +115,8 @@ impl FirstElections {
         self.own.push_front(group);
     }
 
-    fn add_own(&mut self, group: GroupId) {
+    /// Queues the election of a replica whose timer is suspended, without a delay.
+    pub(crate) fn add_own(&mut self, group: GroupId) {
         // The meta group is elected first, because a store may learn of its other groups only from the
         // registry that this group replicates.
         if group == META_GROUP { self.own.push_front(group) } else { self.own.push_back(group) }

@@ -5,6 +5,10 @@
 //! would queue behind them. Each shard therefore notifies [`GROUPS_PER_STEP`] groups every [`STEP_MS`] milliseconds,
 //! active groups before quiesced ones. A group that receives a request is notified immediately
 //! (`Shard::finish_round`), so no client waits for the queue.
+//!
+//! When a store returns, a woken leader sends heartbeats until that follower has caught up, and the store may open its
+//! replicas more slowly than that rate. At most [`WOKEN_MAX`] such groups are therefore awake at a time. Without the
+//! limit, their heartbeats would overload all stores and cause elections. Failures never wait for that limit.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -18,6 +22,10 @@ const GROUPS_PER_STEP: usize = 64;
 /// The interval between two batches of groups that are notified of a store-wide event, such as the loss of a
 /// peer.
 const STEP_MS: u64 = 10;
+/// The most quiesced groups that the return of a store has woken and that have not quiesced again.
+const WOKEN_MAX: usize = 1024;
+/// A woken group counts towards [`WOKEN_MAX`] for at most this long, because clients may keep it busy.
+const WOKEN_TIMEOUT_MS: u64 = 10_000;
 
 /// A store-wide event, such as the loss of a peer or a hang of the local disk, that must be delivered to a
 /// group.
@@ -38,9 +46,13 @@ pub(crate) enum StoreEvent {
 pub(crate) struct StoreEventQueue {
     awake: VecDeque<GroupId>,
     quiesced: VecDeque<GroupId>,
+    /// The quiesced groups whose only event is the return of a store.
+    returning: VecDeque<GroupId>,
     /// The undelivered store-wide events per group. A group that was notified ahead of its turn is removed
-    /// here, but may remain in `awake` or `quiesced`.
+    /// here, but may remain in the queues.
     events: HashMap<GroupId, Vec<StoreEvent>>,
+    /// The groups that count towards [`WOKEN_MAX`], each with the time until which it does.
+    woken: Vec<(GroupId, u64)>,
     /// The time at which the next batch of groups may be notified.
     at: u64,
     /// Whether the local disk was stalled at the last `Shard::check_disk`.
@@ -58,8 +70,13 @@ impl StoreEventQueue {
 
     pub(crate) fn add(&mut self, group: GroupId, quiesced: bool, event: StoreEvent) {
         let waiting = self.events.entry(group).or_default();
-        if waiting.is_empty() {
-            if quiesced { &mut self.quiesced } else { &mut self.awake }.push_back(group);
+        let is_return = |event: &StoreEvent| matches!(event, StoreEvent::LinkUp { .. });
+        if waiting.is_empty() || (!is_return(&event) && waiting.iter().all(is_return)) {
+            match (quiesced, is_return(&event)) {
+                (false, _) => self.awake.push_back(group),
+                (true, false) => self.quiesced.push_back(group),
+                (true, true) => self.returning.push_back(group),
+            }
         }
         // Skip duplicates: a flapping connection produces the same event repeatedly.
         if !waiting.contains(&event) {
@@ -68,16 +85,22 @@ impl StoreEventQueue {
     }
 
     /// Returns the next batch of groups to notify of store-wide events, if one is due.
-    pub(crate) fn step(&mut self, now: u64) -> Vec<GroupId> {
+    pub(crate) fn step(&mut self, now: u64, is_awake: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
         let mut groups = Vec::new();
         if self.next().is_none_or(|at| now < at) {
             return groups;
         }
         self.at = now + STEP_MS;
+        if self.woken.len() + GROUPS_PER_STEP > WOKEN_MAX {
+            self.woken.retain(|(group, until)| now < *until && is_awake(*group));
+        }
         while groups.len() < GROUPS_PER_STEP {
-            let Some(group) = self.awake.pop_front().or_else(|| self.quiesced.pop_front()) else { break };
+            let urgent = self.awake.pop_front().or_else(|| self.quiesced.pop_front());
+            let has_room = self.woken.len() < WOKEN_MAX;
+            let Some(group) = urgent.or_else(|| has_room.then(|| self.returning.pop_front())?) else { break };
             if self.events.contains_key(&group) {
                 groups.push(group);
+                self.woken.extend(urgent.is_none().then_some((group, now + WOKEN_TIMEOUT_MS)));
             }
         }
         groups
@@ -89,6 +112,7 @@ impl StoreEventQueue {
         if self.events.is_empty() {
             self.awake = VecDeque::new();
             self.quiesced = VecDeque::new();
+            self.returning = VecDeque::new();
         }
         events
     }
@@ -138,6 +162,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn quiesced_groups_wake_only_as_fast_as_the_earlier_ones_quiesce_again() {
+        let (mut waking, event) = (StoreEventQueue::default(), StoreEvent::LinkUp { store: StoreId(2) });
+        (0..100_000).for_each(|group| waking.add(GroupId(group), true, event));
+        let mut now = 0;
+        let mut run = |waking: &mut StoreEventQueue, millis: u64, quiesced_below: u64| {
+            let mut woken = 0;
+            for _ in 0..millis / STEP_MS {
+                woken += waking.step(now, |group| group.0 >= quiesced_below).len();
+                now += STEP_MS;
+            }
+            woken
+        };
+        assert_eq!(run(&mut waking, 1000, 0), WOKEN_MAX);
+        assert_eq!(run(&mut waking, 1000, 100), 100);
+        waking.add(GroupId(100_000), false, event);
+        waking.add(GroupId(99_999), true, StoreEvent::DiskHangs);
+        assert_eq!(run(&mut waking, 1000, 100), 2, "neither an active group nor a failure waits");
+        assert_eq!(run(&mut waking, WOKEN_TIMEOUT_MS, 100), WOKEN_MAX, "busy groups do not block the queue");
+    }
+
+    #[test]
     fn groups_wake_in_batches_and_get_each_event_once() {
         let mut waking = StoreEventQueue::default();
         let down = StoreEvent::LeaderLost { store: StoreId(1), refused: false };
@@ -155,9 +200,9 @@ mod tests {
         while let Some(at) = waking.next() {
             assert!(at <= now + STEP_MS);
             now = now.max(at);
-            let groups = waking.step(now);
+            let groups = waking.step(now, |_| false);
             assert!(!groups.is_empty() && groups.len() <= GROUPS_PER_STEP);
-            assert!(waking.step(now).is_empty(), "not again before the next step");
+            assert!(waking.step(now, |_| false).is_empty(), "not again before the next step");
             for group in groups {
                 let events = waking.take(group);
                 assert_eq!(events.len(), if group.0 == 5000 { 1 } else { 2 });

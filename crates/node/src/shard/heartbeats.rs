@@ -6,8 +6,10 @@ use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
 use pontoon_transport::ReplicaCheck;
 
+use crate::elections::first_elections::CROWDED_GROUPS;
 use crate::elections::leader_transfer::{DiskHealth, SpaceState};
 use crate::group_host::GroupHost;
+use crate::meta::META_GROUP;
 use crate::repair::state_fetch;
 use crate::shard::timers::Timer;
 use crate::shard::{Shard, deadline, mark, set_timer};
@@ -64,7 +66,9 @@ impl Shard {
             host.timer = Timer::default();
             host.core.set_quiesce_after(self.config.quiesce_after_ms(self.timers.count()));
             let is_quiet = is_quiet(host, now, disk);
-            if state_fetch::postpones_election(host, now) {
+            if self.timers.count() > CROWDED_GROUPS && suspend_idle_election(host, now) {
+                self.starting.add_own(group);
+            } else if state_fetch::postpones_election(host, now) {
                 // This replica has lost its state, so its election is postponed to let other replicas
                 // campaign first.
             } else if !self.failures.is_armed() || !self.failures.postpones_election(host, now) {
@@ -87,6 +91,21 @@ impl Shard {
             mark(&mut self.dirty, host);
         }
     }
+}
+
+/// Suspends the due election of a leaderless replica for which no request waits. Returns whether it did.
+fn suspend_idle_election(host: &mut GroupHost, now: u64) -> bool {
+    let is_due = host.core.leader().is_none() && host.core.next_deadline().is_some_and(|at| at <= now);
+    let is_needed = || {
+        host.shared.id == META_GROUP
+            || host.lost.is_some()
+            || !(host.readers.is_empty() && host.reads.is_empty() && host.shared.waiters.lock().is_empty())
+    };
+    if !is_due || is_needed() {
+        return false;
+    }
+    host.core.suspend_elections();
+    host.core.are_elections_suspended()
 }
 
 /// Returns whether the group has no pending work outside its Raft core, and so may use the heartbeat fast

@@ -51,7 +51,8 @@ impl Shard {
     /// Schedules the next batch of groups that have a queued event, such as the loss or return of a peer
     /// store, to be processed by the event loop. Batching avoids waking all groups at once.
     pub(crate) fn wake_some(&mut self, now: u64) {
-        for group in self.waking.step(now) {
+        let is_awake = |group| self.groups.get(&group).is_some_and(|host| !host.core.is_quiesced());
+        for group in self.waking.step(now, is_awake) {
             match self.groups.get_mut(&group) {
                 // `finish_round` delivers the pending events when it processes the group.
                 Some(host) => mark(&mut self.dirty, host),
