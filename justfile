@@ -40,7 +40,7 @@ etcd-interop seeds="10":
 # Requests, lag and bucket size of a continuous backup of 2,000 keyspaces; needs the Python package nanio. See `--help`.
 bench-backup *arguments:
     cargo build --release --locked -p pontoon-server
-    benches/moving/backup_cost.py {{arguments}}
+    benches/beside-etcd/backup_cost.py {{arguments}}
 
 # The web console: type checks of its scripts (needs tsc), then tests in Chromium against a mock and against real stores.
 console *flags:

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """The cost of a continuous backup of many keyspaces on three stores: requests, lag and the size of the bucket.
 
-    ./backup_cost.py --pontoon target/release/pontoon
-    ./backup_cost.py --pontoon target/release/pontoon --keep 30 --seconds 300
+    ./backup_cost.py
+    ./backup_cost.py --keep 30 --seconds 300
 
 Each keyspace gets one put per second, or as many as the machine allows. Each store reaches the bucket, a local `nanio` from PyPI,
 through its own proxy, which counts requests. At the end all stores are killed under load, and the age of the oldest acknowledged
@@ -20,35 +20,17 @@ import json
 import os
 import pathlib
 import re
-import socket
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Sequence
+
+import servers
 
 STORES = 3
 # Requests in flight, over all stores.
 CONNECTIONS = 192
 TIMEOUT_SECONDS = 300
-# Fixed test credentials, with the lookup at the instance metadata service disabled.
-ENVIRONMENT = {
-    "AWS_ACCESS_KEY_ID": "tester",
-    "AWS_SECRET_ACCESS_KEY": "not much of a secret",
-    "AWS_EC2_METADATA_DISABLED": "true",
-}
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-def free_ports(first: int, count: int) -> list[int]:
-    ports: list[int] = []
-    for port in range(first, 65536):
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            ports.append(port)
-        if len(ports) == count:
-            break
-    return ports
 
 
 async def request(stream: Stream, head: str, body: bytes = b"") -> bytes:
@@ -96,62 +78,34 @@ class Proxy:
                 await writer.drain()
 
 
+def bucket_url(port: int) -> str:
+    return f"s3://backups/cost?endpoint=http://127.0.0.1:{port}"
+
+
 class Benchmark:
-    def __init__(self, arguments: argparse.Namespace, directory: pathlib.Path) -> None:
-        self.arguments, self.directory = arguments, directory
-        self.bucket_port, *ports = free_ports(arguments.first_port, 1 + 3 * STORES)
-        self.clients, self.peers, self.proxy_ports = ports[0::3], ports[1::3], ports[2::3]
+    def __init__(self, arguments: argparse.Namespace, running: contextlib.ExitStack) -> None:
+        self.arguments, self.running = arguments, running
+        self.directory = pathlib.Path(running.enter_context(tempfile.TemporaryDirectory()))
+        self.bucket_port = servers.free_ports(1)
+        servers.start_bucket(running, self.directory / "objects", self.bucket_port)
         self.proxies = [Proxy(self.bucket_port) for _ in range(STORES)]
-        self.processes: list[subprocess.Popen[bytes]] = []
         self.names = [f"t{n}" for n in range(arguments.keyspaces)]
         # The revision and the time of each acknowledged write.
         self.written: dict[str, list[tuple[int, float]]] = {name: [] for name in self.names}
 
-    def spawn(self, name: str, command: Sequence[object], environment: dict[str, str]) -> None:
-        with open(self.directory / f"{name}.log", "ab") as log:
-            words = [str(word) for word in command]
-            self.processes.append(subprocess.Popen(words, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
-
-    def kill(self, processes: Sequence[subprocess.Popen[bytes]]) -> None:
-        for process in processes:
-            process.kill()
-        for process in processes:
-            process.wait()
-
     async def pontoon(self, *words: object) -> str:
-        command = [self.arguments.pontoon, "--output=json", "--timeout=60s", f"--endpoints=127.0.0.1:{self.clients[0]}", *words]
-        done = await asyncio.to_thread(
-            subprocess.run, [str(word) for word in command], env=ENVIRONMENT, stdout=subprocess.PIPE, text=True, check=True
-        )
-        return str(done.stdout)
-
-    def url(self, port: int) -> str:
-        return f"s3://backups/cost?endpoint=http://127.0.0.1:{port}"
-
-    async def start_bucket(self) -> None:
-        (self.directory / "objects/backups").mkdir(parents=True)
-        keys = {"NANIO_ACCESS_KEY": ENVIRONMENT["AWS_ACCESS_KEY_ID"], "NANIO_SECRET_KEY": ENVIRONMENT["AWS_SECRET_ACCESS_KEY"]}
-        flags = ["--host=127.0.0.1", f"--port={self.bucket_port}", "--no-access-log", f"--data-dir={self.directory}/objects"]
-        self.spawn("bucket", [sys.executable, "-m", "nanio", "serve", *flags], {**os.environ, **keys})
-        for proxy, port in zip(self.proxies, self.proxy_ports):
-            await asyncio.start_server(proxy.serve, "127.0.0.1", port)
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            while True:
-                with contextlib.suppress(OSError):
-                    return (await asyncio.open_connection("127.0.0.1", self.bucket_port))[1].close()
-                await asyncio.sleep(0.1)
+        command = self.stores.command(self.stores.clients, *words)
+        return await asyncio.to_thread(lambda: subprocess.check_output(command, env=servers.CREDENTIALS, text=True))
 
     async def start_stores(self) -> None:
-        members = ",".join(f"n{n}=127.0.0.1:{port}" for n, port in enumerate(self.peers))
+        listeners = [await asyncio.start_server(proxy.serve, "127.0.0.1", 0) for proxy in self.proxies]
+        backups = [[f"--backup-to={bucket_url(listener.sockets[0].getsockname()[1])}"] for listener in listeners]
         keep = self.arguments.keep
         flags = [f"--backup-keep={keep}s", f"--auto-compaction-retention={keep}s"] if keep else []
-        for n in range(STORES):
-            command = [
-                self.arguments.pontoon, "serve", f"--name=n{n}", f"--data-dir={self.directory}/n{n}",
-                f"--listen-client=127.0.0.1:{self.clients[n]}", f"--listen-peer=127.0.0.1:{self.peers[n]}",
-                f"--initial-cluster={members}", f"--backup-to={self.url(self.proxy_ports[n])}", *flags,
-            ]  # fmt: skip
-            self.spawn(f"n{n}", command, ENVIRONMENT)
+        cluster = servers.start_open("pontoon", self.arguments, flags=flags, flags_of=lambda store: backups[store])
+        # The proxies must serve while the stores start.
+        self.stores = await asyncio.to_thread(self.running.enter_context, cluster)
+        self.clients = [int(address.split(":")[1]) for address in self.stores.clients]
         await self.until_backed_up()
 
     async def lag(self) -> float:
@@ -209,7 +163,7 @@ class Benchmark:
             await asyncio.sleep(0.25)
         killed = time.monotonic()
         writers.cancel()
-        self.kill(self.processes[1:])
+        self.stores.stop(kill=True)
         await asyncio.gather(writers, return_exceptions=True)
         writes = sum(at > start for acknowledged in self.written.values() for _, at in acknowledged)
         requests = self.take_requests()
@@ -221,7 +175,6 @@ class Benchmark:
         return killed
 
     async def run(self) -> None:
-        await self.start_bucket()
         await self.start_stores()
         (self.directory / "names").write_text("\n".join(self.names))
         await self.pontoon("keyspace", "create", "--from", self.directory / "names")
@@ -229,12 +182,14 @@ class Benchmark:
         await self.until_backed_up()
         killed = await self.measure_load()
 
-        groups = json.loads(await self.pontoon("backup", "list", self.url(self.bucket_port)))["groups"]
+        groups = json.loads(await self.pontoon("backup", "list", bucket_url(self.bucket_port)))["groups"]
         reached = {group["name"]: group["ranges"][-1]["last_revision"] for group in groups if group["ranges"]}
         lost = [at for name, writes in self.written.items() for revision, at in writes if revision > reached[name]]
         print(f"age of the oldest write that the bucket lacks at the kill: {killed - min(lost, default=killed):.2f} s", flush=True)
 
-        await self.start_stores()
+        for store in range(STORES):
+            self.stores.restart(store)
+        await self.until_backed_up()
         await asyncio.gather(*(self.write(worker, 1) for worker in range(CONNECTIONS)))
         await self.until_backed_up()
         requests = self.take_requests()
@@ -243,20 +198,14 @@ class Benchmark:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pontoon", type=pathlib.Path, default=pathlib.Path("target/release/pontoon"))
+    parser = servers.new_parser(__doc__, "release")
     parser.add_argument("--keyspaces", type=int, default=2000)
     parser.add_argument("--seconds", type=int, default=60, help="the duration of the load")
     parser.add_argument("--value-size", type=int, default=256, metavar="BYTES")
     parser.add_argument("--keep", type=int, metavar="SECONDS", help="the stores' --backup-keep")
-    parser.add_argument("--first-port", type=int, default=21000, help="ports are taken from here on")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        benchmark = Benchmark(arguments, pathlib.Path(directory))
-        try:
-            asyncio.run(benchmark.run())
-        finally:
-            benchmark.kill(benchmark.processes)
+    with contextlib.ExitStack() as running:
+        asyncio.run(Benchmark(arguments, running).run())
 
 
 if __name__ == "__main__":

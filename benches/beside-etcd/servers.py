@@ -61,13 +61,18 @@ class Servers:
 
     def ask(self, server: int, call: str, seconds: float = 5, **fields: object) -> Json:
         """Makes a Maintenance call to one server."""
+        return self.post(server, f"maintenance/{call}", fields, seconds)
+
+    def post(self, server: int, path: str, fields: Json, seconds: float, keyspace: str | None = None) -> Json:
+        """Makes a call to one server's JSON gateway."""
         context = None
         if self.tls:
             context = ssl.create_default_context(cafile=self.tls[0])
             context.load_cert_chain(self.tls[1], self.tls[2])
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
-        url = f"{'https' if self.tls else 'http'}://{self.clients[server]}/v3/maintenance/{call}"
-        with opener.open(url, json.dumps(fields).encode(), timeout=seconds) as response:
+        url = f"{'https' if self.tls else 'http'}://{self.clients[server]}/v3/{path}"
+        headers = {"Host": f"{keyspace}.localhost"} if keyspace else {}
+        with opener.open(urllib.request.Request(url, json.dumps(fields).encode(), headers), timeout=seconds) as response:
             output: Json = json.load(response)
             return output
 
@@ -229,11 +234,15 @@ def start(
     secure: bool = True,
     as_admin: bool = False,
     flags: Sequence[str] = (),
+    flags_of: Callable[[int], Sequence[str]] = lambda _: (),
     hosts: Sequence[str] = ("127.0.0.1",) * 3,
     popen: Launch = subprocess.Popen,
     parent: str | None = None,
 ) -> Iterator[Servers]:
-    """Runs a process of `server`, by default `pontoon`, for each of `hosts`. Their data is in a temporary directory below `parent`."""
+    """Runs a process of `server`, by default `pontoon`, for each of `hosts`. Their data is in a temporary directory below `parent`.
+
+    All get `flags`, and each gets `flags_of` its index.
+    """
     with tempfile.TemporaryDirectory(prefix="servers-", dir=parent) as temporary, contextlib.ExitStack() as running:
         directory, first = pathlib.Path(temporary, "cluster"), free_ports(3 * len(hosts) + 1)
         ports = range(first + 1, first + 1 + 3 * len(hosts), 3)
@@ -249,7 +258,7 @@ def start(
             servers.tls = [directory / "admin" / file for file in ["ca.pem", "admin.pem", "admin.key"]]
         backup = start_bucket(running, directory / "bucket", first) if secure and not is_etcd else None
         running.callback(servers.stop, kill=True)
-        for member in members:
+        for index, member in enumerate(members):
             member.files.mkdir(parents=True, exist_ok=True)
             if is_etcd:
                 own = etcd_flags(member, members, secure)
@@ -257,7 +266,7 @@ def start(
                 own = ["serve", "--log=error", f"--config={member.files}/pontoon.toml", f"--backup-to={backup}"]
             else:
                 own = ["serve", "--log=error", *open_pontoon_flags(member, members)]
-            servers.processes.append(launch([server or pontoon, *own, *flags], CREDENTIALS, popen))
+            servers.processes.append(launch([server or pontoon, *own, *flags, *flags_of(index)], CREDENTIALS, popen))
         if as_admin:
             until_success(servers, "put", "ready", "1")
         else:
