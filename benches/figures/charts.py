@@ -38,7 +38,7 @@ def draw(name: str, panels: Sequence[Panel]) -> None:
     size = f'width="{WIDTH}" height="{y + 12}"'
     svg = f'<svg xmlns="http://www.w3.org/2000/svg" {size} viewBox="0 0 {WIDTH} {y + 12}" font-family="sans-serif" font-size="14">'
     lines = [svg, f'<rect {size} fill="#fff"/>', *shapes, "</svg>", ""]
-    (page.PAGE.parent / "images" / f"{name}.svg").write_text("\n".join(lines))
+    (page.BOOK / "images" / f"{name}.svg").write_text("\n".join(lines))
 
 
 def cost_of_a_control_plane(figures: dict[str, page.Figure]) -> list[Panel]:

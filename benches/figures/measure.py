@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Measures the figures of docs/src/performance.md again, and rewrites the page's tables and charts.
+"""Measures the figures of performance.md and contributing/benchmarks.md again, and rewrites their tables and charts.
 
     ./measure.py                   # all figures; about an hour on two cores
     ./measure.py throughput floor  # only these
 
 It builds the server, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and ETCD set. It needs
-etcd 3.5, strace and the Python package nanio, and an otherwise idle machine. The text of the page and the README's figures are
-not rewritten: compare them with the new tables.
+root, etcd 3.5, strace, perf, binutils and the Python package nanio, and an otherwise idle machine. The text of the pages and the
+README's figures are not rewritten: compare them with the new tables.
 """
 
 import argparse
@@ -41,7 +41,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="FIGURE", help=f"of {', '.join(figures)} (default: all)")
     parser.add_argument("--etcd", default=shutil.which("etcd"), help="the binary of etcd (default: the one on the PATH)")
-    parser.add_argument("--profile", choices=["release", "dist"], default="release", help="the build of Pontoon (default: release)")
+    parser.add_argument("--profile", choices=["release", "dist"], default="dist", help="the build of Pontoon (default: dist)")
     parser.add_argument("--no-build", action="store_true", help="use the binaries that are in target/")
     arguments = parser.parse_args()
     for name in set(arguments.names) - set(figures):

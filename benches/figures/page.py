@@ -1,4 +1,4 @@
-"""The figures in the manual's performance page.
+"""The figures in the manual's pages on performance.
 
 A figure is the comment `<!-- figure NAME -->`, an indented shell command, and the table that the command last printed.
 """
@@ -8,7 +8,8 @@ import re
 from typing import NamedTuple
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs/src/performance.md"
+BOOK = ROOT / "docs/src"
+PAGES = [BOOK / "performance.md", BOOK / "contributing/benchmarks.md"]
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
 FIGURE = re.compile(r"^<!-- figure (?P<name>\S+) -->\n\n(?P<command>(?: {4}.*\n)+)\n(?P<table>(?:\|.*\n)+)", re.MULTILINE)
 
@@ -24,13 +25,12 @@ class Figure(NamedTuple):
 
 
 def figures() -> dict[str, Figure]:
-    return {found["name"]: Figure(found["command"], found["table"]) for found in FIGURE.finditer(PAGE.read_text())}
+    return {found["name"]: Figure(found["command"], found["table"]) for page in PAGES for found in FIGURE.finditer(page.read_text())}
 
 
 def replace_table(name: str, table: str) -> None:
-    text = PAGE.read_text()
-    start, end = next(found.span("table") for found in FIGURE.finditer(text) if found["name"] == name)
-    PAGE.write_text(text[:start] + table + text[end:])
+    page, found = next((page, found) for page in PAGES for found in FIGURE.finditer(page.read_text()) if found["name"] == name)
+    page.write_text(found.string[: found.start("table")] + table + found.string[found.end("table") :])
 
 
 def number(cell: str) -> float:

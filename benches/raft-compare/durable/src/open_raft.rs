@@ -319,6 +319,8 @@ pub(crate) async fn start(
     for raft in all {
         let wait = raft.wait(Some(Duration::from_secs(60)));
         if wait.metrics(|it| it.current_leader.is_some(), "a leader").await?.current_leader == Some(id) {
+            // A new leader refuses writes until a quorum has acknowledged it.
+            wait.metrics(|it| it.last_quorum_acked.is_some(), "a quorum").await?;
             led.push(raft);
         }
     }
