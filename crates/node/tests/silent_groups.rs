@@ -130,3 +130,28 @@ async fn a_read_that_waits_for_a_restarted_replica_to_find_its_leader_completes(
     }
     cluster.stop().await;
 }
+
+/// If thousands of groups kept campaigning, the return of their quorum would start all their elections at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crowded_shard_suspends_the_elections_of_idle_groups_until_a_request_needs_one() {
+    let mut cluster = Cluster::start_with(3, |config| config.shards = 1).await;
+    cluster.kill(2).await;
+    let disk = cluster.kill(1).await;
+    let voters: Vec<_> = (1..=3).map(|store| ReplicaId { store: StoreId(store), number: 1 }).collect();
+    let (node, crowd) = (cluster.stores[0].node.clone(), (100..2300).map(GroupId));
+    for group in crowd.clone() {
+        open(&node, group, &voters, &Applied::default()).await;
+    }
+    let suspended = until("a suspended election", || async {
+        for group in crowd.clone() {
+            if node.group_status(group).await?.core.quiesced {
+                return Some(group);
+            }
+        }
+        None
+    })
+    .await;
+    cluster.restart(1, disk).await;
+    open(&cluster.stores[1].node, suspended, &voters, &Applied::default()).await;
+    until("a write", || async { node.propose(suspended, "needed".into()).await.ok() }).await;
+}
