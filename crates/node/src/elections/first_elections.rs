@@ -61,6 +61,9 @@ const REQUESTED_GROUPS_MAX: usize = 4096;
 pub(crate) struct FirstElections {
     /// Groups that this store led before it stopped.
     own: VecDeque<GroupId>,
+    /// The groups that [`add_own`](Self::add_own) has put into `own`. A request can wake a queued replica, which may
+    /// then be suspended and queued again.
+    queued: BTreeSet<GroupId>,
     /// The groups that wait for an election, and that another store led or is designated to lead.
     others: VecDeque<GroupId>,
     /// The time from which this store starts elections for the groups that another store led (`others`).
@@ -76,6 +79,7 @@ impl Default for FirstElections {
     fn default() -> Self {
         Self {
             own: VecDeque::new(),
+            queued: BTreeSet::new(),
             others: VecDeque::new(),
             others_at: 0,
             in_flight: Vec::new(),
@@ -117,6 +121,9 @@ impl FirstElections {
 
     /// Queues the election of a replica whose timer is suspended, without a delay.
     pub(crate) fn add_own(&mut self, group: GroupId) {
+        if !self.queued.insert(group) {
+            return;
+        }
         // The meta group is elected first, because a store may learn of its other groups only from the
         // registry that this group replicates.
         if group == META_GROUP { self.own.push_front(group) } else { self.own.push_back(group) }
@@ -154,7 +161,10 @@ impl FirstElections {
             return None;
         }
         let others_too = now >= self.others_at;
-        self.own.pop_front().or_else(|| if others_too { self.others.pop_front() } else { None })
+        let own = self.own.pop_front().inspect(|group| {
+            self.queued.remove(group);
+        });
+        own.or_else(|| if others_too { self.others.pop_front() } else { None })
     }
 
     /// Records that a group's election has started.
@@ -247,6 +257,18 @@ mod tests {
     use pontoon_raft_core::types::{LogIndex, Term};
 
     use super::*;
+
+    #[test]
+    fn a_group_is_queued_once_however_often_its_election_is_suspended() {
+        let mut elections = FirstElections::default();
+        for _ in 0..2 {
+            (0..1000).for_each(|n| elections.add_own(GroupId(1 + n % 2)));
+            assert_eq!(
+                std::iter::from_fn(|| elections.take(0)).collect::<Vec<_>>(),
+                [GroupId(1), GroupId(2)]
+            );
+        }
+    }
 
     #[test]
     fn a_group_with_early_vote_requests_is_reported_once() {
