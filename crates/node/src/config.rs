@@ -6,6 +6,7 @@ use std::time::Duration;
 use pontoon_flow::{BacklogLimits, Limits as FlowLimits, Mode as FlowMode};
 use pontoon_raft_core::types::StoreId;
 
+use crate::elections::first_elections::CROWDED_GROUPS;
 use crate::failure::Failures;
 
 /// The configuration of a [`Node`](crate::Node). Every field except `store` has a default.
@@ -46,8 +47,8 @@ pub struct NodeConfig {
     /// The maximum bytes of log that a leader retains for a slow follower; beyond that, the follower gets a snapshot.
     /// After a snapshot the leader also retains up to twice what was written during the transfer. Default: 64 MiB.
     pub keep_bytes_for_slow_follower: u64,
-    /// A group that has been idle for this long quiesces: it stops its timers and heartbeats. While hundreds of
-    /// groups in a shard are active, the delay shrinks by up to a factor of 30, to less than one heartbeat interval.
+    /// A group that has been idle for this long quiesces: it stops its timers and heartbeats. The delay shrinks
+    /// by a factor of 8 while hundreds of groups in a shard are active, and by 30 while thousands are.
     /// `None` disables quiescence. Default: 3 s.
     pub quiesce_after: Option<Duration>,
     /// The classes of writes that flow control throttles: regular (client writes), elastic (bulk and
@@ -66,13 +67,17 @@ pub struct NodeConfig {
 
 /// Above this many active groups in a shard, idle groups suspend their heartbeats sooner. The heartbeats then
 /// cost more than resuming a suspended group does.
-const ACTIVE_GROUPS_THRESHOLD: u64 = 256;
+const ACTIVE_GROUPS_THRESHOLD: usize = 256;
 
 impl NodeConfig {
     /// Returns [`NodeConfig::quiesce_after`] in milliseconds, scaled down for a shard with `awake` active groups.
     pub(crate) fn quiesce_after_ms(&self, awake: usize) -> Option<u64> {
         let usual = u64::try_from(self.quiesce_after?.as_millis()).unwrap_or(u64::MAX);
-        Some(usual / (awake as u64).div_ceil(ACTIVE_GROUPS_THRESHOLD).saturating_pow(3).clamp(1, 30))
+        Some(match awake {
+            ..=ACTIVE_GROUPS_THRESHOLD => usual,
+            ..=CROWDED_GROUPS => usual / 8,
+            _ => usual / 30,
+        })
     }
 
     /// Returns the default configuration for a store.
@@ -109,8 +114,8 @@ mod tests {
     #[test]
     fn groups_quiesce_sooner_while_many_are_active() {
         let mut config = NodeConfig::new(StoreId(1));
-        let after = [0, 256, 500, 100_000].map(|awake| config.quiesce_after_ms(awake));
-        assert_eq!(after, [3000, 3000, 375, 100].map(Some));
+        let after = [0, 256, 500, 2000, 100_000].map(|awake| config.quiesce_after_ms(awake));
+        assert_eq!(after, [3000, 3000, 375, 375, 100].map(Some));
         config.quiesce_after = None;
         assert_eq!(config.quiesce_after_ms(100_000), None);
     }

@@ -302,6 +302,16 @@ impl<L: LogView> Group<L> {
         self.raft.config.quiesce_after_ms = millis;
     }
 
+    /// Lets the leader skip a heartbeat if every follower has acknowledged new entries since the previous one was due,
+    /// and has the whole log. A group that is written to a few times a second then needs hardly any heartbeats.
+    ///
+    /// A follower may then hear nothing for two heartbeat intervals, which must stay below half of the election
+    /// timeout. The call therefore has no effect with fewer than five intervals in a timeout. It has none with
+    /// [`Config::lease_margin_ms`] either, because only heartbeats renew that lease.
+    pub fn count_appends_as_heartbeats(&mut self) {
+        self.raft.appends_are_heartbeats = true;
+    }
+
     /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method.
     /// After each message from a leader, this replica then neither votes nor campaigns for
     /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS). If `is_bound` is set, it also refrains from both

@@ -214,6 +214,7 @@ impl Raft {
             leader.asked(self.now);
             leader.uncommitted.push_back((end.prev(), bytes));
             leader.uncommitted_bytes += bytes;
+            self.skip_waking_heartbeat(start.prev());
         }
         Ok(start..end)
     }
@@ -354,10 +355,47 @@ impl Raft {
             leader.dirty |= !leader.changes.is_empty();
         }
         self.expire_reads();
-        if !self.try_quiesce(reaches) {
+        if !self.try_quiesce(reaches) && !self.is_heartbeat_redundant() {
             self.advance_doubts();
             self.broadcast_heartbeat();
             self.advance_transfer();
+        }
+    }
+
+    fn may_skip_heartbeats(&self) -> bool {
+        self.appends_are_heartbeats
+            && 4 * self.heartbeat_ms() < self.election_timer_ms
+            && (self.config.lease_margin_ms.is_none() || self.has_short_leases)
+    }
+
+    /// Whether appends have done the work of the heartbeat that is due. Entries that a follower acknowledged within the
+    /// last interval were sent after the previous heartbeat was due, or else that heartbeat was not skipped. Either
+    /// way, the follower has heard from the leader since then.
+    fn is_heartbeat_redundant(&self) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        let (last, interval) = (self.log.last(), self.heartbeat_ms());
+        let is_fresh = |p: &Progress| {
+            p.has_all(last)
+                && p.awaited_since > leader.since
+                && self.now < p.awaited_since.saturating_add(interval)
+        };
+        self.may_skip_heartbeats()
+            && leader.reads.is_empty()
+            && leader.transfer.is_none()
+            && leader.followers.values().all(is_fresh)
+    }
+
+    /// Drops the heartbeat that is due because the group has just woken, if the append of new entries will wake the
+    /// followers instead. `before` is the last index without those entries.
+    fn skip_waking_heartbeat(&mut self, before: LogIndex) {
+        let (may_skip, next) = (self.may_skip_heartbeats(), self.next_heartbeat());
+        if let RoleState::Leader(leader) = &mut self.role
+            && may_skip
+            && leader.heartbeat_due == leader.since
+            && leader.since == self.now
+            && leader.followers.values().all(|progress| progress.has_all(before))
+        {
+            leader.heartbeat_due = next;
         }
     }
 

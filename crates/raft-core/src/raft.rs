@@ -83,6 +83,8 @@ pub(crate) struct Raft {
     /// Whether short leases are enabled. The replica then withholds its vote for `VOTE_SUPPRESSION_MS` after
     /// a leader's message, instead of for the election timeout.
     pub(crate) has_short_leases: bool,
+    /// See [`Group::count_appends_as_heartbeats`](crate::Group::count_appends_as_heartbeats).
+    pub(crate) appends_are_heartbeats: bool,
     /// The remaining flow-control credit per peer, in bytes of entries. A peer without an entry is unlimited.
     pub(crate) credits: ByReplica<u64>,
     /// Membership changes that finished since the last `Ready`.
@@ -123,6 +125,7 @@ impl Raft {
             overwritten: Some(Overwritten::default()),
             bound_since: config.lease_margin_ms.map(|_| now),
             has_short_leases: false,
+            appends_are_heartbeats: false,
             credits: ByReplica::default(),
             server_changes: Vec::new(),
             failed: false,

@@ -295,6 +295,7 @@ impl Node {
         // applies an entry of a later term (`GroupHost::applied_term`).
         core.ignore_overwritten();
         core.set_election_offset(group.0);
+        core.count_appends_as_heartbeats();
         if lost {
             if core.configuration().members().len() < 2 {
                 let source = MachineError::new(ONLY_REPLICA);

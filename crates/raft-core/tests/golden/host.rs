@@ -70,6 +70,7 @@ impl Interpreter {
                 }
                 _ if *word == "standin" => self.config.stand_in = true,
                 _ if *word == "brief" => self.promises_briefly = true,
+                _ if *word == "skip" => self.skips_heartbeats = true,
                 _ if *word == "align" => self.config.align_heartbeats = true,
                 _ if *word == "nopv" => self.config.pre_vote = false,
                 _ if *word == "nocq" => self.config.check_quorum = false,
@@ -125,6 +126,9 @@ impl Interpreter {
             doubt: host.doubt,
         };
         let group = host.group.insert(Group::new(config, initial, host.log.clone(), now).unwrap());
+        if self.skips_heartbeats {
+            group.count_appends_as_heartbeats();
+        }
         if self.promises_briefly {
             group.enable_short_leases(now, true);
             group.use_short_leases(true);

@@ -6,6 +6,7 @@
 //!     lease=MARGIN | brief       leader leases | short leader leases
 //!     nopv | nocq                disable pre-vote | check-quorum
 //!     align                      send heartbeats at multiples of their interval
+//!     skip                       count appends as heartbeats
 //!     standin                    transfer leadership around a partial partition
 //!     priority=N:P               give replica N the election priority P
 //!     append=BYTES inflight=N window=BYTES uncommitted=BYTES   size limits
@@ -109,6 +110,7 @@ pub(crate) struct Interpreter {
     hosts: BTreeMap<u64, Host>,
     config: Config,
     promises_briefly: bool,
+    skips_heartbeats: bool,
     now: u64,
     priorities: BTreeMap<u64, u32>,
     waiting: VecDeque<Packet>,

@@ -213,6 +213,10 @@ impl Store {
                 core.enable_short_leases(local, true);
                 core.use_short_leases(true);
             }
+            // These are the heartbeat settings of `pontoon-node`.
+            if profile.align_heartbeats && profile.heartbeats_per_timer == 5 {
+                core.count_appends_as_heartbeats();
+            }
             if profile.links {
                 core.suspend_elections();
             }
