@@ -57,6 +57,8 @@ pub(crate) struct GroupHost {
     /// The leader's latest write of entries that is not durable yet. While there is one, new commands are buffered
     /// for the next write (group commit), so batches grow with the sync latency.
     pub(crate) appending: Option<Ticket>,
+    /// The time of the group's last log write.
+    pub(crate) written_at: u64,
     /// The callers of reads for which no read index has been requested yet.
     pub(crate) readers: Vec<oneshot::Sender<ReadResult>>,
     /// Read-index requests in flight.
@@ -229,6 +231,7 @@ impl GroupHost {
             relay: Relay::default(),
             ledgers: Ledgers { restored, ledgers: Vec::new() },
             appending: None,
+            written_at: 0,
             readers: Vec::new(),
             reads: Vec::new(),
             next_read_context: 1,

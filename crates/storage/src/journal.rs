@@ -7,3 +7,4 @@ pub(crate) mod committer;
 pub(crate) mod record;
 pub(crate) mod segment;
 pub(crate) mod spares;
+pub(crate) mod sync_limit;

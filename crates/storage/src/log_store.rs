@@ -26,6 +26,7 @@ use crate::error::{InitializeError, NoteError, OpenError, StoreFailed};
 use crate::index::{CLEAN, GroupIndex};
 use crate::journal::committer::{self, Committer};
 use crate::journal::spares;
+use crate::journal::sync_limit::WAITING_BYTES_MAX;
 use crate::metadata::header::Header;
 use crate::metadata::lock::Lock;
 use crate::reader;
@@ -141,11 +142,23 @@ impl LogStore {
     /// group) is a bug in the caller. The store then fails as it does on a disk error, and the error names
     /// the invariant.
     pub fn submit(&self, batch: Batch, done: Done) -> BatchSeq {
+        self.submit_batch(batch, false, done)
+    }
+
+    /// Like [`submit`](Self::submit), but while such batches cause more than 400 syncs a second, each waits up to
+    /// 2.5 ms for others to share its sync. Any other batch ends the wait.
+    #[doc(hidden)]
+    pub fn submit_deferrable(&self, batch: Batch, done: Done) -> BatchSeq {
+        self.submit_batch(batch, true, done)
+    }
+
+    fn submit_batch(&self, batch: Batch, is_deferrable: bool, done: Done) -> BatchSeq {
         let shared = &self.inner.shared;
         let encoded = Encoded::of(&batch);
         let mut state = shared.lock();
         let number = encoded.apply(&batch, &mut state);
-        self.enqueue(state, encoded.pending(number, done));
+        let may_wait = is_deferrable && state.pending_bytes < WAITING_BYTES_MAX;
+        self.enqueue(state, Pending { may_wait, ..encoded.pending(number, done) });
         BatchSeq(number)
     }
 
@@ -187,9 +200,12 @@ impl LogStore {
             drop(state);
             (pending.done)(Err(closed_error()));
         } else {
+            let wakes_writer = !(pending.may_wait && state.is_sync_limited);
             state.queue.push_back(pending);
             drop(state);
-            self.inner.shared.work.notify();
+            if wakes_writer {
+                self.inner.shared.work.notify();
+            }
         }
     }
 
@@ -364,7 +380,7 @@ impl LogStore {
                 state.notes.entry(key.to_owned()).or_insert(Note { value: Bytes::new(), dirty: CLEAN });
             note.value = Bytes::copy_from_slice(value);
             note.dirty = note.dirty.min(number);
-            self.enqueue(state, Pending { number, bytes, entries: 0, done });
+            self.enqueue(state, Pending { number, bytes, entries: 0, may_wait: false, done });
         }
         Ok(())
     }
@@ -558,7 +574,7 @@ impl Encoded {
     }
 
     fn pending(self, number: u64, done: Done) -> Pending {
-        Pending { number, bytes: self.bytes, entries: self.slots.len() as u64, done }
+        Pending { number, bytes: self.bytes, entries: self.slots.len() as u64, may_wait: false, done }
     }
 }
 

@@ -237,6 +237,7 @@ fn finish(
         notes: replayed.notes,
         header,
         queue: Default::default(),
+        is_sync_limited: false,
         committing: false,
         pending_bytes: 0,
         next_batch: scanned.next_batch,

@@ -38,6 +38,8 @@ pub(crate) struct Pending {
     pub(crate) bytes: Bytes,
     /// Number of log entries in the batch.
     pub(crate) entries: u64,
+    /// Whether the batch may wait for others to share its sync; see `journal/sync_limit.rs`.
+    pub(crate) may_wait: bool,
     pub(crate) done: Done,
 }
 
@@ -107,6 +109,8 @@ pub(crate) struct State {
     pub(crate) notes: BTreeMap<String, Note>,
     pub(crate) header: Option<Header>,
     pub(crate) queue: VecDeque<Pending>,
+    /// Whether the writer is waiting for the rate limit of syncs. A batch that may wait need not wake it then.
+    pub(crate) is_sync_limited: bool,
     /// Whether a group commit is in progress. The next one starts only after it finishes, which keeps the
     /// writes in order.
     pub(crate) committing: bool,

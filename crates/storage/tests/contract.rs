@@ -3,6 +3,7 @@
 use crate::common;
 
 use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
 
 use common::*;
 use pontoon_raft_core::log_view::{LogReadError, LogView};
@@ -36,6 +37,30 @@ fn entries_are_readable_at_once_and_after_reopening() {
         assert_eq!((report.created, report.groups, report.entries, report.doubt), (false, 2, 7, false));
         assert_eq!(all_entries(&store, 7), (1..6).map(|i| entry(7, i, 1, 100)).collect::<Vec<_>>());
         assert_eq!(store.group(GroupId(7)).unwrap().snapshot, meta(0, 0));
+    });
+}
+
+/// The bound on the duration is a lower one, so a slow machine cannot fail it.
+#[test]
+fn deferrable_batches_keep_to_the_rate_limit_of_syncs_and_survive_closing() {
+    on_both(|open| {
+        let (store, _) = open();
+        put(&store, vec![create(1)]).unwrap();
+        let submit = |index| {
+            let (sender, receiver) = mpsc::channel();
+            store.submit_deferrable(
+                of(vec![append(1, index, 1, 1, 20)]),
+                Box::new(move |o| sender.send(o).unwrap()),
+            );
+            receiver
+        };
+        let began = Instant::now();
+        (1..=132).for_each(|index| submit(index).recv().unwrap().unwrap());
+        assert!(began.elapsed() >= Duration::from_millis(250), "a burst of 32, then one sync per 2.5 ms");
+        let last = submit(133);
+        store.close();
+        last.recv().unwrap().unwrap();
+        assert_eq!(all_entries(&open().0, 1).len(), 133);
     });
 }
 

@@ -12,7 +12,7 @@ use pontoon_raft_core::message::Body;
 use pontoon_raft_core::ready::StateChange;
 use pontoon_raft_core::relay::Relay;
 use pontoon_raft_core::types::{LogIndex, Role, Term};
-use pontoon_storage::{Batch, GroupWrite, NoSpace};
+use pontoon_storage::{Batch, GroupWrite, LogStore, NoSpace};
 
 use crate::apply::{Restore, Work};
 use crate::config::NodeConfig;
@@ -27,12 +27,17 @@ use crate::retention::{compaction, wants_sync};
 use crate::shard::routing::{ask_relayed, finish_read, route_commands, start_reads};
 use crate::shard::{Input, Shard, mark, set_timer};
 
+/// A group whose previous write is at least this old writes *occasionally*. Its clients do not send one write after
+/// another, so a short wait for a shared sync does not lower their throughput.
+const OCCASIONAL_WRITE_GAP_MS: u64 = 50;
+
 impl Shard {
     /// Ends an event-loop iteration: processes each group that had an event, then submits the log writes,
     /// messages and apply work of all of them together.
     pub(crate) fn finish_round(&mut self, now: u64) {
         let mut batch = Batch::default();
         let mut tickets = Vec::new();
+        let mut is_deferrable = true;
         let mut outgoing = std::mem::take(&mut self.outgoing);
         let (mut applies, mut changed) = (Vec::new(), Vec::new());
         let disk = DiskHealth::of(&self.log);
@@ -129,6 +134,8 @@ impl Shard {
             }
             if let Some(persist) = ready.persist.take() {
                 writes = true;
+                let gap = now.saturating_sub(std::mem::replace(&mut host.written_at, now));
+                is_deferrable &= gap >= OCCASIONAL_WRITE_GAP_MS && persist.hard_state.is_none();
                 if let Some(meta) = &persist.snapshot {
                     host.note_reset(meta);
                     host.restoring =
@@ -234,7 +241,9 @@ impl Shard {
             // they refer to.
             let inbox = self.own_inbox.clone();
             let permits = std::mem::take(&mut self.permits);
-            self.log.submit(
+            let submit = if is_deferrable { LogStore::submit_deferrable } else { LogStore::submit };
+            submit(
+                &self.log,
                 batch,
                 Box::new(move |result| {
                     drop(permits);

@@ -55,7 +55,7 @@ fn leave_damaged_segment(shared: &Shared, state: &mut State) {
         codec::encode_batch_begin(&mut bytes);
         let bytes = Bytes::from(bytes);
         let number = state.number(&bytes);
-        state.queue.push_back(Pending { number, bytes, entries: 0, done: Box::new(|_| ()) });
+        state.queue.push_back(Pending { number, bytes, entries: 0, may_wait: false, done: Box::new(|_| ()) });
         shared.work.notify();
     }
 }

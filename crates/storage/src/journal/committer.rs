@@ -21,6 +21,7 @@ use crate::journal::batch_cache::BatchCache;
 use crate::journal::blocks::{BLOCK, Blocks};
 use crate::journal::record::{self, HEAD_BYTES, Head};
 use crate::journal::segment::{RECORDS_AT, Segment};
+use crate::journal::sync_limit::SyncLimit;
 use crate::state::{LiveSegment, Pending, Shared};
 use crate::stats::Counters;
 
@@ -44,7 +45,8 @@ const CACHE_RETENTION: Duration = Duration::from_secs(5);
 /// The writer thread. Runs until the store is closed and the callbacks of all submitted batches have been called.
 pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
     let (mut round, mut aging) = (Vec::new(), Aging { checked_at: Instant::now(), upto: 0 });
-    while take_round(shared, &mut round, &mut aging) {
+    let mut limit = SyncLimit::default();
+    while take_round(shared, &mut round, &mut aging, &mut limit) {
         let outcome = commit(committer, &round);
         for pending in round.drain(..) {
             (pending.done)(outcome.clone());
@@ -78,7 +80,7 @@ impl Aging {
 
 /// Waits for write batches and moves as many as fit in one group commit into `round`. Returns `false` once
 /// the store is closing and no batch is left.
-fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> bool {
+fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging, limit: &mut SyncLimit) -> bool {
     let mut state = shared.lock();
     while state.queue.is_empty() || state.committing {
         if state.stopping && !state.committing {
@@ -96,6 +98,14 @@ fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging) -> b
             shared.work.wait(state)
         };
     }
+    while !state.stopping
+        && state.queue.iter().all(|pending| pending.may_wait)
+        && let Err(wait) = limit.take(Instant::now())
+    {
+        state.is_sync_limited = true;
+        state = shared.work.wait_for(state, wait).0;
+    }
+    state.is_sync_limited = false;
     let mut bytes = 0;
     while let Some(next) = state.queue.front() {
         bytes += next.bytes.len() as u64;
@@ -328,8 +338,13 @@ mod tests {
     fn peak_excess(seconds_per_segment: f64) -> usize {
         let options =
             Options { segment_bytes: 256 << 10, checkpoint_bytes_per_second: 8 << 20, ..Options::default() };
-        let round =
-            [Pending { number: 1, bytes: vec![0; 64 << 10].into(), entries: 1, done: Box::new(|_| ()) }];
+        let round = [Pending {
+            number: 1,
+            bytes: vec![0; 64 << 10].into(),
+            entries: 1,
+            may_wait: false,
+            done: Box::new(|_| ()),
+        }];
         let (mut seconds, mut moved_at, mut segments, mut most) = (0.0, 0.0, 0, 0);
         for written in 1..10_000 {
             seconds += throttle_delay(&options, segments, &round).map_or(0.0, |rest| rest.as_secs_f64());
