@@ -13,8 +13,8 @@ use pontoon_proto::metadata::CLASS;
 use prost::Message as _;
 
 /// A request costs 1, plus 1 per `BYTES_PER_COST` bytes, plus 1 per `OPS_PER_COST` operations of a
-/// transaction.
-const BYTES_PER_COST: usize = 8 << 10;
+/// transaction. A put of 4 KiB takes two to three times the CPU time of a small one.
+const BYTES_PER_COST: usize = 2 << 10;
 const OPS_PER_COST: usize = 32;
 /// The base cost of a scan, whose size is unknown in advance. A request bypasses the queue only while its
 /// tenant's requests in flight cost less than `LIGHT_COST` in total. With this cost, at most one scan per
@@ -178,8 +178,9 @@ mod tests {
     fn requests_are_classified_by_their_messages() {
         let (get, write) = (Op::RequestRange(range("k", "", false)), Op::RequestPut(put(10)));
         let cases = [
-            (Call::Write, framed(&put(4096)), Kind::Write, 1),
-            (Call::Write, framed(&put(20_000)), Kind::Write, 3),
+            (Call::Write, framed(&put(1024)), Kind::Write, 1),
+            (Call::Write, framed(&put(4096)), Kind::Write, 3),
+            (Call::Write, framed(&put(20_000)), Kind::Write, COST_MAX),
             (Call::Write, framed(&put(1 << 20)), Kind::LargeWrite, COST_MAX),
             (Call::Range, framed(&range("k", "", false)), Kind::Read, 1),
             (Call::Range, framed(&range("k", "", true)), Kind::LocalRead, 1),
