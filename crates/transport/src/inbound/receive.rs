@@ -12,7 +12,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::message::{Body, Entries, Message};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -153,14 +153,24 @@ async fn serve(
     };
     let stop = accepted_stream.stop.clone();
     let mut stopped = pin!(stop.cancelled());
+    // Close the stream if no frame arrives for this long. It is more than four times the interval of an
+    // idle peer's keep-alive probes, which is the election timeout plus one second.
+    let idle_limit = || Duration::from_millis(*shared.election_timer.borrow()) * 4 + Duration::from_secs(9);
+    // The timer is moved only when it expires, because that costs as much as reading a small frame.
+    let (mut idle, mut heard_at) = (pin!(sleep(idle_limit())), Instant::now());
     let ended = loop {
-        // Close the stream if no frame arrives for this long. It is more than four times the interval of an
-        // idle peer's keep-alive probes, which is the election timeout plus one second.
-        let idle_limit = Duration::from_millis(*shared.election_timer.borrow()) * 4 + Duration::from_secs(9);
         let next = tokio::select! {
             biased;
             () = &mut stopped => break "closed here: replaced by a newer stream, or no longer a peer".to_owned(),
-            next = timeout(idle_limit, frames.next()) => next,
+            next = frames.next() => next,
+            () = &mut idle => {
+                let limit = idle_limit();
+                if heard_at.elapsed() >= limit {
+                    break format!("silent for {limit:?}");
+                }
+                idle.as_mut().reset(heard_at + limit);
+                continue;
+            }
             more = changed(&mut credit) => {
                 reader.credit = Some(more);
                 continue;
@@ -173,7 +183,7 @@ async fn serve(
             }
         };
         match next {
-            Ok(Ok(Some(encoded))) => {
+            Ok(Some(encoded)) => {
                 let frame = match reader.check(shared, &accepted_stream, ends, &encoded) {
                     Ok(frame) => frame,
                     Err(why) => break why,
@@ -198,10 +208,10 @@ async fn serve(
                 if reader.unacknowledged >= ACKNOWLEDGE_BUSY_BYTES || reader.pong.is_some() {
                     reader.reply(&replies);
                 }
+                heard_at = Instant::now();
             }
-            Ok(Ok(None)) => break "the peer ended the stream".to_owned(),
-            Ok(Err(status)) => break wire::cut(status.message().to_owned()),
-            Err(_) => break format!("silent for {idle_limit:?}"),
+            Ok(None) => break "the peer ended the stream".to_owned(),
+            Err(status) => break wire::cut(status.message().to_owned()),
         }
     };
     tracing::debug!(store = %accepted_stream.store, lane = %accepted_stream.lane, why = ended, "inbound stream ended");
