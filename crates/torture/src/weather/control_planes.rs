@@ -4,6 +4,7 @@
 //! control plane renews four leases a second by compare-and-put, holds 60 watches, lists 100 objects every 10 s, and compacts every
 //! five minutes.
 
+mod client;
 mod hosting;
 
 use std::path::Path;
@@ -13,26 +14,23 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::response_op::Response as OpResponse;
-use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
-    CompactionRequest, Compare, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    CompactionRequest, CompactionResponse, Compare, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at};
-use tokio_stream::StreamExt as _;
-use tonic::transport::Channel;
-use tonic::{Status, Streaming};
 
 use super::super::args::ClusterArguments;
 use super::super::cluster::Cluster;
-use super::flood::{Flood, Kind, addressed, connect_with, put};
+use super::flood::{Flood, Kind, put};
 use super::load::Figures;
 use super::{MIB, Verdict};
+use client::{Client, Responses};
 use hosting::{Hosting, keyspace};
 
 const LEASES: u32 = 4;
@@ -79,14 +77,18 @@ pub(crate) struct Arguments {
     only_renewals: bool,
 }
 
+const TXN: &str = "/etcdserverpb.KV/Txn";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const COMPACT: &str = "/etcdserverpb.KV/Compact";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
 /// The latencies of the renewals and the failures of all requests, since the last measurement began.
 type Shared = Arc<Mutex<Figures>>;
 
 /// The client that simulates one Kubernetes control plane.
 #[derive(Clone)]
 struct Plane {
-    kv: KvClient<Channel>,
-    keyspace: Arc<str>,
+    client: Client,
     /// This control plane's offset within the period of each recurring request, from 0 to 1, so that the
     /// control planes do not act in step.
     phase: f64,
@@ -106,20 +108,18 @@ fn resource(n: usize) -> RangeRequest {
 impl Plane {
     /// Writes the control plane's Kubernetes objects and creates its watches. Each resource type has a
     /// numbered key prefix: 0 for the leases, and 1 for the objects.
-    async fn set_up(&mut self, channel: Channel) -> anyhow::Result<Streaming<WatchResponse>> {
+    async fn set_up(&self) -> anyhow::Result<Responses> {
         let objects = (0..OBJECTS).map(|n| op(Op::RequestPut(put(format!("/registry/1/{n}"), OBJECT_BYTES))));
         let txn = TxnRequest { success: objects.collect(), ..TxnRequest::default() };
-        self.kv.txn(addressed(txn, &self.keyspace)).await?;
+        self.client.call::<TxnResponse>(TXN, &txn).await?;
         let creates = (0..WATCHES).map(resource).map(|RangeRequest { key, range_end, .. }| {
             let create =
                 WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
             WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
         });
-        let creates = tokio_stream::iter(creates.collect::<Vec<_>>()).chain(tokio_stream::pending());
-        let mut events =
-            WatchClient::new(channel).watch(addressed(creates, &self.keyspace)).await?.into_inner();
+        let mut events = self.client.open(WATCH, &creates.collect::<Vec<_>>()).await?;
         for _ in 0..WATCHES {
-            let created = events.message().await?.context("the watch stream ended")?;
+            let created: WatchResponse = events.next().await?.context("the watch stream ended")?;
             anyhow::ensure!(!created.canceled, "a watch was rejected: {}", created.cancel_reason);
         }
         Ok(events)
@@ -132,9 +132,9 @@ impl Plane {
     }
 
     /// Runs one request, and records its failure.
-    async fn checked<T>(&self, call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Option<T> {
-        match tokio::time::timeout(TIMEOUT, call).await {
-            Ok(Ok(response)) => return Some(response.into_inner()),
+    async fn checked<T: Message + Default>(&self, path: &'static str, request: &impl Message) -> Option<T> {
+        match tokio::time::timeout(TIMEOUT, self.client.call(path, request)).await {
+            Ok(Ok(response)) => return Some(response),
             Ok(Err(status)) => self.fail(format!("{:?}: {}", status.code(), status.message())),
             Err(_) => self.fail(format!("no response within {TIMEOUT:?}")),
         }
@@ -145,7 +145,7 @@ impl Plane {
     async fn renew(self, lease: u32) {
         let offset = RENEW_EVERY.mul_f64((f64::from(lease) + self.phase) / f64::from(LEASES));
         let mut timer = interval_at(Instant::now() + offset, RENEW_EVERY);
-        let (key, mut kv, mut revision) = (format!("/registry/0/{lease}"), self.kv.clone(), 0);
+        let (key, mut revision) = (format!("/registry/0/{lease}"), 0);
         loop {
             let due = timer.tick().await;
             let unchanged = Compare {
@@ -160,7 +160,7 @@ impl Plane {
                 success: vec![op(Op::RequestPut(put(key.clone(), LEASE_BYTES)))],
                 failure: vec![op(Op::RequestRange(get))],
             };
-            let Some(response) = self.checked(kv.txn(addressed(txn, &self.keyspace))).await else { continue };
+            let Some(response) = self.checked::<TxnResponse>(TXN, &txn).await else { continue };
             // The comparison fails only if the previous response was lost.
             if let Some(OpResponse::ResponseRange(current)) =
                 response.responses.first().and_then(|first| first.response.as_ref())
@@ -176,22 +176,24 @@ impl Plane {
     /// Periodically lists the control plane's objects and compacts its keyspace. Runs forever.
     async fn maintain(self) {
         let mut lists = interval_at(Instant::now() + LIST_EVERY.mul_f64(self.phase), LIST_EVERY);
-        let (mut kv, mut compact_at) = (self.kv.clone(), Instant::now() + COMPACT_EVERY.mul_f64(self.phase));
+        let mut compact_at = Instant::now() + COMPACT_EVERY.mul_f64(self.phase);
         loop {
             let due = lists.tick().await;
-            let listed = self.checked(kv.range(addressed(resource(1), &self.keyspace))).await;
+            let listed = self.checked::<RangeResponse>(RANGE, &resource(1)).await;
             if let Some(header) = listed.and_then(|listed| listed.header).filter(|_| due >= compact_at) {
                 compact_at += COMPACT_EVERY;
                 // Compact all but the latest few revisions, which the watches may not have seen yet.
                 let revision = (header.revision - i64::from(4 * LEASES)).max(1);
                 let compact = CompactionRequest { revision, physical: false };
-                self.checked(kv.compact(addressed(compact, &self.keyspace))).await;
+                self.checked::<CompactionResponse>(COMPACT, &compact).await;
             }
         }
     }
 
-    async fn watch(self, mut events: Streaming<WatchResponse>) {
-        while events.message().await.is_ok_and(|response| response.is_some_and(|r| !r.canceled)) {}
+    async fn watch(self, mut events: Responses) {
+        while events.next::<WatchResponse>().await.is_ok_and(|response| response.is_some_and(|r| !r.canceled))
+        {
+        }
         self.fail("a watch ended".to_owned());
     }
 }
@@ -200,13 +202,16 @@ impl Plane {
 #[derive(Clone, Copy, Default)]
 struct Usage {
     cpu_seconds: f64,
+    /// The CPU time of this process, which runs the clients.
+    client_cpu_seconds: f64,
     memory_bytes: f64,
     written_bytes: f64,
 }
 
 impl Usage {
     fn of(clusters: &[Cluster]) -> anyhow::Result<Self> {
-        let mut usage = Self::default();
+        let client_cpu_seconds = cpu_seconds(&std::fs::read_to_string("/proc/self/stat")?)?;
+        let mut usage = Self { client_cpu_seconds, ..Self::default() };
         for cluster in clusters {
             for store in 0..cluster.stores.len() {
                 let pid = cluster.pid(store).context("a store has ended")?;
@@ -217,17 +222,20 @@ impl Usage {
                         text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
                     Ok(value.with_context(|| format!("no {name} in /proc/{pid}/{file}"))?.parse()?)
                 };
-                // utime and stime are the 12th and 13th fields after the command name.
-                let stat = read("stat")?;
-                for ticks in stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2) {
-                    usage.cpu_seconds += ticks.parse::<f64>()? / TICKS_PER_SECOND;
-                }
+                usage.cpu_seconds += cpu_seconds(&read("stat")?)?;
                 usage.memory_bytes += field("status", "RssAnon:")? * 1024.0;
                 usage.written_bytes += field("io", "write_bytes:")?;
             }
         }
         Ok(usage)
     }
+}
+
+/// Returns the CPU time of a process, given its `/proc/PID/stat`.
+fn cpu_seconds(stat: &str) -> anyhow::Result<f64> {
+    // utime and stime are the 12th and 13th fields after the command name.
+    let times = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
+    Ok(times.map(str::parse::<f64>).sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
 }
 
 /// Returns the disk space allocated below `path`. Files that vanish during the scan count as empty.
@@ -244,13 +252,12 @@ impl Arguments {
         let (mut setting_up, mut ready) = (JoinSet::new(), Vec::new());
         for n in 0..planes {
             let addresses = hosting.addresses(n);
-            let channel = connect_with(&addresses[n as usize % addresses.len()], hosting.tls(n)).await?;
-            let (keyspace, phase) = (keyspace(n).into(), f64::from(n) / f64::from(planes));
-            let mut plane =
-                Plane { kv: KvClient::new(channel.clone()), keyspace, phase, figures: figures.clone() };
+            let address = &addresses[n as usize % addresses.len()];
+            let client = Client::connect(address, hosting.tls(n), &keyspace(n)).await?;
+            let plane = Plane { client, phase: f64::from(n) / f64::from(planes), figures: figures.clone() };
             let only_renewals = self.only_renewals;
             setting_up.spawn(async move {
-                let events = if only_renewals { None } else { Some(plane.set_up(channel).await?) };
+                let events = if only_renewals { None } else { Some(plane.set_up().await?) };
                 anyhow::Ok((plane, events))
             });
             if setting_up.len() >= SET_UP_AT_ONCE {
@@ -294,6 +301,12 @@ impl Arguments {
         let after = Usage::of(&hosting.clusters)?;
         let disk: u64 = hosting.clusters.iter().map(|cluster| disk_bytes(cluster.dir())).sum();
         println!("{planes} control planes, idle: {idle}");
+        let each_us = |seconds: f64| 1e6 * seconds / idle.latencies.len() as f64;
+        println!(
+            "CPU time per renewal: {:.0} µs in the servers, {:.0} µs in the clients",
+            each_us(after.cpu_seconds - before.cpu_seconds),
+            each_us(after.client_cpu_seconds - before.client_cpu_seconds),
+        );
 
         let clients = self.clients.unwrap_or_else(|| self.flood.clients());
         let (addresses, tls) = (hosting.addresses(planes), hosting.tls(planes));

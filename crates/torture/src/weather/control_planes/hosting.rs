@@ -27,6 +27,9 @@ use crate::cluster::Cluster;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Tenants that are created concurrently.
 const CREATE_AT_ONCE: usize = 16;
+/// A file system in memory, and the free space that it needs to hold the backup of a run.
+const MEMORY_DIRECTORY: &str = "/dev/shm";
+const BACKUP_BYTES_MAX: u64 = 8 << 30;
 
 /// The running servers. Dropping this kills them.
 pub(super) struct Hosting {
@@ -56,7 +59,7 @@ impl Hosting {
         };
         let mut clusters =
             (0..if is_etcd { tenants } else { 1 }).map(prepare).collect::<Result<Vec<_>, _>>()?;
-        let (files, mut certificates, mut bucket) = (tempfile::tempdir()?, Vec::new(), None);
+        let (files, mut certificates, mut bucket) = (files_directory()?, Vec::new(), None);
         if open {
             for cluster in &mut clusters {
                 cluster.launch().await?;
@@ -106,6 +109,21 @@ impl Hosting {
     pub(super) fn tls(&self, tenant: u32) -> Option<ClientTls> {
         self.certificates.get(tenant as usize).cloned()
     }
+}
+
+/// Creates the directory for the certificates and the S3 server's objects, in memory if there is room. Real object storage
+/// does not delay the syncs of the stores' disks.
+fn files_directory() -> std::io::Result<TempDir> {
+    let free =
+        rustix::fs::statvfs(MEMORY_DIRECTORY).map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    if free >= BACKUP_BYTES_MAX {
+        return tempfile::tempdir_in(MEMORY_DIRECTORY);
+    }
+    println!(
+        "{MEMORY_DIRECTORY} has less than {} GiB free, so the S3 server shares the disk",
+        BACKUP_BYTES_MAX >> 30
+    );
+    tempfile::tempdir()
 }
 
 async fn run(command: &mut Command) -> anyhow::Result<()> {
