@@ -328,7 +328,7 @@ fn create(
     disk.sync_names().map_err(OpenError::io("sync", disk.place()))?;
     let name = segment::file_name(1);
     let bytes = options.segment_bytes.min(FIRST_SEGMENT_BYTES_MAX);
-    segment::make(disk, &name, journal, 1, bytes, &|| ()).map_err(OpenError::io("create", &name))?;
+    segment::make(disk, &name, journal, 1, bytes, &|| false).map_err(OpenError::io("create", &name))?;
     let marker = Marker {
         journal,
         start_segment: 1,

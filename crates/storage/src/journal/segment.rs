@@ -20,6 +20,9 @@ const HEADER_BYTES: usize = 4 + 8 + 4 + 8 + 8 + 8;
 /// A new segment is zero-filled and synced in chunks of this size, so that journal syncs never queue behind
 /// an entire segment of zeroes.
 const FILL_BYTES: usize = 1 << 20;
+/// Replaces `FILL_BYTES` while the fill is throttled. A journal sync may wait for one chunk, and clients notice the
+/// milliseconds that a larger one takes.
+const THROTTLED_FILL_BYTES: usize = 256 << 10;
 
 /// Number of reads after which read-ahead starts. This many single-entry reads take about as long as reading
 /// an entire segment of the default size.
@@ -127,7 +130,7 @@ fn parse_header(bytes: &[u8]) -> Result<Header, codec::DecodeError> {
 }
 
 /// Creates a zero-filled file as segment `id`, calling `rest` after each chunk so that the caller can
-/// throttle the writes. The file gets its final name only once it is complete.
+/// throttle the writes. `rest` returns whether it did. The file gets its final name only once it is complete.
 ///
 /// # Errors
 /// Returns any file system error, most likely a full disk. No incomplete file is left under `name`.
@@ -137,20 +140,20 @@ pub(crate) fn make(
     journal: u64,
     id: u32,
     bytes: u64,
-    rest: &dyn Fn(),
+    rest: &dyn Fn() -> bool,
 ) -> io::Result<Segment> {
     tracing::debug!(name, id, bytes, "creating a segment");
     let tmp = format!("{name}.tmp");
     let filled = (|| {
         let file = disk.create(&tmp)?;
         let zeroes = vec![0; FILL_BYTES.min(bytes as usize)];
-        let mut at = 0;
+        let (mut at, mut chunk_bytes) = (0, FILL_BYTES);
         while at < bytes {
-            let n = (bytes - at).min(zeroes.len() as u64);
+            let n = (bytes - at).min(chunk_bytes as u64);
             file.write_at(at, &zeroes[..n as usize])?;
             file.sync()?;
             at += n;
-            rest();
+            chunk_bytes = if rest() { THROTTLED_FILL_BYTES } else { FILL_BYTES };
         }
         file.write_at(0, &encode_header(journal, id, bytes))?;
         file.sync()?;

@@ -19,7 +19,7 @@ const SPARES: usize = 1;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after each chunk of zero fill. It limits the fill to about 32 MiB/s, several times a busy store's
 /// write rate.
-const FILL_PAUSE: Duration = Duration::from_millis(30);
+const FILL_PAUSE: Duration = Duration::from_millis(7);
 /// Maximum number of segment files that are kept for reuse after a checkpoint has freed them. Others are
 /// deleted.
 const RETIRED_MAX: usize = 2;
@@ -179,11 +179,13 @@ fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Res
     // journal syncs that clients wait for.
     let rest = || {
         let state = shared.lock();
-        if !job.urgent && state.spare_wanted.is_none() && !state.stopping {
+        let may_rest = !job.urgent && state.spare_wanted.is_none() && !state.stopping;
+        if may_rest {
             // Pause on the condition variable instead of sleeping, so that a shutdown or a blocked writer can
             // end the pause early.
             drop(shared.spare_work.wait_for(state, FILL_PAUSE));
         }
+        may_rest
     };
     segment::make(&*shared.disk, &name, shared.journal, id, job.bytes, &rest)
 }
