@@ -386,6 +386,16 @@ fn no_voter_is_demoted_while_a_store_is_down_old_or_without_a_zone() {
 }
 
 #[test]
+fn a_new_store_gets_no_vote_in_default_before_it_has_announced_itself() {
+    let mut world = World::in_zones("abc");
+    assert!(world.change(Change::AddStore(StoreRecord { features: 0, ..store(4) })).is_done());
+    world.alive.insert(4);
+    world.settle();
+    assert!(world.registry.stores[&4].stays());
+    assert_eq!(world.on(1), [1, 2, 3], "a fourth voter would give its zone half of the votes");
+}
+
+#[test]
 fn a_planned_demotion_is_refused_after_an_old_store_has_joined() {
     let mut world = World::new(4);
     for (store, zone) in (1..).zip("aabc".chars()) {
