@@ -188,7 +188,7 @@ mod tests {
             (Call::Range, framed(&range("/registry/health", "", false)), Kind::Probe, 1),
             (Call::Range, framed(&range("health", "z", false)), Kind::Scan, 4),
             (Call::Txn, txn(vec![write.clone()], vec![get.clone()]), Kind::Write, 1),
-            (Call::Txn, txn(vec![write; 128], vec![]), Kind::Write, 5),
+            (Call::Txn, txn(vec![write; 128], vec![]), Kind::Write, 6),
             (Call::Txn, txn(vec![get], vec![]), Kind::Read, 1),
             (Call::Txn, txn(vec![Op::RequestRange(range("a", "z", true))], vec![]), Kind::Scan, 4),
         ];
