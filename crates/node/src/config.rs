@@ -73,10 +73,12 @@ impl NodeConfig {
     /// Returns [`NodeConfig::quiesce_after`] in milliseconds, scaled down for a shard with `awake` active groups.
     pub(crate) fn quiesce_after_ms(&self, awake: usize) -> Option<u64> {
         let usual = u64::try_from(self.quiesce_after?.as_millis()).unwrap_or(u64::MAX);
-        Some(match awake {
-            ..=ACTIVE_GROUPS_THRESHOLD => usual,
-            ..=CROWDED_GROUPS => usual / 8,
-            _ => usual / 30,
+        Some(if awake > CROWDED_GROUPS {
+            usual / 30
+        } else if awake > ACTIVE_GROUPS_THRESHOLD {
+            usual / 8
+        } else {
+            usual
         })
     }
 
