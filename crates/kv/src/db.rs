@@ -69,7 +69,7 @@ pub(crate) use self::health::Health;
 use self::holes::Holes;
 pub(crate) use self::holes::{END_OF_KEYS, KeyRange, intersection, key_after};
 use self::manifest::Manifest;
-pub(crate) use self::no_wait::if_in_memory;
+pub(crate) use self::no_wait::{if_certainly_in_memory, if_in_memory};
 use self::page::{Child, Page};
 use self::segments::Segments;
 pub(crate) use self::segments::is_page_error;
@@ -174,6 +174,16 @@ impl Database {
             self.shared.wait_for_write_buffer();
         }
         Ok(commit)
+    }
+
+    /// Like [`commit`](Self::commit), but changes nothing and returns `None` instead of waiting for the disk, another
+    /// commit or a checkpoint. It also leaves errors for `commit` to report.
+    pub(crate) fn try_commit(&self, batch: &Batch) -> Option<u64> {
+        let (commit, needs_worker) = self.shared.try_apply(batch)?;
+        if needs_worker {
+            self.wake();
+        }
+        Some(commit)
     }
 
     /// Commits one step of bulk work, such as a large deletion. Waits for checkpoints earlier than

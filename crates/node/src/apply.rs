@@ -1,7 +1,7 @@
 //! Apply workers: threads that own the state machines and apply committed entries in order.
 //!
-//! A state machine may block on its disk, so it never runs on a shard. All of a group's entries, snapshots and
-//! restores go through one worker, in the order in which the shard requested them. The queue holds index ranges
+//! A state machine may block on its disk, so a shard runs it only in a mode that cannot (`apply/in_place.rs`). All other
+//! entries, snapshots and restores of a group go through one worker, in the order in which the shard requested them. The queue holds index ranges
 //! rather than entries, so a lagging state machine costs no memory: its backlog stays in the log. A large backlog is
 //! applied in batches, round-robin with the worker's other groups. State machines that share an engine combine the
 //! writes of one round. A slow state machine is offloaded to a second thread (`apply/slow_thread.rs`).
@@ -14,15 +14,18 @@
 //! transfer ends, the sender retains its log from the snapshot's index.
 
 mod entries;
+mod in_place;
 mod slow_thread;
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use pontoon_platform::mpsc::{Receiver, Sender, channel};
+use pontoon_platform::sync::Mutex;
 use pontoon_platform::thread::{Builder, JoinHandle};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::GroupMap;
@@ -30,6 +33,7 @@ use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, ReplicaId, SnapshotMe
 use pontoon_storage::LogStore;
 
 use self::entries::{ApplyBatch, Applying, Remainder};
+pub(crate) use self::in_place::Applies;
 use self::slow_thread::Offloaded;
 pub(crate) use self::slow_thread::{ApplyLag, SlowCallCounter};
 use crate::error::StopReason;
@@ -134,10 +138,28 @@ impl Work {
     }
 }
 
+/// The sending side of a worker's queue.
+#[derive(Debug)]
+struct Queue {
+    sender: Sender<Work>,
+    /// The number of work items sent so far. The worker is idle if it has received as many.
+    sent: AtomicU64,
+    /// The worker's thread owns its state, and locks it while it has work.
+    worker: OnceLock<Weak<Mutex<Worker>>>,
+}
+
+impl Queue {
+    fn send(&self, work: Work) {
+        self.sent.fetch_add(1, Ordering::SeqCst);
+        // Fails only if the worker panicked, which `Node::failed` reports as a failure of the store.
+        let _ = self.sender.send(work);
+    }
+}
+
 /// The worker threads and their queues.
 #[derive(Debug)]
 pub(crate) struct ApplyPool {
-    queues: Arc<[Sender<Work>]>,
+    queues: Arc<[Arc<Queue>]>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -150,7 +172,9 @@ impl ApplyPool {
         vitals: &Arc<FailureMonitor>,
         times: &NodeTimes,
     ) -> std::io::Result<Self> {
-        let (queues, works): (Vec<_>, Vec<_>) = (0..threads.max(1)).map(|_| channel()).unzip();
+        let queue =
+            |(sender, work)| (Arc::new(Queue { sender, sent: 0.into(), worker: OnceLock::new() }), work);
+        let (queues, works): (Vec<_>, Vec<_>) = (0..threads.max(1)).map(|_| queue(channel())).unzip();
         let mut pool = Self { queues: queues.into(), threads: Vec::new() };
         let applying = Applying {
             log: log.clone(),
@@ -178,12 +202,16 @@ impl ApplyPool {
                 aside,
                 lagging,
                 long_running,
-                home: (Arc::downgrade(&pool.queues), n),
+                home: Arc::downgrade(&pool.queues[n]),
+                received: 0,
                 offloaded: GroupMap::default(),
                 light_at: None,
                 stops: false,
             };
-            let thread = Builder::new().name(format!("apply-{n}")).spawn(move || worker.run(&work))?;
+            let worker = Arc::new(Mutex::new(worker));
+            pool.queues[n].worker.get_or_init(|| Arc::downgrade(&worker));
+            let thread =
+                Builder::new().name(format!("apply-{n}")).spawn(move || Worker::run(&worker, &work))?;
             pool.threads.push(thread);
         }
         Ok(pool)
@@ -201,7 +229,7 @@ impl ApplyPool {
     /// Lets the threads finish their queued work, and joins them.
     pub(crate) fn stop(self) {
         for queue in self.queues.iter() {
-            let _ = queue.send(Work::Stop);
+            queue.send(Work::Stop);
         }
         for thread in self.threads {
             // Ignore a panic of the worker thread: its message is already on standard error.
@@ -213,7 +241,7 @@ impl ApplyPool {
 /// Sends work to the apply worker that owns a group's state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct ApplyHandle {
-    queues: Arc<[Sender<Work>]>,
+    queues: Arc<[Arc<Queue>]>,
 }
 
 impl ApplyHandle {
@@ -222,12 +250,11 @@ impl ApplyHandle {
     }
 
     pub(crate) fn send(&self, worker: usize, work: Work) {
-        // Fails only if the worker panicked, which `Node::failed` reports as a failure of the store.
-        let _ = self.queues[worker].send(work);
+        self.queues[worker].send(work);
     }
 
     /// Sends the work items of one event-loop iteration to their workers, as one message per worker.
-    pub(crate) fn send_all(&self, mut round: Vec<(usize, Work)>) {
+    fn send_all(&self, mut round: Vec<(usize, Work)>) {
         while let Some(&(worker, _)) = round.first() {
             let own = round.extract_if(.., |(other, _)| *other == worker).map(|(_, work)| work);
             self.send(worker, Work::Round(own.collect()));
@@ -250,9 +277,10 @@ struct Worker {
     lagging: Sender<Offloaded>,
     /// The queue of the thread that applies [long-running](StateMachine::is_long_running) batches.
     long_running: Sender<Offloaded>,
-    /// Locates this worker's own queue, as (the queues of all workers, this worker's index). The reference is
-    /// weak, so that the worker does not keep its queue open.
-    home: (Weak<[Sender<Work>]>, usize),
+    /// This worker's own queue. The reference is weak, so that the worker does not keep its queue open.
+    home: Weak<Queue>,
+    /// The number of work items taken from the queue so far.
+    received: u64,
     /// The groups whose state machines are on the slow-apply thread, and the work deferred until they return.
     offloaded: GroupMap<Vec<Work>>,
     /// The last group with a fast state machine that applied entries, and when it did. Slow state machines
@@ -278,25 +306,26 @@ fn call<T>(f: impl FnOnce() -> Result<T, MachineError>) -> Result<T, MachineErro
 }
 
 impl Worker {
-    fn run(mut self, work: &Receiver<Work>) {
+    fn run(worker: &Mutex<Self>, work: &Receiver<Work>) {
+        while let Ok(next) = work.recv()
+            && worker.lock().unwrap_or_else(PoisonError::into_inner).work_until_idle(next, work)
+        {}
+    }
+
+    /// Handles `first`, and more work until no entries are left to apply. Returns `false` if the worker should exit.
+    fn work_until_idle(&mut self, first: Work, work: &Receiver<Work>) -> bool {
+        let mut first = Some(first);
         loop {
-            let Ok(next) = work.recv() else { return };
             // The groups whose work is already queued share one write.
-            for next in std::iter::once(next).chain(work.try_iter().take(WORK_BETWEEN_BATCHES_MAX)) {
+            for next in first.take().into_iter().chain(work.try_iter().take(WORK_BETWEEN_BATCHES_MAX)) {
+                self.received += 1;
                 if !self.work(next) {
-                    return;
+                    return false;
                 }
             }
-            loop {
-                self.publish();
-                let Some((group, remainder)) = self.backlogs.pop_front() else { break };
-                self.apply_some(group, remainder);
-                for next in work.try_iter().take(WORK_BETWEEN_BATCHES_MAX) {
-                    if !self.work(next) {
-                        return;
-                    }
-                }
-            }
+            self.publish();
+            let Some((group, remainder)) = self.backlogs.pop_front() else { return true };
+            self.apply_some(group, remainder);
         }
     }
 
@@ -445,9 +474,9 @@ impl Worker {
     fn apply_some(&mut self, group: GroupId, range: Range<LogIndex>) {
         let is_heavy = self.groups.get(&group).is_some_and(|applier| applier.weight.is_heavy());
         if !is_heavy {
-            self.light_at = Some((group, Instant::now()));
+            self.note_light(group);
         } else if self.light_at.is_some_and(|(light, at)| light != group && at.elapsed() < LIGHT_IDLE_TIMEOUT)
-            && let Some(home) = self.home.0.upgrade().map(|queues| queues[self.home.1].clone())
+            && let Some(home) = self.home.upgrade()
             && let Some(mut applier) = self.groups.remove(&group)
         {
             let thread =
@@ -472,7 +501,7 @@ impl Worker {
             Ok(())
         });
         if is_long_running
-            && let Some(home) = self.home.0.upgrade().map(|queues| queues[self.home.1].clone())
+            && let Some(home) = self.home.upgrade()
             && let Some(applier) = self.groups.remove(&group)
             && self.long_running.send(Offloaded { applier, range, home }).is_ok()
         {
@@ -487,6 +516,10 @@ impl Worker {
         {
             self.publish();
         }
+    }
+
+    fn note_light(&mut self, group: GroupId) {
+        self.light_at = Some((group, Instant::now()));
     }
 
     fn publish(&mut self) {

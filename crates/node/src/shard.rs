@@ -343,7 +343,12 @@ impl Shard {
                 if self.dirty.is_empty() && self.outgoing.is_empty() {
                     break;
                 }
-                self.finish_round(now);
+                let applies = self.finish_round(now);
+                if applies.may_run_in_place() {
+                    // Let the connections send this round's messages first.
+                    yield_to_runtime().await;
+                }
+                self.apply.submit(applies);
             }
             self.permits.clear();
             if let Some(group) = self.dirty.first()

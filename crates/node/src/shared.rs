@@ -26,6 +26,8 @@ pub(crate) struct GroupShared {
     pub(crate) shard: usize,
     /// The index of the apply worker that owns the group's state machine.
     pub(crate) worker: usize,
+    /// Whether the state machine can apply small batches on the shard.
+    pub(crate) is_non_blocking: bool,
     pub(crate) waiters: Waiters,
     /// The applied index. The apply worker writes it after the state machine has the entries.
     applied: AtomicU64,
@@ -61,6 +63,7 @@ impl GroupShared {
             id,
             shard,
             worker,
+            is_non_blocking: false,
             waiters: Waiters::default(),
             applied: AtomicU64::new(applied.0),
             reports_applied: AtomicBool::new(true),

@@ -156,11 +156,28 @@ pub trait StateMachine: Send + 'static {
         let _ = index;
     }
 
+    /// Returns the state machine's interface for applying small batches on a shard, if it has one.
+    #[doc(hidden)]
+    fn non_blocking(&mut self) -> Option<&mut dyn NonBlocking> {
+        None
+    }
+
     /// Returns the files that the node scrubs for the meta group's state machine.
     #[doc(hidden)]
     fn checkpoint_files(&self) -> Option<std::sync::Arc<dyn CheckpointFiles>> {
         None
     }
+}
+
+/// Variants of the two phases of applying that give up instead of waiting for a disk or for a slow thread. A shard calls
+/// them, so each must return within tens of microseconds.
+#[doc(hidden)]
+pub trait NonBlocking {
+    /// Like [`StateMachine::prepare`]. `None` means that nothing has changed, and the apply worker gets the batch.
+    fn try_prepare(&mut self, batch: &[Committed]) -> Option<Vec<Bytes>>;
+
+    /// Tries to write a prepared batch. Returns whether [`StateMachine::publish`] will now return without blocking.
+    fn try_write(&mut self) -> bool;
 }
 
 /// The files of an in-memory state machine, which each [`StateMachine::sync`] writes again and thereby repairs.

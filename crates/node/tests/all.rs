@@ -5,6 +5,7 @@ mod destroyed;
 mod disk;
 mod doubt;
 mod flow;
+mod in_place;
 mod initial_voters;
 mod introduction;
 mod link_timers;

@@ -1,8 +1,8 @@
 //! Reads that fail instead of waiting for the disk.
 //!
-//! A point read runs on a thread of the async runtime, because it usually takes microseconds. If its page is in neither
-//! the engine's cache nor the kernel's, it would stall that thread, and with it the requests and Raft messages of all
-//! keyspaces. Such a read fails here, and the caller repeats it on a thread that may block.
+//! A point read or a small write runs on a thread of the async runtime, because it usually takes microseconds. If a page is
+//! in neither the engine's cache nor the kernel's, reading it would stall that thread, and with it the requests and Raft
+//! messages of all keyspaces. Such a read fails here, and the caller repeats its work on a thread that may block.
 
 use std::cell::Cell;
 use std::io;
@@ -13,8 +13,11 @@ use pontoon_platform::fs::File;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     MayBlock,
+    /// Reads do not wait, unless the file system cannot tell whether they would.
     NoWait,
-    /// A read in `NoWait` mode has failed because it needed the disk.
+    /// Reads never wait, and open no files.
+    NeverWait,
+    /// A read in one of those modes has failed because it needed the disk.
     Missed,
 }
 
@@ -33,10 +36,30 @@ impl Drop for Reset {
 
 /// Runs `read`, which must only read the database. Returns `None` if it needed a page that is not in memory.
 pub(crate) fn if_in_memory<T>(read: impl FnOnce() -> T) -> Option<T> {
+    in_mode(Mode::NoWait, read)
+}
+
+/// Like [`if_in_memory`], but also gives up unless it is certain that a read will not wait. A shard must keep running
+/// while the disk hangs, because it has to transfer its leaderships then.
+pub(crate) fn if_certainly_in_memory<T>(read: impl FnOnce() -> T) -> Option<T> {
+    in_mode(Mode::NeverWait, read)
+}
+
+fn in_mode<T>(mode: Mode, read: impl FnOnce() -> T) -> Option<T> {
     let _reset = Reset;
-    MODE.set(Mode::NoWait);
+    MODE.set(mode);
     let result = read();
-    (MODE.get() == Mode::NoWait).then_some(result)
+    (MODE.get() == mode).then_some(result)
+}
+
+fn miss() -> io::Error {
+    MODE.set(Mode::Missed);
+    io::ErrorKind::WouldBlock.into()
+}
+
+/// Fails with `WouldBlock` if the caller must not make a system call that could wait for the disk.
+pub(super) fn check_may_wait() -> io::Result<()> {
+    if matches!(MODE.get(), Mode::NeverWait | Mode::Missed) { Err(miss()) } else { Ok(()) }
 }
 
 /// Fills `buffer` from `file`. Within [`if_in_memory`], fails with `WouldBlock` unless the kernel has the bytes cached.
@@ -48,14 +71,12 @@ pub(super) fn read_exact_at(file: &File, buffer: &mut [u8], offset: u64) -> io::
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
         match preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
             Ok(len) if len == buffer.len() => return Ok(()),
-            Ok(_) | Err(Errno::AGAIN) => {
-                MODE.set(Mode::Missed);
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
+            Ok(_) | Err(Errno::AGAIN) => return Err(miss()),
             // The file system may not support `RWF_NOWAIT`. A plain read reports any other error again.
             Err(_) => {}
         }
     }
+    check_may_wait()?;
     file.read_exact_at(buffer, offset)
 }
 

@@ -225,11 +225,17 @@ impl Segments {
     /// Reads and verifies a page, without the cache.
     pub(super) fn read(&self, address: Address) -> Result<Arc<Page>, StoreError> {
         let Address { segment, offset, len, crc } = address;
-        let file = self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
+        let open =
+            || self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
+        let file =
+            self.files.get(&segment).map_or_else(|| no_wait::check_may_wait().and_then(|()| open()), Ok);
         // Only a page with a huge value is larger than a segment, so check such a length before allocating it.
         let is_past_end = || fs::metadata(self.path(segment)).is_ok_and(|file| file.len() < u64::from(len));
-        if u64::from(len) > SEGMENT_BYTES && is_past_end() {
-            return Err(StoreError::at(&self.path(segment), &io::ErrorKind::UnexpectedEof.into()));
+        if u64::from(len) > SEGMENT_BYTES {
+            no_wait::check_may_wait()?;
+            if is_past_end() {
+                return Err(StoreError::at(&self.path(segment), &io::ErrorKind::UnexpectedEof.into()));
+            }
         }
         let mut stored = vec![0; len as usize];
         let damaged = |how: &dyn std::fmt::Display| {

@@ -12,6 +12,7 @@ use super::batch::Batch;
 use super::checkpoint::Released;
 use super::edit::Editor;
 use super::health::Health;
+use super::no_wait::if_certainly_in_memory;
 use super::page::Address;
 use super::snapshot::State;
 use super::space::DiskUsage;
@@ -119,7 +120,22 @@ impl Shared {
 
     /// Commits a batch. Returns the number of the commit, and whether the worker has to be woken.
     pub(super) fn apply(&self, batch: &Batch) -> Result<(u64, bool), StoreError> {
-        let (commit, dirty) = self.change(|state, released| {
+        self.apply_locked(self.write_lock(), batch)
+    }
+
+    /// Like [`apply`](Self::apply). Returns `None` if that would wait or fail, or if the write buffers are full.
+    pub(super) fn try_apply(&self, batch: &Batch) -> Option<(u64, bool)> {
+        let write_lock = self.released.try_lock().ok().filter(|_| !self.are_write_buffers_full())?;
+        // A read that misses fails the batch, so nothing has been committed if the result is `None`.
+        if_certainly_in_memory(|| self.apply_locked(write_lock, batch))?.ok()
+    }
+
+    fn apply_locked(
+        &self,
+        write_lock: MutexGuard<'_, Released>,
+        batch: &Batch,
+    ) -> Result<(u64, bool), StoreError> {
+        let (commit, dirty) = self.change_locked(write_lock, |state, released| {
             for (table, operation) in batch.operations() {
                 state.admit(table, operation)?;
                 Editor { segments: &state.segments, table, released }
@@ -137,10 +153,17 @@ impl Shared {
         &self,
         change: impl FnOnce(&mut State, &mut Vec<Address>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
+        self.change_locked(self.write_lock(), change)
+    }
+
+    fn change_locked<T>(
+        &self,
+        mut write_lock: MutexGuard<'_, Released>,
+        change: impl FnOnce(&mut State, &mut Vec<Address>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         if self.health.has_failed() {
             return Err(StoreError::stopped());
         }
-        let mut write_lock = self.write_lock();
         let mut state = State::clone(&self.latest());
         let mut released = Vec::new();
         state.commit += 1;
@@ -156,7 +179,11 @@ impl Shared {
     }
 
     pub(super) fn wait_for_write_buffer(&self) {
-        self.wait_while(|| self.latest().dirty_bytes() >= WRITE_BUFFERS_MAX * self.write_buffer_bytes);
+        self.wait_while(|| self.are_write_buffers_full());
+    }
+
+    fn are_write_buffers_full(&self) -> bool {
+        self.latest().dirty_bytes() >= WRITE_BUFFERS_MAX * self.write_buffer_bytes
     }
 
     /// Lets bulk work dirty more pages.

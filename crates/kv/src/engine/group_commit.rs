@@ -8,6 +8,10 @@ use pontoon_platform::sync::{Mutex, MutexGuard};
 use crate::db::Batch;
 use crate::error::StoreError;
 
+/// A shard commits a shared batch only if it has at most this many changes and bytes.
+const SMALL_BATCH_CHANGES_MAX: usize = 256;
+const SMALL_BATCH_BYTES_MAX: usize = 128 << 10;
+
 /// The write batch that keyspaces share. Each keyspace adds either all of its changes or none.
 #[derive(Default)]
 pub(crate) struct SharedBatch {
@@ -75,6 +79,22 @@ impl SharedBatch {
                     .into())
             }
         }
+    }
+
+    /// Commits the ticket's batch by calling `try_commit`, if it is small and no other commit is running. Returns whether
+    /// the batch is committed, so that [`settle`](Self::settle) will not block. Otherwise nothing has changed.
+    pub(crate) fn try_settle(&self, ticket: &Ticket, try_commit: impl FnOnce(&Batch) -> Option<u64>) -> bool {
+        if ticket.outcome.get().is_none()
+            && let Ok(_committing) = self.committing.try_lock()
+            && let Ok(mut open) = self.open.try_lock()
+            && Arc::ptr_eq(&open.outcome, &ticket.outcome)
+            && open.batch.len() <= SMALL_BATCH_CHANGES_MAX
+            && open.batch.bytes() <= SMALL_BATCH_BYTES_MAX
+            && let Some(commit) = try_commit(&open.batch)
+        {
+            std::mem::take(&mut *open).outcome.get_or_init(|| Outcome::Shared(Some(commit)));
+        }
+        matches!(ticket.outcome.get(), Some(Outcome::Shared(Some(_))))
     }
 
     /// Takes the open batch, if the ticket belongs to it.
@@ -145,6 +165,24 @@ mod tests {
             assert_eq!(common.settle(next, |_| Ok(3)).unwrap(), 3);
             assert_eq!(slow.join().unwrap().unwrap(), 2);
         });
+    }
+
+    #[test]
+    fn an_attempt_commits_only_a_small_batch_and_only_while_no_commit_runs() {
+        let common = SharedBatch::default();
+        let ticket = common.join_shared_batch(Batch::default());
+        assert!(!common.try_settle(&ticket, |_| None));
+        let running = lock(&common.committing);
+        assert!(!common.try_settle(&ticket, |_| unreachable!("another commit runs")));
+        drop(running);
+        assert!(common.try_settle(&ticket, |_| Some(1)));
+        assert_eq!(common.settle(ticket, |_| unreachable!("it is committed")).unwrap(), 1);
+
+        let mut large = Batch::default();
+        large.insert(crate::db::Table::History, "k", vec![0; SMALL_BATCH_BYTES_MAX]);
+        let [ticket, _] = [Batch::default(), large].map(|changes| common.join_shared_batch(changes));
+        assert!(!common.try_settle(&ticket, |_| unreachable!("the batch is large")));
+        assert_eq!(common.settle(ticket, |_| Ok(2)).unwrap(), 2);
     }
 
     #[test]

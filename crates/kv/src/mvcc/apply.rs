@@ -1,11 +1,14 @@
 //! The state machine: applies commands, writes their records and produces their replies.
 
+mod non_blocking;
+
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_node::state_machine::{
-    Admitted, Committed as Entry, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
+    Admitted, Committed as Entry, MachineError, NonBlocking, SnapshotReader, SnapshotSink, StateMachine,
+    SyncDone,
 };
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{
@@ -251,10 +254,18 @@ impl KeyspaceMachine {
     }
 
     fn execute(&mut self, command: &Bytes, entry: &Entry, wants_reply: bool) -> Result<Bytes, StoreError> {
-        let (author, caller, command) = match decode_wrapped(command) {
-            Ok(decoded) => decoded,
-            Err(e) => return Ok(self.reply(wants_reply, &Err::<PutResponse, _>(e))),
-        };
+        match decode_wrapped(command) {
+            Ok(decoded) => self.execute_decoded(decoded, entry, wants_reply),
+            Err(e) => Ok(self.reply(wants_reply, &Err::<PutResponse, _>(e))),
+        }
+    }
+
+    fn execute_decoded(
+        &mut self,
+        (author, caller, command): (Bytes, Caller, Command),
+        entry: &Entry,
+        wants_reply: bool,
+    ) -> Result<Bytes, StoreError> {
         self.writer.wants_reply = wants_reply;
         self.writer.reply.begin();
         if let Err(e) = settle(self.check_command(&caller, &command))? {
@@ -498,6 +509,10 @@ impl StateMachine for KeyspaceMachine {
 
     fn publish(&mut self) -> Result<(), MachineError> {
         self.writer.settle().and_then(|()| self.committed()).map_err(|e| self.fail(e))
+    }
+
+    fn non_blocking(&mut self) -> Option<&mut dyn NonBlocking> {
+        Some(self)
     }
 
     fn is_long_running(&self, batch: &[Entry]) -> bool {

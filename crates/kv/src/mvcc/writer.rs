@@ -476,6 +476,20 @@ impl Writer {
         Ok(())
     }
 
+    /// Tries to commit the shared batch without blocking. Returns whether [`settle`](Self::settle) will return at once.
+    pub(crate) fn try_settle(&self) -> bool {
+        let Tables { common, db, .. } = &*self.tables;
+        self.shared_batch
+            .as_ref()
+            .is_none_or(|ticket| common.try_settle(ticket, |changes| db.try_commit(changes)))
+    }
+
+    /// Discards the uncommitted changes of keys. `meta` is the metadata of the last commit.
+    pub(crate) fn discard(&mut self, meta: SlotMeta) {
+        self.end_of_command();
+        (self.meta, self.pending) = (meta, None);
+    }
+
     fn add_overlay_to_batch(&mut self) {
         let Pending { overlay, batch, key: stored, record, .. } = &mut **self.pending.get_or_insert_default();
         for (key, current) in &overlay.keys {

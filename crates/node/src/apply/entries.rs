@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::log_view::LogReadError;
-use pontoon_raft_core::types::{LogIndex, Payload};
+use pontoon_raft_core::types::{Entry, LogIndex, Payload};
 use pontoon_storage::LogStore;
 
 use super::{Applier, Done};
@@ -19,6 +19,9 @@ use crate::state_machine::{Committed, MachineError};
 /// The bytes of log per call of `StateMachine::apply`: enough to amortize its fixed cost, and few enough not to delay
 /// the worker's other groups. That is about a hundred small puts, or half a millisecond.
 const APPLY_BYTES_MAX: u64 = 32 << 10;
+
+/// The most bytes of log that a shard applies to one state machine at a time.
+const IN_PLACE_BYTES_MAX: u64 = 8 << 10;
 
 /// The shared resources needed to apply entries.
 #[derive(Clone)]
@@ -112,6 +115,43 @@ impl Applying {
             }
             Err(error) => return Err(MachineError::with_source("cannot read committed entries", error)),
         };
+        if entries.is_empty() {
+            return Err(MachineError::new(format!("the log returned no entries from {next}")));
+        }
+        Ok(Some(self.batch_of(applier, entries, range.end)))
+    }
+
+    /// Reads and prepares a whole range without blocking. Returns `None`, and changes nothing, if that is not possible.
+    pub(super) fn try_prepare(
+        &self,
+        applier: &mut Applier,
+        range: &Range<LogIndex>,
+    ) -> Result<Option<ApplyBatch>, MachineError> {
+        if range.start != applier.shared.applied().next()
+            || applier.awaits_snapshot
+            || applier.weight.is_heavy()
+        {
+            return Ok(None);
+        }
+        let cached = self.log.cached_entries(applier.shared.id, range.clone(), IN_PLACE_BYTES_MAX);
+        let Some(entries) = cached.ok().flatten().filter(|entries| {
+            entries.last().is_some_and(|last| last.index.next() == range.end)
+                && entries.iter().map(Entry::size_bytes).sum::<u64>() <= IN_PLACE_BYTES_MAX
+                && entries.iter().all(|entry| matches!(entry.payload, Payload::Command(_)))
+        }) else {
+            return Ok(None);
+        };
+        let (began, mut part) = (Instant::now(), self.batch_of(applier, entries, range.end));
+        let replies = applier.machine.non_blocking().and_then(|machine| machine.try_prepare(&part.entries));
+        let Some(replies) = replies else { return Ok(None) };
+        check_replies("try_prepare", &part.entries, &replies)?;
+        part.prepared = Some((replies, began.elapsed()));
+        Ok(Some(part))
+    }
+
+    /// Converts entries for the state machine, and records the configuration and the election timer that they set.
+    fn batch_of(&self, applier: &mut Applier, entries: Vec<Entry>, end: LogIndex) -> ApplyBatch {
+        let group = applier.shared.id;
         let mut batch = Vec::with_capacity(entries.len());
         {
             let waiters = applier.shared.waiters.lock();
@@ -139,10 +179,7 @@ impl Applying {
                 });
             }
         }
-        if batch.is_empty() {
-            return Err(MachineError::new(format!("the log returned no entries from {next}")));
-        }
-        Ok(Some(ApplyBatch { entries: batch, end: range.end, prepared: None }))
+        ApplyBatch { entries: batch, end, prepared: None }
     }
 
     /// Makes a batch of entries visible if the state machine has already prepared it, and otherwise applies

@@ -4,6 +4,7 @@
 //! own, so that they do not block the merely slow state machines either.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_platform::mpsc::{Sender, channel};
@@ -11,7 +12,7 @@ use pontoon_platform::thread;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::LogIndex;
 
-use super::{Applier, Applying, Work, call};
+use super::{Applier, Applying, Queue, Work, call};
 
 /// The nice value of the slow-apply thread, which gives it about a third of a normal thread's CPU share. With
 /// less, it would hold the locks that state machines share for too long.
@@ -73,7 +74,7 @@ impl ApplyLag {
 pub(super) struct Offloaded {
     pub(super) applier: Box<Applier>,
     pub(super) range: Range<LogIndex>,
-    pub(super) home: Sender<Work>,
+    pub(super) home: Arc<Queue>,
 }
 
 /// Starts the thread on which an apply worker runs its slow state machines. It exits when the returned sender
@@ -99,7 +100,7 @@ pub(super) fn start(
             // A send fails only if the receiving thread panicked, which fails the store.
             match forward_to {
                 Some(thread) => drop(thread.send(Offloaded { applier, range, home })),
-                None => drop(home.send(Work::Returned(applier, remainder))),
+                None => home.send(Work::Returned(applier, remainder)),
             }
         }
     })?;

@@ -265,8 +265,9 @@ impl Node {
             .read_log(group, &state.snapshot, applied, state.last_index)
             .map_err(|source| OpenGroupError::Log { group, source })?;
         let (shards, workers) = (inner.shards.len(), inner.apply.workers());
-        let shared =
-            Arc::new(GroupShared::new(group, shard_of(group, shards), worker_of(group, workers), applied));
+        let mut shared = GroupShared::new(group, shard_of(group, shards), worker_of(group, workers), applied);
+        shared.is_non_blocking = machine.non_blocking().is_some();
+        let shared = Arc::new(shared);
         let config = CoreConfig {
             id: state.replica,
             election_timer_ms: inner.config.election_timer_ms,

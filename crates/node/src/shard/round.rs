@@ -14,7 +14,7 @@ use pontoon_raft_core::relay::Relay;
 use pontoon_raft_core::types::{LogIndex, Role, Term};
 use pontoon_storage::{Batch, GroupWrite, LogStore, NoSpace};
 
-use crate::apply::{Restore, Work};
+use crate::apply::{Applies, Restore, Work};
 use crate::config::NodeConfig;
 use crate::elections::full_disks::quorum_is_full;
 use crate::elections::leader_transfer::DiskHealth;
@@ -32,14 +32,14 @@ use crate::shard::{Input, Shard, mark, set_timer};
 const OCCASIONAL_WRITE_GAP_MS: u64 = 50;
 
 impl Shard {
-    /// Ends an event-loop iteration: processes each group that had an event, then submits the log writes,
-    /// messages and apply work of all of them together.
-    pub(crate) fn finish_round(&mut self, now: u64) {
+    /// Ends an event-loop iteration: processes each group that had an event, then submits the log writes
+    /// and messages of all of them together. Returns their work for the state machines.
+    pub(crate) fn finish_round(&mut self, now: u64) -> Applies {
         let mut batch = Batch::default();
         let mut tickets = Vec::new();
         let mut is_deferrable = true;
         let mut outgoing = std::mem::take(&mut self.outgoing);
-        let (mut applies, mut changed) = (Vec::new(), Vec::new());
+        let (mut applies, mut changed) = (Applies::default(), Vec::new());
         let disk = DiskHealth::of(&self.log);
         let no_space = self.log.no_space();
         let armed = self.failures.is_armed();
@@ -213,13 +213,13 @@ impl Shard {
             }
             if let Some(range) = ready.committed {
                 host.shared.set_reports_applied(needs_apply_report(host, &self.config, range.end.prev()));
-                applies.push((host.shared.worker, Work::Apply(group, range)));
+                applies.apply(&host.shared, range);
             }
             if wants_sync(host, &self.config, host.shared.applied()) {
                 host.syncing = true;
                 host.synced_total = host.size.total();
                 host.synced_for = host.expiring;
-                applies.push((host.shared.worker, Work::Sync(group)));
+                applies.sync(&host.shared);
             }
             if host.core.has_ready() {
                 mark(&mut self.dirty, host);
@@ -267,7 +267,7 @@ impl Shard {
         }
         self.activity.changed(&changed);
         self.wake_token_waiters(now);
-        self.apply.send_all(applies);
+        applies
     }
 }
 

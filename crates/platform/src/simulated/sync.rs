@@ -52,6 +52,19 @@ impl<T> Mutex<T> {
         };
         map(locked, |inner| MutexGuard { mutex: self, inner })
     }
+
+    /// Acquires the lock if it is free.
+    ///
+    /// # Errors
+    /// The lock is held, or a thread panicked while it held the lock.
+    pub fn try_lock(&self) -> Result<MutexGuard<'_, T>, TryLockError<MutexGuard<'_, T>>> {
+        let locked = match self.0.try_lock() {
+            Ok(guard) => Ok(guard),
+            Err(TryLockError::Poisoned(poisoned)) => Err(poisoned),
+            Err(TryLockError::WouldBlock) => return Err(TryLockError::WouldBlock),
+        };
+        Ok(map(locked, |inner| MutexGuard { mutex: self, inner })?)
+    }
 }
 
 impl<T> Deref for MutexGuard<'_, T> {
