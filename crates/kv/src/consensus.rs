@@ -113,6 +113,12 @@ pub trait Consensus: Send + Sync + 'static {
     /// Waits until everything that was acknowledged before the call is applied on this store.
     fn read_barrier(&self, group: GroupId) -> impl Future<Output = Result<LogIndex, ReadError>> + Send;
 
+    /// Waits briefly until this store's replica is up to date, if it has applied entries late for lack of readers.
+    #[doc(hidden)]
+    fn catch_up(&self, _group: GroupId) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
     /// Returns the status of the group's replica on this store; `None` if there is none.
     fn status(&self, group: GroupId) -> Option<ReplicaStatus>;
 

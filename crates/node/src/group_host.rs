@@ -18,6 +18,7 @@ use crate::elections::leader_transfer::HandOver;
 use crate::failure::MemberSteps;
 use crate::flow::GroupFlow;
 use crate::flow::wait_queue::QueueSlot;
+use crate::lazy_follower::LazyFollower;
 use crate::repair::lost_state::LostState;
 use crate::requests::readers::ReadResult;
 use crate::shard::timers::Timer;
@@ -103,6 +104,7 @@ pub(crate) struct GroupHost {
     /// The highest committed entry that was found damaged; see `repair/log_entries.rs`.
     pub(crate) damaged: LogIndex,
     pub(crate) flow: GroupFlow,
+    pub(crate) lazy: LazyFollower,
     /// The latest term for which this replica has recorded in the log store that it was the leader. The
     /// offline log checker uses these records.
     pub(crate) led: Term,
@@ -254,6 +256,7 @@ impl GroupHost {
             lost: None,
             damaged: LogIndex::ZERO,
             flow,
+            lazy: LazyFollower::default(),
             led: Term::ZERO,
             relayed_upto: LogIndex::ZERO,
             failure_handed_over: Term::ZERO,

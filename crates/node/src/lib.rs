@@ -99,6 +99,7 @@ pub mod error;
 mod failure;
 mod flow;
 mod group_host;
+mod lazy_follower;
 pub mod lineage;
 #[doc(hidden)]
 pub mod meta;

@@ -12,6 +12,7 @@ mod stats;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_flow::Class;
@@ -52,6 +53,9 @@ use crate::status::GroupStatus;
 
 pub use bulk_open::Opening;
 pub(crate) use opening::Creation;
+
+/// The longest time for which a serializable read waits until a lazy follower has caught up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A running store: shards, apply workers, and the groups that they own. Cheap to clone.
 #[derive(Clone)]
@@ -377,6 +381,18 @@ impl Node {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(ReadError::Stopped { reason: StopReason::Closed }),
             Err(_) => Err(ReadError::TimedOut),
+        }
+    }
+
+    /// If this store's replica is a lazy follower, waits until it has applied all committed entries. Without a quorum, it
+    /// applies those that it knows of, and the call returns after a short timeout.
+    #[doc(hidden)]
+    pub async fn catch_up(&self, group: GroupId) {
+        let demand = self.shared(group).and_then(|shared| shared.demand.clone());
+        if let Some(demand) = demand.filter(|demand| demand.may_lag()) {
+            // The caller serves what the replica has in any case.
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.read_barrier(group)).await;
+            demand.note_caught_up();
         }
     }
 

@@ -50,6 +50,7 @@ use crate::error::{ControlError, ReadError, StopReason};
 use crate::failure::{FailureTest, Failures};
 use crate::flow::Flow;
 use crate::group_host::{ClosedReplica, GroupHost, MemberRequest, peers_on};
+use crate::lazy_follower::UNOBSERVED_MS;
 use crate::monitoring::activity::Activity;
 use crate::monitoring::lags::{self, Lags};
 use crate::monitoring::log_digest::LogDigest;
@@ -129,6 +130,11 @@ pub(crate) enum Input {
     /// Remote replicas have lost their state, and request snapshots from leaders on this store.
     StatesWanted {
         wanted: Vec<StateWanted>,
+    },
+    /// No client uses the followers of these groups on the store `from`.
+    Unobserved {
+        from: StoreId,
+        groups: Vec<GroupId>,
     },
     Checks {
         checks: Vec<ReplicaCheck>,
@@ -420,6 +426,13 @@ impl Shard {
                     self.state_wanted(now, wanted);
                 }
             }
+            Input::Unobserved { from, groups } => {
+                for group in groups {
+                    if let Some(host) = self.groups.get_mut(&group) {
+                        host.core.defer_commit_notifications(from, now + UNOBSERVED_MS);
+                    }
+                }
+            }
             Input::Checks { checks } => self.receive_checks(now, checks),
             Input::SnapshotStarted { group } => self.snapshot_started(now, group),
             Input::SnapshotEnded { group } => self.snapshot_ended(now, group),
@@ -509,6 +522,11 @@ impl Shard {
             }
             Input::GiveUp => self.fail(StopReason::MachineFailed),
             Input::HandOver => {
+                // The state on disk should be complete when the store has stopped.
+                for host in self.groups.values_mut().filter(|host| host.lazy.next_deadline().is_some()) {
+                    host.lazy.interrupt(now);
+                    mark(&mut self.dirty, host);
+                }
                 let led: Vec<_> =
                     self.groups.iter().filter(|(_, h)| h.core.is_leader()).map(|(id, _)| *id).collect();
                 for group in led {
@@ -634,7 +652,14 @@ pub(crate) fn set_timer(timers: &mut Timers, host: &mut GroupHost) {
 /// Returns the group's next deadline outside its Raft core.
 pub(crate) fn deadline(host: &GroupHost) -> Option<u64> {
     let lost = host.lost.as_ref().map(|lost| lost.next_deadline());
-    [host.retry_at, host.relay.next_deadline(), host.flow.next_deadline(), lost].into_iter().flatten().min()
+    let deadlines = [
+        host.retry_at,
+        host.relay.next_deadline(),
+        host.flow.next_deadline(),
+        host.lazy.next_deadline(),
+        lost,
+    ];
+    deadlines.into_iter().flatten().min()
 }
 
 fn transfer(host: &mut GroupHost, now: u64, to: Option<StoreId>) -> Result<(), ControlError> {

@@ -8,6 +8,9 @@ use bytes::Bytes;
 use pontoon_raft_core::types::{EntryId, LogIndex, Term};
 pub use pontoon_transport::snapshot_io::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink};
 
+#[doc(hidden)]
+pub use crate::lazy_follower::Demand;
+
 /// A committed entry.
 #[derive(Clone, Debug)]
 pub struct Committed {
@@ -159,6 +162,13 @@ pub trait StateMachine: Send + 'static {
     /// Returns the state machine's interface for applying small batches on a shard, if it has one.
     #[doc(hidden)]
     fn non_blocking(&mut self) -> Option<&mut dyn NonBlocking> {
+        None
+    }
+
+    /// Returns the handle through which the state's readers report their use. With one, a follower that has no readers
+    /// applies its entries up to a second late.
+    #[doc(hidden)]
+    fn demand(&self) -> Option<std::sync::Arc<Demand>> {
         None
     }
 

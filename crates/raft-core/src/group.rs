@@ -312,6 +312,15 @@ impl<L: LogView> Group<L> {
         self.raft.appends_are_heartbeats = true;
     }
 
+    /// Until the time `until`, this leader sends the follower on `store` no message that only reports a new commit index.
+    /// The next append or heartbeat reports it instead. Use it while nobody on that store waits for entries.
+    ///
+    /// The deferral ends early with a call whose `until` is 0, a read index request from the follower, a new connection
+    /// to it, or the end of the term.
+    pub fn defer_commit_notifications(&mut self, store: StoreId, until: u64) {
+        self.raft.defer_commit_notifications(store, until);
+    }
+
     /// Enables short leader leases, replacing [`Config::lease_margin_ms`]. Call it before any other method.
     /// After each message from a leader, this replica then neither votes nor campaigns for
     /// [`VOTE_SUPPRESSION_MS`](crate::VOTE_SUPPRESSION_MS). If `is_bound` is set, it also refrains from both

@@ -194,6 +194,7 @@ impl Raft {
     /// Handles a follower's ReadIndex request.
     pub(crate) fn handle_read_index(&mut self, from: ReplicaId, context: u64) -> Result<(), StepError> {
         let (now, own, commit) = (self.now, self.id(), self.log.commit());
+        self.defer_commit_notifications(from.store, 0);
         let RoleState::Leader(leader) = &mut self.role else {
             self.send(from, Body::ReadIndexReply { context, index: None });
             return Ok(());

@@ -6,7 +6,7 @@ use crate::log_view::LogView;
 use crate::message::{AppendEntries, AppendReply, Body, Entries, Message};
 use crate::raft::{Raft, RoleState};
 use crate::tracker::{Progress, SendState};
-use crate::types::{LogIndex, ReplicaId, SnapshotMeta, Term};
+use crate::types::{LogIndex, ReplicaId, SnapshotMeta, StoreId, Term};
 
 /// The next message to a follower.
 enum Next {
@@ -166,6 +166,7 @@ impl Raft {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.followers.get_mut(&peer) else { return };
         let has_all = progress.has_all(last);
+        progress.commits_deferred_until = 0;
         match &progress.state {
             SendState::Snapshot { .. } => {
                 progress.restoring = None;
@@ -197,6 +198,13 @@ impl Raft {
         }
         if let RoleState::Leader(leader) = &mut self.role {
             leader.dirty = true;
+        }
+    }
+
+    pub(crate) fn defer_commit_notifications(&mut self, store: StoreId, until: u64) {
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        for (_, progress) in leader.followers.iter_mut().filter(|(id, _)| id.store == store) {
+            leader.dirty |= until < std::mem::replace(&mut progress.commits_deferred_until, until);
         }
     }
 
@@ -331,7 +339,10 @@ fn next_message(
     let probing = retry;
     let start = progress.next_index;
     if start > log.last() {
-        let advances_commit = log.commit().min(start.prev()) > progress.sent_commit;
+        // A removed follower is sent nothing later, so the commit of a configuration is never deferred.
+        let is_deferred =
+            now < progress.commits_deferred_until && log.configuration_index() <= progress.sent_commit;
+        let advances_commit = !is_deferred && log.commit().min(start.prev()) > progress.sent_commit;
         let asks = std::mem::take(&mut progress.asks);
         return (probing || advances_commit || asks).then(|| Next::Append(empty_append(progress, log)));
     }

@@ -279,6 +279,13 @@ pub trait Inbound: Send + Sync + 'static {
         let _ = (from, checks);
     }
 
+    /// Reports groups in which no client uses the follower on `from`. It is called before the messages of the same
+    /// frame are delivered.
+    #[doc(hidden)]
+    fn unobserved(&self, from: StoreId, groups: Vec<GroupId>) {
+        let _ = (from, groups);
+    }
+
     /// Reports the feature bits of `store` (the `FEATURE_*` constants, such as [`FEATURE_CREDITS`]) whenever
     /// the control connection to it opens, before [`Inbound::link_up`]. They may include bits unknown to this
     /// version.

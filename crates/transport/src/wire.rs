@@ -65,6 +65,7 @@ pub(crate) struct Frame {
     pub(crate) reports: Vec<Report>,
     pub(crate) states_wanted: Vec<StateWanted>,
     pub(crate) checks: Vec<ReplicaCheck>,
+    pub(crate) unobserved: Vec<GroupId>,
     /// Fragments of large messages, not yet reassembled.
     pub(crate) pieces: Vec<pb::Piece>,
 }
@@ -336,6 +337,7 @@ fn check(
         reports,
         states_wanted: states_wanted.collect::<Result<_, _>>()?,
         checks: replica_check::from_wire(&frame.replica_checks, ends)?,
+        unobserved: frame.unobserved_groups.into_iter().map(GroupId).collect(),
         pieces: frame.pieces,
     })
 }

@@ -483,6 +483,10 @@ pub struct LaneFrame {
     /// Checks between replicas that exchange Raft messages. Control lane only; requires feature bit 22.
     #[prost(message, repeated, tag = "15")]
     pub replica_checks: ::prost::alloc::vec::Vec<ReplicaCheck>,
+    /// Groups in which no client uses the dialer's follower. For the next few seconds, their leaders need not send it
+    /// appends that only report a commit index. The acceptor may ignore this. Control lane only.
+    #[prost(uint64, repeated, tag = "16")]
+    pub unobserved_groups: ::prost::alloc::vec::Vec<u64>,
 }
 /// A replica's description of its origin. Replicas with different initial voters ignore each other's Raft messages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_node::state_machine::{
-    Admitted, Committed as Entry, MachineError, NonBlocking, SnapshotReader, SnapshotSink, StateMachine,
-    SyncDone,
+    Admitted, Committed as Entry, Demand, MachineError, NonBlocking, SnapshotReader, SnapshotSink,
+    StateMachine, SyncDone,
 };
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{
@@ -513,6 +513,10 @@ impl StateMachine for KeyspaceMachine {
 
     fn non_blocking(&mut self) -> Option<&mut dyn NonBlocking> {
         Some(self)
+    }
+
+    fn demand(&self) -> Option<Arc<Demand>> {
+        Some(Arc::clone(&self.shared.demand))
     }
 
     fn is_long_running(&self, batch: &[Entry]) -> bool {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
+use pontoon_node::state_machine::Demand;
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{
     AlarmMember, AlarmType, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
@@ -77,6 +78,8 @@ pub struct Keyspace {
     /// The keyspace is soft-deleted: clients cannot reach it, and its state is frozen.
     is_frozen: AtomicBool,
     pub(crate) allowance: LimitState,
+    /// Whether clients use this replica. Without any, a follower applies entries late.
+    pub(crate) demand: Arc<Demand>,
 }
 
 impl fmt::Debug for Keyspace {
@@ -116,6 +119,7 @@ impl Keyspace {
             fenced: Observable::new(false),
             is_frozen: AtomicBool::new(false),
             allowance: LimitState::default(),
+            demand: Arc::default(),
         }
     }
 
@@ -132,6 +136,10 @@ impl Keyspace {
         self.term.store(meta.term.0, Ordering::Release);
         self.recent().record(meta.revision, Instant::now());
         self.revision.update(|_| meta.revision);
+        // Watchers, locks and elections wait for the next revision.
+        if self.revision.has_subscribers() {
+            self.demand.note_use();
+        }
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {

@@ -207,6 +207,9 @@ impl<C: Consensus> Stream<C> {
     }
 
     async fn create(&mut self, r: WatchCreateRequest) -> Result<(), StreamClosed> {
+        // The stream may have had no watchers for a while.
+        self.keyspace.demand.note_use();
+        self.services.catch_up(&self.keyspace).await;
         let current = self.keyspace.revision();
         // As in etcd, an empty key means the smallest key. Copy the key, because a slice would keep the whole
         // request in memory.

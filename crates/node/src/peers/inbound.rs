@@ -108,6 +108,10 @@ impl Inbound for Delivery {
         self.spread(wanted, |w| w.group, |wanted| Input::StatesWanted { wanted });
     }
 
+    fn unobserved(&self, from: StoreId, groups: Vec<GroupId>) {
+        self.spread(groups, |group| *group, |groups| Input::Unobserved { from, groups });
+    }
+
     fn replica_checks(&self, _from: StoreId, checks: Vec<ReplicaCheck>) {
         self.spread(checks, |check| check.group, |checks| Input::Checks { checks });
     }

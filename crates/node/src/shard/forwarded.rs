@@ -45,6 +45,8 @@ impl Shard {
                     // Resume the group's heartbeats. The forwarding store expects them, even if its command
                     // waits for flow-control tokens and never reaches the Raft core.
                     host.core.wake(now);
+                    // The forwarding store responds to its client when it learns of the commit.
+                    host.core.defer_commit_notifications(from, 0);
                 }
                 let permit = Some(Arc::clone(permit));
                 host.relayed.push(RelayedCommand { from, command: p, permit, slot: None });

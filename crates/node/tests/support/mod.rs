@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_node::state_machine::{
+    Committed, Demand, MachineError, SnapshotReader, SnapshotSink, StateMachine,
+};
 use pontoon_node::{Node, NodeConfig, OpenGroupError, ProposeError};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_storage::disk::memory::MemoryDisk;
@@ -40,6 +42,7 @@ struct Journal {
     /// Whether the one-time fault has been injected: a snapshot transfer fails when it reaches the [`TORN`]
     /// command.
     was_torn: Arc<AtomicBool>,
+    demand: Option<Arc<Demand>>,
 }
 
 impl Journal {
@@ -49,6 +52,7 @@ impl Journal {
             index: LogIndex::ZERO,
             staged: Arc::default(),
             was_torn: Arc::default(),
+            demand: None,
         }
     }
 
@@ -93,6 +97,7 @@ impl StateMachine for Journal {
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
         let mut replies = Vec::new();
         for entry in batch {
+            assert_eq!(entry.index, self.index.next(), "entries were skipped or repeated");
             let breaks = entry.command.as_deref() == Some(BREAKS.as_bytes());
             let is_fragile = self.lock().iter().any(|command| command == FRAGILE);
             assert!(!(breaks && is_fragile), "injected by the test");
@@ -120,6 +125,9 @@ impl StateMachine for Journal {
         *self.lock() = staged.ok_or_else(|| MachineError::new("nothing is staged"))?;
         self.index = index;
         Ok(())
+    }
+    fn demand(&self) -> Option<Arc<Demand>> {
+        self.demand.clone()
     }
     fn give_up(&mut self) -> Result<(), MachineError> {
         self.lock().clear();
@@ -206,6 +214,15 @@ pub(crate) async fn try_join(store: &Store, replica: ReplicaId) -> Result<(), Op
 /// Opens a replica of a group, on the blocking pool.
 pub(crate) async fn open(node: &Node, group: GroupId, voters: &[ReplicaId], applied: &Applied) {
     try_open(node, group, voters, applied).await.expect("the group opens");
+}
+
+/// Opens a replica of a group of three that may turn into a lazy follower.
+pub(crate) async fn open_lazy(node: &Node, group: GroupId) -> (Applied, Arc<Demand>) {
+    let (node, applied, demand) = (node.clone(), Applied::default(), Arc::<Demand>::default());
+    let machine = Journal { demand: Some(Arc::clone(&demand)), ..Journal::new(&applied) };
+    let opened = tokio::task::spawn_blocking(move || node.open_group(group, &voters(3), Box::new(machine)));
+    opened.await.expect("no panic").expect("the group opens");
+    (applied, demand)
 }
 
 pub(crate) async fn try_open(

@@ -60,6 +60,8 @@ pub(crate) struct Progress {
     pub(crate) next_index: LogIndex,
     /// The highest commit index sent in an append. If that append is lost, heartbeats repeat the commit index.
     pub(crate) sent_commit: LogIndex,
+    /// Until this time the follower learns of commits only from messages that it is sent anyway.
+    pub(crate) commits_deferred_until: u64,
     pub(crate) state: SendState,
     /// The appends that the follower has not yet acknowledged; empty outside [`SendState::Replicate`].
     pub(crate) inflights: Inflights,
@@ -100,6 +102,7 @@ impl Progress {
             match_index: LogIndex::ZERO,
             next_index,
             sent_commit: LogIndex::ZERO,
+            commits_deferred_until: 0,
             state: SendState::Probe { sent_at: None, retry: false, paced: false },
             inflights: Inflights::default(),
             heard_at: None,

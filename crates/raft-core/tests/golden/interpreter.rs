@@ -30,6 +30,7 @@
 //! compact N I            compact the entries before I
 //! limit N FLOOR          print the compaction limit
 //! credit N M BYTES|none  set N's flow-control credit for M
+//! defer N M UNTIL        let N send M no commit notifications until the time UNTIL
 //! ask N ID[:P]..         submit client commands at N's host, which proposes or forwards them; P is a prerequisite
 //! impatient N ID         time out the client that waits for ID
 //!
@@ -243,6 +244,7 @@ impl Interpreter {
                 let bytes = (words[3] != "none").then(|| arg(3));
                 self.group(arg(1)).send_credit(now, replica(arg(2)), bytes);
             }
+            "defer" => self.group(arg(1)).defer_commit_notifications(replica(arg(2)).store, arg(3)),
             "unlink" => {
                 self.unlinked.insert((arg(1), arg(2)));
             }

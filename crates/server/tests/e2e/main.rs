@@ -42,6 +42,7 @@ mod health;
 mod keyspace_lists;
 mod keyspaces;
 mod kubernetes;
+mod lazy_followers;
 mod lease_reads;
 mod leases;
 mod limits;

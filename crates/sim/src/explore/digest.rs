@@ -22,7 +22,8 @@ const TIMESTAMP_FIELDS: [&str; 13] = [
     "round_started",
 ];
 /// The Raft core's fields that hold a deadline. They are normalized before a state is hashed.
-const DEADLINE_FIELDS: [&str; 7] = [
+const DEADLINE_FIELDS: [&str; 8] = [
+    "commits_deferred_until",
     "election_deadline",
     "heartbeat_due",
     "deadline",

@@ -208,6 +208,7 @@ impl Cluster {
             return self.act(id, group, None, |host, now| {
                 if let Some(core) = &mut host.group {
                     core.send_credit(now, peer, bytes);
+                    core.defer_commit_notifications(peer.store, bytes.map_or(0, |random| now + 2 * random));
                 }
             });
         }

@@ -70,7 +70,7 @@ pub struct Profile {
     pub stand_in: bool,
     /// Whether membership changes use `add_server` and `remove_server` instead of raw configuration changes.
     pub server_changes: bool,
-    /// Whether flow-control credits (`Group::send_credit`) change at random.
+    /// Whether flow-control credits (`Group::send_credit`) and deferrals of commit notifications change at random.
     pub credits: bool,
     /// Whether to simulate a possibly lost log tail: a torn record makes the store restart in recovery mode
     /// (`InitialState::doubt`), and a crash sometimes loses the last acknowledged record.

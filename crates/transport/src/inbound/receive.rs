@@ -384,6 +384,7 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
         reports,
         states_wanted,
         checks,
+        unobserved,
         reached,
         disk_waits_ms,
         disk_full,
@@ -416,6 +417,9 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     }
     if !states_wanted.is_empty() && accepted_stream.admitted {
         shared.inbound.states_wanted(accepted_stream.store, states_wanted);
+    }
+    if !unobserved.is_empty() && accepted_stream.admitted {
+        shared.inbound.unobserved(accepted_stream.store, unobserved);
     }
     if !checks.is_empty() && accepted_stream.admitted {
         shared.inbound.replica_checks(accepted_stream.store, checks);

@@ -303,6 +303,10 @@ impl Builder<'_> {
                 self.frame.rest.states_wanted.push(wire::state_wanted_to_wire(wanted));
                 self.count(MESSAGE_BYTES);
             }
+            Item::Unobserved(group) => {
+                self.frame.rest.unobserved_groups.push(group.0);
+                self.count(BEAT_BYTES);
+            }
             Item::Check(_) if self.features & FEATURE_REPLICA_CHECKS == 0 => {}
             Item::Check(check) => {
                 self.count(MESSAGE_BYTES + check.initial_voters.len() * 16);

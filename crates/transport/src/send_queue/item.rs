@@ -21,6 +21,8 @@ pub(crate) enum Item {
     Report(Report),
     StateWanted(StateWanted),
     Check(ReplicaCheck),
+    /// No client uses this store's follower of the group.
+    Unobserved(GroupId),
 }
 
 impl Item {
@@ -49,7 +51,7 @@ impl Item {
                 Self::Beats(beats) => beats.len() * size_of::<Beat>(),
                 Self::Proposal(proposal) => proposal.data.len(),
                 Self::Check(check) => check.initial_voters.len() * 16,
-                Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) => 0,
+                Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) | Self::Unobserved(_) => 0,
             }
     }
 
@@ -60,7 +62,12 @@ impl Item {
         match self {
             Self::Raft(group, _) => Some(*group),
             Self::Proposal(proposal) => Some(proposal.group),
-            Self::Beats(_) | Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) | Self::Check(_) => None,
+            Self::Beats(_)
+            | Self::Reply(_)
+            | Self::Report(_)
+            | Self::StateWanted(_)
+            | Self::Check(_)
+            | Self::Unobserved(_) => None,
         }
     }
 }

@@ -78,7 +78,12 @@ impl Losses {
             Item::Beats(beats) => self.lose_all(&beats),
             // Lost proposal replies, flow-control reports and snapshot requests need no notification either.
             // `Self::drop` below gives the reasons.
-            Item::Proposal(_) | Item::Reply(_) | Item::Report(_) | Item::StateWanted(_) | Item::Check(_) => {}
+            Item::Proposal(_)
+            | Item::Reply(_)
+            | Item::Report(_)
+            | Item::StateWanted(_)
+            | Item::Check(_)
+            | Item::Unobserved(_) => {}
         }
     }
 

@@ -23,6 +23,7 @@ const FRAME_BEATS: u64 = 8;
 const FRAME_PIECES: u64 = 10;
 const FRAME_STATES_WANTED: u64 = 13;
 const FRAME_REPLICA_CHECKS: u64 = 15;
+const FRAME_UNOBSERVED_GROUPS: u64 = 16;
 const BEATS_GROUPS: u64 = 2;
 pub(super) const MESSAGE_APPEND: u32 = 9;
 pub(super) const APPEND_ENTRIES: u32 = 4;
@@ -31,6 +32,17 @@ pub(super) const APPEND_ENTRIES: u32 = 4;
 pub(super) enum Value<'a> {
     Scalar,
     Bytes(&'a [u8]),
+}
+
+impl Value<'_> {
+    /// Returns the number of integers in one occurrence of a repeated field, packed or not.
+    fn numbers(&self) -> usize {
+        match self {
+            Self::Scalar => 1,
+            // Each varint ends with a byte whose continuation bit is clear.
+            Self::Bytes(packed) => packed.iter().filter(|byte| **byte & 0x80 == 0).count(),
+        }
+    }
 }
 
 /// Walks over the fields of a message.
@@ -102,6 +114,7 @@ pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
             }
             (FRAME_PROPOSALS | FRAME_REPLIES | FRAME_ADMITTED | FRAME_PIECES, _)
             | (FRAME_STATES_WANTED | FRAME_REPLICA_CHECKS, _) => items += 1,
+            (FRAME_UNOBSERVED_GROUPS, groups) => items += groups.numbers(),
             _ => {}
         }
         if items > ITEMS_MAX {
@@ -117,11 +130,7 @@ fn beats(encoded: &[u8], columns: &mut usize) -> Result<usize, WireError> {
     let mut fields = Fields::new(encoded);
     let mut beats = 0;
     while let Some((number, value)) = fields.next()? {
-        let numbers = match value {
-            Value::Scalar => 1,
-            // Each varint ends with a byte whose continuation bit is clear.
-            Value::Bytes(packed) => packed.iter().filter(|byte| **byte & 0x80 == 0).count(),
-        };
+        let numbers = value.numbers();
         *columns += numbers;
         if *columns > COLUMNS_MAX {
             return Err(WireError::TooMany { what: "numbers in columns", max: COLUMNS_MAX });

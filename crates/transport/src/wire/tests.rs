@@ -234,6 +234,7 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
         pieces: Vec::new(),
         states_wanted: Vec::new(),
         replica_checks: Vec::new(),
+        unobserved_groups: Vec::new(),
     }
     .encode_to_vec()
 }
@@ -412,6 +413,13 @@ fn counts_are_refused_before_they_are_decoded() {
     assert_eq!(gate(frame(beats(scan::ITEMS_MAX - 1))).unwrap_err(), WireError::Columns { what: "terms" });
     let columns = pb::Beats { commits: vec![1; scan::COLUMNS_MAX + 1], ..Default::default() };
     assert!(matches!(gate(frame(columns)), Err(WireError::TooMany { what: "numbers in columns", .. })));
+    let unobserved =
+        |n| pb::LaneFrame { unobserved_groups: vec![300; n], ..Default::default() }.encode_to_vec();
+    assert_eq!(gate(unobserved(scan::ITEMS_MAX)).unwrap().unobserved, vec![GroupId(300); scan::ITEMS_MAX]);
+    assert!(matches!(
+        gate(unobserved(scan::ITEMS_MAX + 1)),
+        Err(WireError::TooMany { what: "messages", .. })
+    ));
     // Coalesced heartbeats that claim a position beyond the frame's last message.
     let nowhere = pb::Beats { after: 1, ..Default::default() };
     assert!(matches!(gate(frame(nowhere)), Err(WireError::OutOfRange { .. })));
