@@ -15,6 +15,7 @@ pub(crate) mod background;
 pub(crate) mod creation;
 pub(crate) mod damage;
 mod dormant;
+pub(crate) mod durable_index;
 pub(crate) mod format;
 pub(crate) mod group_commit;
 pub(crate) mod layout;

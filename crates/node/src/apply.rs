@@ -72,6 +72,28 @@ pub(crate) struct Applier {
     pub(crate) awaits_snapshot: bool,
 }
 
+impl Applier {
+    /// Handles [`Work::Sync`].
+    fn sync(&mut self, enough: Option<LogIndex>) {
+        let (group, report, index) = (self.shared.id, Arc::clone(&self.report), self.machine.durable_index());
+        if enough.is_some_and(|enough| enough <= index) {
+            return report(Done::Synced { index });
+        }
+        self.machine.start_sync(Box::new(move |synced| {
+            let index = synced.unwrap_or_else(|error| {
+                // A failed sync is not fatal, because the log is kept. A broken state machine reports its failure at the
+                // next `apply`.
+                if UNSYNCED.should_log() {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(%group, error, "cannot sync the state machine; keeping its log");
+                }
+                LogIndex::ZERO
+            });
+            report(Done::Synced { index });
+        }));
+    }
+}
+
 /// A received snapshot that replaces the log and the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Restore {
@@ -100,8 +122,8 @@ pub(crate) enum Work {
     Open(Box<Applier>),
     /// Apply the group's committed entries in this index range to its state machine.
     Apply(GroupId, Range<LogIndex>),
-    /// Make the state durable, so that the log can be compacted.
-    Sync(GroupId),
+    /// Make the state durable, so that the log can be compacted. With an index, any durable state that includes it suffices.
+    Sync(GroupId, Option<LogIndex>),
     /// Take a snapshot of the group's state machine, to be sent to this replica.
     Snapshot(GroupId, ReplicaId),
     /// Open a staging area for a received snapshot.
@@ -127,7 +149,7 @@ impl Work {
         match self {
             Self::Open(applier) => Some(applier.shared.id),
             Self::Apply(group, _)
-            | Self::Sync(group)
+            | Self::Sync(group, _)
             | Self::Snapshot(group, _)
             | Self::Stage(group, ..)
             | Self::Activate(group, _)
@@ -355,19 +377,8 @@ impl Worker {
                 Some((_, remainder)) => remainder.end = remainder.end.max(range.end),
                 None => self.apply_some(group, range),
             },
-            Work::Sync(group) => self.with(group, |_, applier| {
-                let report = Arc::clone(&applier.report);
-                applier.machine.start_sync(Box::new(move |synced| {
-                let index = synced.unwrap_or_else(|error| {
-                    // A failed sync is not fatal, because the log is kept. A broken state machine reports its
-                    // failure at the next `apply`.
-                    if UNSYNCED.should_log() {
-                        tracing::warn!(%group, error = &error as &dyn std::error::Error, "cannot sync the state machine; keeping its log");
-                    }
-                    LogIndex::ZERO
-                });
-                report(Done::Synced { index });
-                }));
+            Work::Sync(group, enough) => self.with(group, |_, applier| {
+                applier.sync(enough);
                 Ok(())
             }),
             Work::Snapshot(group, to) => self.with(group, |_, applier| {
@@ -458,7 +469,7 @@ impl Worker {
         let is_before = |group: GroupId| match work {
             // A sync need not wait for the group's backlog, because it persists only what has been applied so
             // far.
-            Work::Apply(..) | Work::Sync(_) => false,
+            Work::Apply(..) | Work::Sync(..) => false,
             Work::Stop => true,
             _ => work.group() == Some(group),
         };

@@ -55,9 +55,13 @@ impl Shard {
 pub(crate) fn wants_sync(host: &GroupHost, config: &NodeConfig, applied: LogIndex) -> bool {
     !host.syncing
         && applied > host.synced
-        && (host.size.total().saturating_sub(host.synced_total) >= config.compact_after_bytes
-            || applied.0 - host.synced.0 >= config.compact_after_entries
-            || host.expiring > host.synced.max(host.synced_for))
+        && (has_grown(host, config, applied) || host.expiring > host.synced.max(host.synced_for))
+}
+
+/// Returns whether the group's own log has grown enough since the last sync to call for another.
+pub(crate) fn has_grown(host: &GroupHost, config: &NodeConfig, applied: LogIndex) -> bool {
+    host.size.total().saturating_sub(host.synced_total) >= config.compact_after_bytes
+        || applied.0.saturating_sub(host.synced.0) >= config.compact_after_entries
 }
 
 /// Returns the point up to which the log can be compacted now, if that frees enough.

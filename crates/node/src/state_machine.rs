@@ -165,6 +165,12 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Returns an applied index that is durable already. If that is recent enough, the node asks for no sync.
+    #[doc(hidden)]
+    fn durable_index(&mut self) -> LogIndex {
+        LogIndex::ZERO
+    }
+
     /// Returns the handle through which the state's readers report their use. With one, a follower that has no readers
     /// applies its entries up to a second late.
     #[doc(hidden)]

@@ -3,6 +3,7 @@
 use crate::support;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
@@ -13,18 +14,27 @@ use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_transport::TransportConfig;
 
 /// A state machine that holds only its applied index, and reports it as durable at every sync.
-struct Counter(LogIndex);
+struct Counter {
+    applied: LogIndex,
+    /// Whether all but the last entry are durable without a sync.
+    has_checkpoints: bool,
+    syncs: Arc<AtomicU64>,
+}
 
 impl StateMachine for Counter {
     fn applied(&self) -> LogIndex {
-        self.0
+        self.applied
     }
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
-        self.0 = batch.last().map_or(self.0, |entry| entry.index);
+        self.applied = batch.last().map_or(self.applied, |entry| entry.index);
         Ok(vec![Bytes::new(); batch.len()])
     }
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
-        Ok(self.0)
+        self.syncs.fetch_add(1, Ordering::Relaxed);
+        Ok(self.applied)
+    }
+    fn durable_index(&mut self) -> LogIndex {
+        if self.has_checkpoints { LogIndex(self.applied.0.saturating_sub(1)) } else { LogIndex::ZERO }
     }
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
         Err(MachineError::new("this test takes no snapshots"))
@@ -45,13 +55,26 @@ const ROUNDS: u64 = 200;
 /// as writing it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_small_groups_compact_before_the_journal_is_recycled() {
+    assert!(fill_journal(false).await >= GROUPS);
+}
+
+/// A sync for each group and segment would make an engine that the groups share write checkpoints all the time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expiring_entries_that_are_durable_in_the_state_cause_no_sync() {
+    assert_eq!(fill_journal(true).await, 0);
+}
+
+/// Fills the journal many times, checks that the logs were compacted, and returns the number of syncs.
+async fn fill_journal(has_checkpoints: bool) -> u64 {
+    let syncs = Arc::<AtomicU64>::default();
     let me = ReplicaId { store: StoreId(1), number: 1 };
     let (log, _) = LogStore::open_on(Arc::new(MemoryDisk::new()), support::options()).expect("an empty disk");
     let links = TransportConfig::new(1, me.store, "n1");
     let node = Node::start(NodeConfig::new(me.store), 1, log, links).expect("threads");
     for group in 1..=GROUPS {
         let node = node.clone();
-        let open = move || node.open_group(GroupId(group), &[me], Box::new(Counter(LogIndex::ZERO)));
+        let machine = Counter { applied: LogIndex::ZERO, has_checkpoints, syncs: Arc::clone(&syncs) };
+        let open = move || node.open_group(GroupId(group), &[me], Box::new(machine));
         tokio::task::spawn_blocking(open).await.expect("no panic").expect("the group opens");
     }
     // Write 4 MiB in total, which fills 64 segments.
@@ -71,4 +94,5 @@ async fn many_small_groups_compact_before_the_journal_is_recycled() {
     let cut = (1..=GROUPS).filter_map(|group| node.log().group(GroupId(group)));
     assert!(cut.into_iter().all(|group| group.first_index > LogIndex(ROUNDS / 4)), "{stats:?}");
     node.shutdown().await;
+    syncs.load(Ordering::Relaxed)
 }

@@ -167,7 +167,10 @@ impl Editor<'_> {
     }
 
     fn insert_into_leaf(&self, leaf: &mut Page, key: &[u8], value: &[u8]) -> Siblings {
-        let found = leaf.entries.search(key);
+        // Values are nearly always appended. One comparison then saves the cache misses of a binary search.
+        let end = leaf.entries.len();
+        let is_append = self.table.holds_values() && end > 0 && leaf.entries.key(end - 1) < key;
+        let found = if is_append { Err(end) } else { leaf.entries.search(key) };
         match found {
             Ok(at) => leaf.entries.replace(at, key, value),
             Err(at) => leaf.entries.insert(at, key, value),

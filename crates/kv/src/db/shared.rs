@@ -32,8 +32,6 @@ pub(super) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 /// Requests to the database's worker thread, which writes checkpoints and cleans segment files.
 #[derive(Default)]
 pub(super) struct Requests {
-    /// The number of the latest commit that a checkpoint has made durable.
-    pub(super) durable: u64,
     /// Callbacks that wait for a checkpoint, each with the commit that must be durable.
     pub(super) syncs: Vec<(u64, Callback)>,
     /// Whether a thread is blocked until a checkpoint completes and runs one of the callbacks in `syncs`.
@@ -56,6 +54,10 @@ pub(super) struct Shared {
     /// checkpoint began.
     released: Mutex<Released>,
     requests: Mutex<Requests>,
+    /// The number of the latest commit that a checkpoint has made durable. It changes only while `requests` is locked.
+    pub(super) durable: AtomicU64,
+    /// See [`Database::expect_pause_after`](super::Database::expect_pause_after).
+    pub(super) lazy_commit: AtomicU64,
     /// Signalled before and after each attempt at a checkpoint. Used with the mutex `requests`.
     pub(super) checkpointed: Condvar,
     /// The next checkpoint starts at this many dirty bytes.
@@ -87,6 +89,8 @@ impl Shared {
             latest: RwLock::new(Arc::new(state)),
             released: Mutex::default(),
             requests: Mutex::default(),
+            durable: AtomicU64::default(),
+            lazy_commit: AtomicU64::default(),
             checkpointed: Condvar::default(),
             checkpoint_bytes: AtomicU64::new(write_buffer_bytes),
             is_worker_idle: AtomicBool::default(),
@@ -209,7 +213,7 @@ impl Shared {
 
     pub(super) fn when_durable(&self, commit: u64, is_urgent: bool, done: Callback) {
         let mut requests = self.requests();
-        if commit <= requests.durable {
+        if commit <= self.durable.load(Ordering::Acquire) {
             done(Ok(()));
         } else {
             requests.syncs.push((commit, done));

@@ -248,6 +248,23 @@ fn a_range_is_dropped_without_reading_it_and_stays_readable_in_a_snapshot() {
 }
 
 #[test]
+fn a_pause_after_a_lazy_commit_causes_a_checkpoint_only_once_it_is_long() {
+    simulated_disk::Disk::run(|_| {
+        let dir = Path::new("/kv");
+        pontoon_platform::fs::create_dir(dir).unwrap();
+        let db = Database::create(dir, SMALL).unwrap();
+        let is_durable_after = |millis, commit| {
+            pontoon_platform::thread::sleep(std::time::Duration::from_millis(millis));
+            db.durable_commit() >= commit
+        };
+        assert!(is_durable_after(900, db.commit(&Batch::default()).unwrap()));
+        let lazy = db.commit(&Batch::default()).unwrap();
+        db.expect_pause_after(lazy);
+        assert!(!is_durable_after(900, lazy) && is_durable_after(500, lazy));
+    });
+}
+
+#[test]
 fn many_small_checkpoints_do_not_leave_many_files() {
     let dir = tempfile::tempdir().unwrap();
     let db = Database::create(dir.path(), SMALL).unwrap();

@@ -33,6 +33,10 @@ const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
 /// A checkpoint also starts when there has been no commit for this long, so that an idle store has nothing to replay.
 const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_millis(400);
 
+/// Replaces [`IDLE_CHECKPOINT_DELAY`] after a commit of a lazy follower. It exceeds the pauses between such commits, each of
+/// which would otherwise cause a checkpoint.
+const LAZY_CHECKPOINT_DELAY: Duration = Duration::from_millis(1100);
+
 /// Groups request a checkpoint before they compact their Raft log. Such checkpoints are at least this far
 /// apart, so that one serves many groups.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
@@ -157,7 +161,7 @@ impl Worker {
     }
 
     fn has_changes(&self) -> bool {
-        self.shared.latest().commit > self.shared.requests().durable
+        self.shared.latest().commit > self.shared.durable.load(Ordering::Acquire)
     }
 
     /// Runs the checkpoint and the segment cleaning that are due, and returns how long the thread should
@@ -232,12 +236,13 @@ impl Worker {
         if self.shared.is_out_of_space.load(Ordering::Acquire) {
             return is_urgent || since_last >= RETRY_INTERVAL;
         }
+        let is_lazy = commit == self.shared.lazy_commit.load(Ordering::Relaxed);
         is_urgent
             || self.wants_checkpoint
             || self.shared.steps.is_exhausted()
             || (has_syncs && since_last >= SYNC_INTERVAL)
             || changed.elapsed() >= CHECKPOINT_AGE_MAX
-            || self.latest.1.elapsed() >= IDLE_CHECKPOINT_DELAY
+            || self.latest.1.elapsed() >= if is_lazy { LAZY_CHECKPOINT_DELAY } else { IDLE_CHECKPOINT_DELAY }
             || self.shared.latest().dirty_bytes() >= self.shared.checkpoint_bytes.load(Ordering::Relaxed)
             || self.shared.write_lock().bytes >= RELEASED_BYTES_MAX
     }
@@ -292,7 +297,7 @@ impl Worker {
             .syncs
             .extract_if(.., |(commit, _)| *commit <= frozen.commit)
             .for_each(|(_, done)| done(Ok(())));
-        requests.durable = frozen.commit;
+        shared.durable.store(frozen.commit, Ordering::Release);
         shared.checkpointed.notify_all();
         Ok(())
     }

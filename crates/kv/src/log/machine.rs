@@ -15,6 +15,7 @@ use super::records::{encode_entry, entry_key, id_key, last_id, last_of, split_re
 use super::snapshot_records::LogRecords;
 use super::state::LogState;
 use crate::db::{Batch, Table};
+use crate::engine::durable_index::DurableIndex;
 use crate::engine::slots;
 use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
@@ -38,6 +39,7 @@ pub struct LogMachine {
     staging: Option<StagingFlag>,
     /// The number of the database commit that includes all applied entries.
     last_commit: u64,
+    durable: DurableIndex,
 }
 
 impl fmt::Debug for LogMachine {
@@ -83,6 +85,7 @@ impl LogMachine {
             broken: false,
             staging: None,
             last_commit: tables.db.last_commit(),
+            durable: DurableIndex::default(),
         })
     }
 
@@ -114,6 +117,7 @@ impl LogMachine {
         let tables = self.engine.tables();
         writes.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());
         self.last_commit = tables.db.commit(&writes)?;
+        self.durable_index();
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         self.shared.publish(last_of(&self.meta));
@@ -172,7 +176,7 @@ impl LogMachine {
         };
         self.staging = None;
         self.slot = activated.slot;
-        self.meta = activated.meta.clone();
+        (self.meta, self.durable) = (activated.meta.clone(), DurableIndex::default());
         let tables = self.engine.tables();
         self.last = last_id(&tables.snapshot(), self.slot, last_of(&self.meta))?;
         self.fresh.clear();
@@ -189,7 +193,7 @@ impl LogMachine {
             staging.cancel();
         }
         (self.slot, self.meta) = slots::reset_to_empty(&self.engine, self.slot, &self.meta)?;
-        self.last = EntryId::NONE;
+        (self.last, self.durable) = (EntryId::NONE, DurableIndex::default());
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         Ok(())
@@ -238,6 +242,13 @@ impl StateMachine for LogMachine {
             Ok(()) => self.engine.start_sync(&self.meta, self.last_commit, done),
             Err(error) => done(Err(error)),
         }
+    }
+
+    fn durable_index(&mut self) -> LogIndex {
+        if self.broken {
+            return LogIndex::ZERO;
+        }
+        self.durable.advance(self.last_commit, self.meta.applied, self.engine.tables().db.durable_commit())
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {

@@ -192,6 +192,11 @@ impl KeyspaceMachine {
             self.shared.reset_recent(self.writer.meta.revision);
         }
         self.show();
+        // The tracker has to see the commits between two checkpoints.
+        self.writer.durable_index();
+        if self.shared.demand.may_lag() {
+            self.engine.tables().db.expect_pause_after(self.writer.last_commit);
+        }
         if let Some(forgotten) = self.writer.once.take_expired() {
             self.engine.submit(forgotten);
         }
@@ -513,6 +518,10 @@ impl StateMachine for KeyspaceMachine {
 
     fn non_blocking(&mut self) -> Option<&mut dyn NonBlocking> {
         Some(self)
+    }
+
+    fn durable_index(&mut self) -> LogIndex {
+        if self.broken { LogIndex::ZERO } else { self.writer.durable_index() }
     }
 
     fn demand(&self) -> Option<Arc<Demand>> {

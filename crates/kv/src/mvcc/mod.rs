@@ -49,4 +49,4 @@ mod cost_test;
 #[cfg(test)]
 mod model_test;
 #[cfg(test)]
-mod test_store;
+pub(crate) mod test_store;

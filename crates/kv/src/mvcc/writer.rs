@@ -12,6 +12,7 @@ use pontoon_raft_core::types::LogIndex;
 
 use self::steps::StableView;
 use crate::db::{Batch, Snapshot, Table};
+use crate::engine::durable_index::DurableIndex;
 use crate::engine::group_commit::Ticket;
 use crate::engine::tables::Tables;
 use crate::error::{Fault, StoreError};
@@ -59,6 +60,7 @@ pub(crate) struct Writer {
     pub(crate) lease_deadlines: Vec<(i64, Instant)>,
     /// The number of the database commit that includes all changes of this keyspace so far.
     pub(crate) last_commit: u64,
+    durable: DurableIndex,
     /// The state that the keyspace's readers see.
     pub(crate) view: Arc<StableView>,
     /// Whether the database holds a part of the current command (`steps.rs`).
@@ -148,6 +150,7 @@ impl Writer {
             control_changed: true,
             lease_count: 0,
             last_commit: tables.db.last_commit(),
+            durable: DurableIndex::default(),
             tables,
             slot,
             meta,
@@ -488,6 +491,12 @@ impl Writer {
     pub(crate) fn discard(&mut self, meta: SlotMeta) {
         self.end_of_command();
         (self.meta, self.pending) = (meta, None);
+    }
+
+    /// Returns an applied index that a checkpoint includes. Call it between batches; the result is the more recent, the
+    /// more often it is called.
+    pub(crate) fn durable_index(&mut self) -> LogIndex {
+        self.durable.advance(self.last_commit, self.meta.applied, self.tables.db.durable_commit())
     }
 
     fn add_overlay_to_batch(&mut self) {

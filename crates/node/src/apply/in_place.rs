@@ -38,8 +38,8 @@ impl Applies {
         }
     }
 
-    pub(crate) fn sync(&mut self, group: &GroupShared) {
-        self.queued.push((group.worker, Work::Sync(group.id)));
+    pub(crate) fn sync(&mut self, group: &GroupShared, enough: Option<LogIndex>) {
+        self.queued.push((group.worker, Work::Sync(group.id, enough)));
     }
 
     /// Returns whether [`ApplyHandle::submit`] may call state machines.

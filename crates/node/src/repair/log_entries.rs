@@ -55,7 +55,7 @@ impl Shard {
             && host.lost.is_none()
             && !std::mem::replace(&mut host.syncing, true)
         {
-            self.apply.send(host.shared.worker, Work::Sync(group));
+            self.apply.send(host.shared.worker, Work::Sync(group, None));
         }
     }
 

@@ -24,7 +24,7 @@ use crate::group_host::{Election, GroupHost};
 use crate::monitoring::log_digest::LogDigest;
 use crate::repair::state_fetch;
 use crate::retention::catch_up;
-use crate::retention::{compaction, wants_sync};
+use crate::retention::{compaction, has_grown, wants_sync};
 use crate::shard::routing::{ask_relayed, finish_read, route_commands, start_reads};
 use crate::shard::{Input, Shard, mark, set_timer};
 
@@ -227,10 +227,13 @@ impl Shard {
                 applies.apply(&host.shared, range);
             }
             if wants_sync(host, &self.config, host.shared.applied()) {
+                // Expiring entries are old, so they are usually durable already. A forced sync for each of thousands of
+                // groups would make their shared engine write one checkpoint after another.
+                let enough = (!has_grown(host, &self.config, host.shared.applied())).then_some(host.expiring);
                 host.syncing = true;
                 host.synced_total = host.size.total();
                 host.synced_for = host.expiring;
-                applies.sync(&host.shared);
+                applies.sync(&host.shared, enough);
             }
             if host.core.has_ready() {
                 mark(&mut self.dirty, host);
