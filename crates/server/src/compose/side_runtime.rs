@@ -5,6 +5,10 @@ use std::io;
 
 use tokio::runtime::{Builder, Runtime};
 
+/// The nice value of the runtime's threads, which gives each about a third of a normal thread's CPU share. On a saturated
+/// machine, requests then go first, and the task still keeps up.
+const NICE: i32 = 5;
+
 /// A runtime that does not wait for its blocking tasks when it is dropped.
 struct SideRuntime(Option<Runtime>);
 
@@ -16,13 +20,18 @@ impl Drop for SideRuntime {
     }
 }
 
-/// Starts `task` on a thread called `name`. Dropping the returned future cancels the task, and those that it has spawned.
+/// Starts `task` on a low-priority thread called `name`. Dropping the returned future cancels the task, and those that it has spawned.
 /// The future panics if the task does.
 pub(super) fn spawn<F>(name: &str, task: F) -> io::Result<impl Future<Output = ()> + use<F>>
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
+    let task = async {
+        // The threads for blocking tasks inherit the priority from this one.
+        pontoon_platform::thread::lower_priority(NICE);
+        task.await;
+    };
     let (task, runtime) = (runtime.spawn(task), SideRuntime(Some(runtime)));
     Ok(async move {
         let _runtime = runtime;
