@@ -19,9 +19,10 @@ from servers import Usage
 
 CLIENTS = 256
 SAMPLES_PER_SECOND = 499
-# Each row's pattern matches a stack frame of the form `FILE FUNCTION`.
+# Each row's pattern matches a stack frame of the form `FILE FUNCTION`. `publish` frees the engine's old pages after
+# it has released the write lock.
 PARTS = {
-    "the engine's write lock": r"kv/src/db/shared\.rs (apply|change)",
+    "the engine's write lock": r"(?s)\A(?!.*kv/src/db/shared\.rs publish).*kv/src/db/shared\.rs change_locked",
     "the engine's open batch": r"kv/src/engine/group_commit\.rs join_shared_batch",
     "the log's index": r"storage/src/(state|index)\.rs |storage/src/reader\.rs plan",
     "the log's writer thread": r"storage/src/journal/committer\.rs ",

@@ -45,6 +45,8 @@ const COMPACT_EVERY: Duration = Duration::from_secs(300);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before each measurement.
 const SETTLE: Duration = Duration::from_secs(3);
+/// The further pause after each control plane was set up, in which the stores move its objects from the log to the state.
+const SETTLE_PER_PLANE: Duration = Duration::from_millis(10);
 /// The bound on the p99 of the renewals without the busy tenant.
 const P99_MS_MAX: f64 = 50.0;
 /// Control planes that are set up concurrently.
@@ -142,9 +144,9 @@ impl Plane {
     }
 
     /// Renews one lease for ever. Latency counts from the time at which a renewal was due.
-    async fn renew(self, lease: u32) {
+    async fn renew(self, lease: u32, start: Instant) {
         let offset = RENEW_EVERY.mul_f64((f64::from(lease) + self.phase) / f64::from(LEASES));
-        let mut timer = interval_at(Instant::now() + offset, RENEW_EVERY);
+        let mut timer = interval_at(start + offset, RENEW_EVERY);
         let (key, mut revision) = (format!("/registry/0/{lease}"), 0);
         loop {
             let due = timer.tick().await;
@@ -174,9 +176,9 @@ impl Plane {
     }
 
     /// Periodically lists the control plane's objects and compacts its keyspace. Runs forever.
-    async fn maintain(self) {
-        let mut lists = interval_at(Instant::now() + LIST_EVERY.mul_f64(self.phase), LIST_EVERY);
-        let mut compact_at = Instant::now() + COMPACT_EVERY.mul_f64(self.phase);
+    async fn maintain(self, start: Instant) {
+        let mut lists = interval_at(start + LIST_EVERY.mul_f64(self.phase), LIST_EVERY);
+        let mut compact_at = start + COMPACT_EVERY.mul_f64(self.phase);
         loop {
             let due = lists.tick().await;
             let listed = self.checked::<RangeResponse>(RANGE, &resource(1)).await;
@@ -264,14 +266,17 @@ impl Arguments {
                 ready.extend(setting_up.join_next().await.transpose()?);
             }
         }
-        let mut tasks = JoinSet::new();
-        for set_up in ready.into_iter().chain(setting_up.join_all().await) {
+        ready.extend(setting_up.join_all().await);
+        // All phases count from one instant. Otherwise the time that the tasks take to start would shift the last phases
+        // onto the first, and double the rate for a part of each period.
+        let (mut tasks, start) = (JoinSet::new(), Instant::now());
+        for set_up in ready {
             let (plane, events) = set_up.context("setting up a control plane")?;
             for lease in 0..LEASES {
-                tasks.spawn(plane.clone().renew(lease));
+                tasks.spawn(plane.clone().renew(lease, start));
             }
             if let Some(events) = events {
-                tasks.spawn(plane.clone().maintain());
+                tasks.spawn(plane.clone().maintain(start));
                 tasks.spawn(plane.watch(events));
             }
         }
@@ -295,7 +300,7 @@ impl Arguments {
             Figures { seconds: began.elapsed().as_secs_f64(), ..take() }
         };
 
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(SETTLE + SETTLE_PER_PLANE * planes).await;
         let before = Usage::of(&hosting.clusters)?;
         let idle = sample().await;
         let after = Usage::of(&hosting.clusters)?;

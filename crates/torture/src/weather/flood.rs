@@ -41,6 +41,11 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// The nice value of the clients' threads.
 const NICE: i32 = 10;
 
+/// Lowers the priority of the calling thread. If that fails, the thread keeps its normal priority.
+pub(super) fn lower_priority() {
+    let _ = rustix::process::setpriority_process(None, NICE);
+}
+
 /// The kind of request that overloads the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
@@ -221,10 +226,7 @@ impl Flood {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("flood")
-            // Lower the priority of the clients' threads. If that fails, they keep their normal priority.
-            .on_thread_start(|| {
-                let _ = rustix::process::setpriority_process(None, NICE);
-            })
+            .on_thread_start(lower_priority)
             .enable_all()
             .build()?;
         let started = runtime

@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::super::flood::connect_with;
+use super::super::flood::{connect_with, lower_priority};
 use super::super::proxied_cluster::make_keyspaces;
 use crate::args::ClusterArguments;
 use crate::cluster::Cluster;
@@ -80,7 +80,7 @@ impl Hosting {
         if is_etcd {
             clusters.iter_mut().for_each(|cluster| secure_etcd(cluster, &dir));
         } else {
-            let server = Server::start(&files.path().join("bucket"));
+            let server = start_at_low_priority(&files.path().join("bucket"));
             let server =
                 server.context("the backup needs an S3 server: pip install nanio, or pass --open")?;
             secure_pontoon(&mut clusters[0], &dir, &server);
@@ -109,6 +109,17 @@ impl Hosting {
     pub(super) fn tls(&self, tenant: u32) -> Option<ClientTls> {
         self.certificates.get(tenant as usize).cloned()
     }
+}
+
+/// Starts the S3 server. Real object storage has machines of its own, so this one gets the CPU time that is left.
+fn start_at_low_priority(directory: &Path) -> Option<Server> {
+    // A child process inherits the priority of the thread that starts it.
+    let start = || {
+        lower_priority();
+        Server::start(directory)
+    };
+    std::thread::scope(|scope| scope.spawn(start).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Creates the directory for the certificates and the S3 server's objects, in memory if there is room. Real object storage
