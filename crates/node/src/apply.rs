@@ -1,10 +1,10 @@
 //! Apply workers: threads that own the state machines and apply committed entries in order.
 //!
 //! A state machine may block on its disk, so a shard runs it only in a mode that cannot (`apply/in_place.rs`). All other
-//! entries, snapshots and restores of a group go through one worker, in the order in which the shard requested them. The queue holds index ranges
-//! rather than entries, so a lagging state machine costs no memory: its backlog stays in the log. A large backlog is
-//! applied in batches, round-robin with the worker's other groups. State machines that share an engine combine the
-//! writes of one round. A slow state machine is offloaded to a second thread (`apply/slow_thread.rs`).
+//! entries, snapshots and restores of a group go through one worker, in the order in which the shard requested them.
+//! The queue holds index ranges rather than entries, so a lagging state machine costs no memory: its backlog stays in the
+//! log. A large backlog is applied in batches, round-robin with the worker's other groups. State machines that share an
+//! engine combine the writes of one round. A slow state machine is offloaded to a second thread (`apply/slow_thread.rs`).
 //!
 //! **Snapshots.** When a follower needs compacted entries, the core emits `InstallSnapshot`. The worker takes a
 //! snapshot without blocking writes, and the transport streams it. A store receives one large snapshot and several

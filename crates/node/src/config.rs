@@ -6,7 +6,6 @@ use std::time::Duration;
 use pontoon_flow::{BacklogLimits, Limits as FlowLimits, Mode as FlowMode};
 use pontoon_raft_core::types::StoreId;
 
-use crate::elections::first_elections::CROWDED_GROUPS;
 use crate::failure::Failures;
 
 /// The configuration of a [`Node`](crate::Node). Every field except `store` has a default.
@@ -67,7 +66,9 @@ pub struct NodeConfig {
 
 /// Above this many active groups in a shard, idle groups suspend their heartbeats sooner. The heartbeats then
 /// cost more than resuming a suspended group does.
-const ACTIVE_GROUPS_THRESHOLD: usize = 256;
+const BUSY_GROUPS: usize = 256;
+/// Above this many, they do so sooner still, and repeated elections go through a queue (`elections/first_elections.rs`).
+pub(crate) const CROWDED_GROUPS: usize = 2048;
 
 impl NodeConfig {
     /// Returns [`NodeConfig::quiesce_after`] in milliseconds, scaled down for a shard with `awake` active groups.
@@ -75,7 +76,7 @@ impl NodeConfig {
         let usual = u64::try_from(self.quiesce_after?.as_millis()).unwrap_or(u64::MAX);
         Some(if awake > CROWDED_GROUPS {
             usual / 30
-        } else if awake > ACTIVE_GROUPS_THRESHOLD {
+        } else if awake > BUSY_GROUPS {
             usual / 8
         } else {
             usual

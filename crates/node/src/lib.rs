@@ -59,7 +59,7 @@
 // |---|---|
 // | the API | `store` (high level), `node` (low level), `state_machine`, `config`, `status`, `error` |
 // | the event loop | `shard`; `group_host` and `shared` (the state of one group); `clock` |
-// | requests and their results | `requests`, `flow` (flow control), `apply` |
+// | requests and their results | `requests`, `flow` (flow control), `apply`, `lazy_follower` |
 // | other stores | `peers`, `lineage` (fencing of wiped or copied directories), `meta` (the registry), `mover` (membership changes) |
 // | leadership, compaction, lazy loading | `elections`, `retention`, `dormant` |
 // | failures | `repair`, `recovery` (from quorum loss), `failure` (injection for tests) |
@@ -83,9 +83,9 @@
 // 7. An entry of the current term commits once a majority of each configuration has it. Followers learn the commit
 //    index from the next append or heartbeat.
 // 8. The shard sends the committed index range to the group's apply worker, which reads the entries and calls
-//    `StateMachine::apply`.
-// 9. Every store applies every entry. The store that has a waiter for the entry's id returns the reply, even if the
-//    leader has changed meanwhile.
+//    `StateMachine::apply`. The shard applies a few small entries itself, if that cannot block (`apply/in_place.rs`).
+// 9. Every store applies every entry, a follower without readers up to a second late (`lazy_follower.rs`). The store
+//    that has a waiter for the entry's id returns the reply, even if the leader has changed meanwhile.
 
 mod apply;
 mod clock;

@@ -388,14 +388,16 @@ impl Raft {
     /// Drops the heartbeat that is due because the group has just woken, if the append of new entries will wake the
     /// followers instead. `before` is the last index without those entries.
     fn skip_waking_heartbeat(&mut self, before: LogIndex) {
-        let (may_skip, next) = (self.may_skip_heartbeats(), self.next_heartbeat());
-        if let RoleState::Leader(leader) = &mut self.role
-            && may_skip
-            && leader.heartbeat_due == leader.since
-            && leader.since == self.now
+        let RoleState::Leader(leader) = &self.role else { return };
+        let has_just_woken = leader.heartbeat_due == leader.since && leader.since == self.now;
+        if has_just_woken
+            && self.may_skip_heartbeats()
             && leader.followers.values().all(|progress| progress.has_all(before))
         {
-            leader.heartbeat_due = next;
+            let next = self.next_heartbeat();
+            if let RoleState::Leader(leader) = &mut self.role {
+                leader.heartbeat_due = next;
+            }
         }
     }
 

@@ -11,8 +11,8 @@
 //! stores campaign only if that one does not.
 //!
 //! The same queue ends an election storm. In an overloaded shard, elections time out and repeat, and so sustain the
-//! overload. While more than [`CROWDED_GROUPS`] groups are awake, an idle replica therefore repeats its election only
-//! through the queue.
+//! overload. While more than [`CROWDED_GROUPS`](crate::config::CROWDED_GROUPS) groups are awake, an idle replica
+//! therefore repeats its election only through the queue.
 //!
 //! [`Group::suspend_elections`]: pontoon_raft_core::Group::suspend_elections
 
@@ -27,8 +27,6 @@ use pontoon_storage::GroupLog;
 
 use crate::meta::META_GROUP;
 
-/// The number of awake groups in a shard above which repeated elections go through the queue.
-pub(crate) const CROWDED_GROUPS: usize = 2048;
 /// The initial and maximum number of concurrent elections per shard. The limit adapts by AIMD: plus one for each
 /// election that completes, and halved when one times out.
 const CONCURRENT_ELECTIONS_INITIAL: usize = 16;
@@ -61,8 +59,7 @@ const REQUESTED_GROUPS_MAX: usize = 4096;
 pub(crate) struct FirstElections {
     /// Groups that this store led before it stopped.
     own: VecDeque<GroupId>,
-    /// The groups that [`add_own`](Self::add_own) has put into `own`. A request can wake a queued replica, which may
-    /// then be suspended and queued again.
+    /// The groups in `own`. A request can wake a queued replica, which may then be suspended and queued again.
     queued: BTreeSet<GroupId>,
     /// The groups that wait for an election, and that another store led or is designated to lead.
     others: VecDeque<GroupId>,
@@ -116,6 +113,9 @@ impl FirstElections {
 
     /// Queues the election of a replica that was opened on demand, ahead of all others.
     pub(crate) fn add_needed(&mut self, group: GroupId) {
+        if !self.queued.insert(group) {
+            self.own.retain(|other| *other != group);
+        }
         self.own.push_front(group);
     }
 
@@ -268,6 +268,14 @@ mod tests {
                 [GroupId(1), GroupId(2)]
             );
         }
+    }
+
+    #[test]
+    fn a_needed_group_moves_to_the_front_of_the_queue() {
+        let mut elections = FirstElections::default();
+        [1, 2].into_iter().for_each(|group| elections.add_own(GroupId(group)));
+        [2, 3, 3].into_iter().for_each(|group| elections.add_needed(GroupId(group)));
+        assert_eq!(std::iter::from_fn(|| elections.take(0)).collect::<Vec<_>>(), [3, 2, 1].map(GroupId));
     }
 
     #[test]

@@ -52,11 +52,13 @@ impl Registry {
     /// store has yet to report its features or its zone.
     fn cluster_wide_voters(&self) -> Option<usize> {
         let most = self.voting_stores().count().min(VOTERS_MAX);
+        // A new store has no features until it announces itself. Taking it for an earlier release would add a voter in
+        // its zone, which could then hold half of the votes.
+        if self.sites.has_zones() && self.voting_stores().any(|store| store.features == 0) {
+            return None;
+        }
         if !self.may_demote() {
-            // A new store has no features until it announces itself. Taking it for an earlier release would add a voter
-            // in its zone, which could then hold half of the votes.
-            let is_unannounced = |store: &StoreRecord| store.features == 0;
-            return (!(self.sites.has_zones() && self.voting_stores().any(is_unannounced))).then_some(most);
+            return Some(most);
         }
         let mut zone_sizes = BTreeMap::<&str, usize>::new();
         for store in self.voting_stores() {

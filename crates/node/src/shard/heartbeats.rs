@@ -6,7 +6,7 @@ use pontoon_raft_core::types::GroupId;
 use pontoon_storage::Space;
 use pontoon_transport::ReplicaCheck;
 
-use crate::elections::first_elections::CROWDED_GROUPS;
+use crate::config::CROWDED_GROUPS;
 use crate::elections::leader_transfer::{DiskHealth, SpaceState};
 use crate::group_host::GroupHost;
 use crate::meta::META_GROUP;
