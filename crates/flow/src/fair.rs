@@ -1,4 +1,4 @@
-//! Work-conserving fair queueing of client requests among the tenants of one store.
+//! Fair queueing of client requests among the tenants of one store.
 //!
 //! Every request has a [`Kind`] and a cost. The [`Scheduler`] applies these rules in order:
 //!
@@ -12,22 +12,26 @@
 //!    cannot pin the window.
 //! 5. While several busy tenants saturate the store, a tenant that is above its weighted share waits even if the window has room
 //!    (`fair/shares.rs`).
+//! 6. While busy tenants saturate the store and delay the light requests of others, their queues pause at the end of each
+//!    period of [`PERIOD_US`] (`fair/pacing.rs`). Only a scheduler from [`Scheduler::with_pacing`] has this rule.
 //!
 //! Tenants share window *occupancy*, not a request count. A tenant whose requests are slow gets its weighted share of the window
 //! and no more, and the cost of a request only has to be a rough estimate.
 //!
 //! The caller passes the time, in microseconds of a monotonic clock. It calls [`Scheduler::dispatch`] until that returns `None`:
 //! after every other call, and at least once an interval while requests wait. The clocks of a cluster's stores should have about
-//! the same origin: the stores then measure their baselines at the same time, rather than under each other's load.
+//! the same origin: the stores then pause together, and do not measure their baselines under each other's load.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::GroupId;
 
+use pacing::Pacer;
 use shares::Demand;
 use window::{Baseline, Window};
 
+mod pacing;
 mod shares;
 #[cfg(test)]
 mod tests;
@@ -46,9 +50,13 @@ pub const COST_MAX: u32 = 8;
 /// Interval at which the concurrency window is resized, and at which long-running requests stop counting
 /// against it.
 pub const INTERVAL_US: u64 = 100_000;
+/// A paced tenant's queue resumes at every multiple of this time.
+pub const PERIOD_US: u64 = INTERVAL_US / 2;
 /// The concurrency window is enforced only under contention: for this long after requests of two different
 /// tenants have arrived.
 const CONTENDED_US: u64 = 2_000_000;
+/// A tenant counts as busy for this many intervals after one in which it was, so that a short stall does not end its pacing.
+const BUSY_INTERVALS: u64 = 3;
 /// Baseline latencies and idle tenants are discarded at every multiple of this time, so that the concurrency
 /// window adapts when the store's performance changes.
 const EPOCH_US: u64 = 15_000_000;
@@ -81,6 +89,13 @@ pub enum Kind {
 }
 
 const KINDS: usize = Kind::LargeWrite as usize + 1;
+
+impl Kind {
+    /// Returns whether requests of this kind differ little in size, so that their latencies are comparable.
+    fn is_small(self) -> bool {
+        !matches!(self, Self::Scan | Self::LargeWrite)
+    }
+}
 
 /// A client request as the fair-queueing scheduler sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +153,8 @@ pub struct Load {
     pub held: u64,
     /// The number of queued requests.
     pub queued: u64,
+    /// Whether busy tenants pause in each period, because they have delayed others.
+    pub is_pacing: bool,
 }
 
 /// The cost of the requests in flight that count against the concurrency window, by the interval in which
@@ -199,7 +216,11 @@ struct Tenant<W> {
     /// The total cost of the tenant's requests that are queued or in flight, by kind of request.
     outstanding: [u32; KINDS],
     baselines: [Baseline; KINDS],
+    /// The lowest latency of the tenant's light requests in this epoch, by kind of request.
+    fastest_us: [u64; KINDS],
     demand: Demand,
+    /// The tenant counts as busy until this time.
+    busy_until_us: u64,
     held: Held,
     /// The tenant's queued requests, by ticket number (arrival order).
     queue: BTreeMap<u64, Waiting<W>>,
@@ -214,7 +235,9 @@ impl<W> Default for Tenant<W> {
             weight: 1,
             outstanding: [0; KINDS],
             baselines: [Baseline::default(); KINDS],
+            fastest_us: [u64::MAX; KINDS],
             demand: Demand::default(),
+            busy_until_us: 0,
             held: Held::default(),
             queue: BTreeMap::new(),
             queued_bytes: 0,
@@ -250,6 +273,7 @@ pub struct Scheduler<W> {
     busy: Vec<GroupId>,
     /// A tenant above this rank has more than its weighted share of a saturated store, and must wait.
     rank_max: u64,
+    pacer: Option<Pacer>,
     held: Held,
     queued: u64,
     queued_bytes: u64,
@@ -267,6 +291,7 @@ impl<W> Default for Scheduler<W> {
             window: Window::default(),
             busy: Vec::new(),
             rank_max: u64::MAX,
+            pacer: None,
             held: Held::default(),
             queued: 0,
             queued_bytes: 0,
@@ -278,6 +303,13 @@ impl<W> Default for Scheduler<W> {
 }
 
 impl<W> Scheduler<W> {
+    /// Creates a scheduler that also paces busy tenants. While requests wait, its caller must call [`dispatch`](Self::dispatch)
+    /// at every multiple of [`PERIOD_US`].
+    #[must_use]
+    pub fn with_pacing() -> Self {
+        Self { pacer: Some(Pacer::default()), ..Self::default() }
+    }
+
     /// Starts, queues or rejects a request. Calls `waiter` only if the request is queued.
     pub fn arrive(&mut self, now_us: u64, request: Request, waiter: impl FnOnce() -> W) -> Arrival {
         let now_us = self.advance(now_us);
@@ -288,7 +320,7 @@ impl<W> Scheduler<W> {
         {
             self.contended_until_us = at_us + CONTENDED_US;
         }
-        let has_room = self.has_room();
+        let (has_room, is_paused) = (self.has_room(), self.is_paused(id));
         let is_contended = now_us < self.contended_until_us;
         let tenant = self.tenants.entry(id).or_default();
         tenant.weight = request.weight.max(1);
@@ -305,7 +337,7 @@ impl<W> Scheduler<W> {
         let rank = rank(tenant.held.total(), cost, tenant.weight);
         let is_next =
             has_room && self.backlog.first().is_none_or(|(first, ..)| rank < *first) && rank <= self.rank_max;
-        if is_light || (tenant.queue.is_empty() && (rank == 0 || is_next)) {
+        if is_light || (!is_paused && tenant.queue.is_empty() && (rank == 0 || is_next)) {
             tenant.outstanding[kind as usize] += cost;
             if !is_light {
                 tenant.held.current += u64::from(cost);
@@ -332,7 +364,7 @@ impl<W> Scheduler<W> {
     /// Starts the next queued request, if one may start now.
     pub fn dispatch(&mut self, now_us: u64) -> Option<(W, Permit)> {
         let now_us = self.advance(now_us);
-        let &(rank, number, id) = self.backlog.first()?;
+        let &(rank, number, id) = self.backlog.iter().find(|(.., id)| !self.is_paused(*id))?;
         if rank > 0 && (!self.has_room() || rank > self.rank_max) {
             return None;
         }
@@ -355,9 +387,19 @@ impl<W> Scheduler<W> {
 
     /// Ends a request. Only a request that `succeeded` is a latency sample: errors and cancellations can be arbitrarily fast.
     pub fn finish(&mut self, now_us: u64, permit: Permit, succeeded: bool) {
-        let latency_us = self.advance(now_us) - permit.started_us;
+        let now_us = self.advance(now_us);
+        let latency_us = now_us - permit.started_us;
         let Some(tenant) = self.tenants.get_mut(&permit.tenant) else { return };
         tenant.outstanding[permit.kind as usize] -= permit.cost;
+        if let Some(pacer) = self.pacer.as_mut().filter(|_| succeeded) {
+            if now_us < tenant.busy_until_us {
+                pacer.observe_busy(latency_us);
+            } else if permit.is_light && permit.kind.is_small() {
+                let fastest_us = &mut tenant.fastest_us[permit.kind as usize];
+                *fastest_us = latency_us.min(*fastest_us);
+                pacer.observe_quiet(now_us, latency_us - *fastest_us);
+            }
+        }
         if !permit.is_light {
             if succeeded {
                 self.window.observe(permit.cost, latency_us, &mut tenant.baselines[permit.kind as usize]);
@@ -380,7 +422,9 @@ impl<W> Scheduler<W> {
     /// scheduler.
     #[must_use]
     pub fn load(&self) -> Load {
-        Load { window: self.window_size(), held: self.held.total(), queued: self.queued }
+        let is_pacing =
+            self.is_enforced() && self.pacer.as_ref().is_some_and(|pacer| pacer.is_pacing(self.now_us));
+        Load { window: self.window_size(), held: self.held.total(), queued: self.queued, is_pacing }
     }
 
     /// Returns the effective concurrency window, the limit on the total cost in flight. It is at least
@@ -392,6 +436,12 @@ impl<W> Scheduler<W> {
 
     fn is_enforced(&self) -> bool {
         self.now_us < self.contended_until_us || self.backlog.len() > 1
+    }
+
+    fn is_paused(&self, tenant: GroupId) -> bool {
+        self.is_enforced()
+            && self.pacer.as_ref().is_some_and(|pacer| pacer.is_pausing(self.now_us))
+            && self.tenants.get(&tenant).is_some_and(|tenant| self.now_us < tenant.busy_until_us)
     }
 
     fn has_room(&self) -> bool {
@@ -424,10 +474,20 @@ impl<W> Scheduler<W> {
         let follows = interval == self.held.interval + 1;
         self.held.expire(interval);
         self.window.end_interval(self.held.total());
-        let busy = self.busy.drain(..).filter_map(|id| self.tenants.get(&id));
-        self.rank_max = shares::rank_max(busy.map(|tenant| (tenant.demand, tenant.weight)))
-            .filter(|_| follows && self.window.is_saturated())
-            .unwrap_or(u64::MAX);
+        let mut busy = Vec::new();
+        for id in self.busy.drain(..) {
+            if let Some(tenant) =
+                self.tenants.get_mut(&id).filter(|tenant| follows && tenant.demand.is_busy())
+            {
+                tenant.busy_until_us = (interval + BUSY_INTERVALS) * INTERVAL_US;
+                busy.push((tenant.demand, tenant.weight));
+            }
+        }
+        let is_saturated = self.window.is_saturated();
+        self.rank_max = shares::rank_max(&busy).filter(|_| is_saturated).unwrap_or(u64::MAX);
+        if let Some(pacer) = &mut self.pacer {
+            pacer.end_interval(now_us, is_saturated);
+        }
         for (_, _, id) in std::mem::take(&mut self.backlog) {
             if let Some(tenant) = self.tenants.get_mut(&id) {
                 tenant.held.expire(interval);
@@ -436,7 +496,7 @@ impl<W> Scheduler<W> {
         }
         if now_us / EPOCH_US != before_us / EPOCH_US {
             self.tenants.retain(|_, tenant| {
-                tenant.baselines = [Baseline::default(); KINDS];
+                (tenant.baselines, tenant.fastest_us) = ([Baseline::default(); KINDS], [u64::MAX; KINDS]);
                 tenant.outstanding != [0; KINDS]
             });
         }

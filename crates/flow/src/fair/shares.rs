@@ -38,15 +38,16 @@ impl Demand {
         *count = count.saturating_add(1);
         !is_light && self.heavy == BUSY_REQUESTS_MIN
     }
+
+    pub(super) fn is_busy(self) -> bool {
+        self.heavy >= BUSY_REQUESTS_MIN && self.heavy > self.light
+    }
 }
 
-/// Returns the highest rank at which a tenant may start a request, given the demands and weights of the last interval. There is no
-/// limit unless several tenants were busy.
-pub(super) fn rank_max(tenants: impl Iterator<Item = (Demand, u32)>) -> Option<u64> {
-    let busy: Vec<_> = tenants
-        .filter(|(demand, _)| demand.heavy > demand.light)
-        .map(|(demand, weight)| (u64::from(demand.peak), weight))
-        .collect();
+/// Returns the highest rank at which a tenant may start a request, given the demands and weights of the tenants that were busy in
+/// the last interval. There is no limit unless there were several.
+pub(super) fn rank_max(busy: &[(Demand, u32)]) -> Option<u64> {
+    let busy: Vec<_> = busy.iter().map(|&(demand, weight)| (u64::from(demand.peak), weight)).collect();
     let lowest = busy.iter().map(|&(peak, weight)| rank(peak, 0, weight)).min()?;
     let &(largest, weight) = busy.iter().max()?;
     let others = busy.iter().map(|(peak, _)| peak).sum::<u64>() - largest;

@@ -34,10 +34,12 @@ struct Clients {
     start_us: u64,
     /// Requests fail after this time without using the store, as in a keyspace without a quorum.
     stall_us: Option<u64>,
+    /// Requests take up to this much longer, for a reason of their own.
+    jitter_us: u64,
 }
 
 const QUIET: Clients =
-    Clients { count: 1, weight: 4, cost: 1, think_us: 20 * MS, start_us: 0, stall_us: None };
+    Clients { count: 1, weight: 4, cost: 1, think_us: 20 * MS, start_us: 0, stall_us: None, jitter_us: 0 };
 
 fn busy(count: usize, weight: u32) -> Clients {
     Clients { count, weight, think_us: 0, ..QUIET }
@@ -47,6 +49,8 @@ fn busy(count: usize, weight: u32) -> Clients {
 #[derive(Clone, Copy)]
 struct Store {
     service_us: u64,
+    /// The bottleneck stops for the rest of an interval once it has worked for this long in it, like a container with a CPU limit.
+    quota_us: u64,
     /// The number of schedulers that admit requests to the bottleneck, like the stores of a cluster. Clients are spread over them.
     schedulers: usize,
     /// The periods in which the first scheduler's store sends no responses.
@@ -59,6 +63,7 @@ struct Store {
 
 const CPU_BOUND: Store = Store {
     service_us: 200,
+    quota_us: u64::MAX,
     schedulers: 1,
     stalls_us: &[],
     delay_us: |_| MS,
@@ -92,7 +97,7 @@ enum Event {
 fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
     let mut rng = Rng(seed);
     let mut schedulers: Vec<_> =
-        (0..store.schedulers).map(|_| Scheduler::<(usize, u64)>::default()).collect();
+        (0..store.schedulers).map(|_| Scheduler::<(usize, u64)>::with_pacing()).collect();
     let mut outcomes = vec![Outcome::default(); tenants.len()];
     let (mut events, mut serial) = (BTreeMap::new(), 0..);
     let mut key = move |at_us: u64| (at_us, serial.next());
@@ -103,12 +108,13 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
         }
     }
     let (mut free_at_us, (from_us, until_us)) = (0, store.measured_us);
+    let mut worked_us = BTreeMap::<u64, u64>::new();
     while let Some(((now_us, _), (at, event))) =
         events.pop_first().filter(|((at_us, _), _)| *at_us < until_us)
     {
         let (scheduler, mut started) = (&mut schedulers[at], Vec::new());
         match event {
-            Event::Tick => drop(events.insert(key(now_us + INTERVAL_US), (at, Event::Tick))),
+            Event::Tick => drop(events.insert(key(now_us + PERIOD_US), (at, Event::Tick))),
             Event::Arrive(tenant) => {
                 let Clients { weight, cost, .. } = tenants[tenant];
                 let request = Request { weight, cost, ..request(tenant as u64, Kind::Write) };
@@ -132,9 +138,17 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
             let end_us = match tenants[tenant].stall_us {
                 Some(stall_us) => now_us + stall_us,
                 None => {
-                    let service_us = store.service_us * u64::from(tenants[tenant].cost);
-                    free_at_us = now_us.max(free_at_us) + rng.around(service_us);
-                    let end_us = free_at_us + rng.around((store.delay_us)(now_us));
+                    let service_us = rng.around(store.service_us * u64::from(tenants[tenant].cost));
+                    free_at_us = now_us.max(free_at_us) + service_us;
+                    let worked_us = worked_us.entry(free_at_us / INTERVAL_US).or_default();
+                    *worked_us += service_us;
+                    if *worked_us > store.quota_us {
+                        free_at_us = free_at_us.next_multiple_of(INTERVAL_US);
+                    }
+                    let mut end_us = free_at_us + rng.around((store.delay_us)(now_us));
+                    if tenants[tenant].jitter_us > 0 {
+                        end_us += rng.below(tenants[tenant].jitter_us);
+                    }
                     let stall =
                         store.stalls_us.iter().find(|(from, until)| (*from..*until).contains(&end_us));
                     stall.filter(|_| at == 0).map_or(end_us, |(_, until_us)| *until_us)
@@ -307,6 +321,69 @@ fn a_stall_does_not_become_the_baseline() {
     }
 }
 
+/// Quiet tenants that write 200 times a second in total. A request that is delayed does not delay the next ones.
+const NEIGHBOURS: [Clients; 10] = [Clients { count: 3, think_us: 150 * MS, ..QUIET }; 10];
+
+fn beside(first: Clients, others: &[Clients]) -> Vec<Clients> {
+    [&[first], others].concat()
+}
+
+#[test]
+fn a_busy_tenant_does_not_use_up_the_cpu_quota_of_its_neighbours() {
+    let store = Store { quota_us: 86 * MS, measured_us: (2 * SECOND, 8 * SECOND), ..CLUSTER };
+    for seed in SEEDS {
+        let (kept, outcomes) = kept(seed, store, &beside(busy(256, 4), &NEIGHBOURS));
+        let latencies_us = outcomes[1..].iter().flat_map(|outcome| outcome.latencies_us.clone()).collect();
+        let p99_us = Outcome { latencies_us, queued: 0 }.p99_us();
+        assert!(kept > 0.8 && p99_us < 12 * MS, "seed {seed}: {kept}, {p99_us}");
+    }
+}
+
+#[test]
+fn neighbours_that_are_slow_by_themselves_cost_a_busy_tenant_at_most_a_quarter() {
+    let slow = NEIGHBOURS.map(|clients| Clients { jitter_us: 100 * MS, ..clients });
+    for (seed, store) in SEEDS.zip([CPU_BOUND, CLUSTER].into_iter().cycle()) {
+        let tenants = |neighbours| beside(busy(256, 4), neighbours);
+        let [usual, paced] =
+            [&NEIGHBOURS, &slow].map(|others| simulate(seed, store, &tenants(others))[0].count());
+        assert!((0.75..0.9).contains(&(paced / usual)), "seed {seed}: {paced} of {usual}");
+    }
+}
+
+#[test]
+fn slow_neighbours_do_not_pace_a_tenant_that_does_not_saturate_the_store() {
+    let slow = NEIGHBOURS.map(|clients| Clients { jitter_us: 100 * MS, ..clients });
+    let store = Store { service_us: 10, delay_us: |_| 5 * MS, ..CPU_BOUND };
+    for seed in SEEDS {
+        let (kept, _) = kept(seed, store, &beside(busy(64, 4), &slow));
+        assert!(kept > 0.95, "seed {seed}: {kept}");
+    }
+}
+
+#[test]
+fn a_pause_holds_only_busy_tenants_and_pacing_ends_after_its_cause() {
+    let mut scheduler = Scheduler::<u64>::with_pacing();
+    let mut arrive = |now_us, tenant, count| {
+        let arrivals = (0..count).map(|_| scheduler.arrive(now_us, request(tenant, Kind::Write), || tenant));
+        arrivals.filter(|arrival| matches!(arrival, Arrival::Started(_))).count()
+    };
+    assert_eq!([arrive(0, 1, 30), arrive(0, 2, 1)], [30, 1]);
+    let pacer = scheduler.pacer.as_mut().unwrap();
+    (0..2).for_each(|_| pacer.observe_quiet(0, 50 * MS));
+    pacer.observe_busy(MS);
+    pacer.end_interval(0, true);
+
+    let paused_us = INTERVAL_US + PERIOD_US - MS;
+    let mut starts = |tenant| {
+        matches!(scheduler.arrive(paused_us, request(tenant, Kind::Write), || tenant), Arrival::Started(_))
+    };
+    assert!(!starts(1), "the busy tenant pauses");
+    assert!((0..10).all(|_| starts(3)), "a burst of another tenant does not");
+    assert!(scheduler.dispatch(paused_us).is_none() && scheduler.load().is_pacing);
+    assert_eq!(scheduler.dispatch(paused_us + MS).map(|(tenant, _)| tenant), Some(1));
+    assert!(!scheduler.pacer.unwrap().is_pacing(11 * SECOND));
+}
+
 #[test]
 fn stalled_tenants_do_not_starve_a_busy_one() {
     let stalled = Clients { stall_us: Some(7 * SECOND), ..busy(5000, 16) };
@@ -386,7 +463,7 @@ fn overlapping_scans_are_heavy_only_while_there_are_neighbours() {
 fn random_calls_keep_the_accounts_exact_and_the_window_full() {
     let kinds = [Kind::Probe, Kind::LocalRead, Kind::Read, Kind::Scan, Kind::Write, Kind::LargeWrite];
     for seed in 0..40 {
-        let (mut rng, mut scheduler) = (Rng(seed), Scheduler::<u64>::default());
+        let (mut rng, mut scheduler) = (Rng(seed), Scheduler::<u64>::with_pacing());
         let (mut permits, mut tickets) = (Vec::<Permit>::new(), BTreeMap::new());
         let (mut now_us, mut ever_queued) = (0, false);
         for step in 0..3000 {
@@ -427,7 +504,7 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
             let held: u64 = permits.iter().filter(holds).map(|permit| u64::from(permit.cost)).sum();
             let load = scheduler.load();
             assert_eq!((load.held, load.queued), (held, tickets.len() as u64), "seed {seed}");
-            let is_limited = load.held >= load.window || scheduler.rank_max < u64::MAX;
+            let is_limited = load.held >= load.window || scheduler.rank_max < u64::MAX || load.is_pacing;
             assert!(load.queued == 0 || is_limited, "seed {seed}: idle capacity, {load:?}");
             assert!(load.window >= WINDOW_MIN && scheduler.queued_bytes <= QUEUED_BYTES_MAX, "seed {seed}");
             ever_queued |= load.queued > 0;

@@ -112,6 +112,11 @@ impl Measured {
             ("fair_queue_waiting_requests", "Requests that wait in the fair queue", load.queued),
             ("fair_queue_window", "Size of the fair queue's window in cost units; 0 if it is off", window),
             ("fair_queue_window_used", "Cost of the requests that hold window capacity", load.held),
+            (
+                "fair_queue_pacing",
+                "1 while busy keyspaces are paced, because they delay others",
+                load.is_pacing.into(),
+            ),
         ] {
             ConstGauge::new(value as f64).encode(encoder.encode_descriptor(
                 name,

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
-use pontoon_flow::fair::{self, Arrival, INTERVAL_US, Kind, Load, Scheduler, Ticket};
+use pontoon_flow::fair::{self, Arrival, Kind, Load, PERIOD_US, Scheduler, Ticket};
 use pontoon_kv::{Keyspace, outcome};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::oneshot;
@@ -23,8 +23,6 @@ use super::waits::Waits;
 
 /// A request that has queued for this long is rejected. It is the default timeout of `etcdctl`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Period of the timer that dispatches requests while no other request starts or ends.
-const TICK: Duration = Duration::from_micros(INTERVAL_US / 2);
 
 /// The fair queue of one store. Clones share it. The default is enabled.
 #[derive(Clone, Debug)]
@@ -34,14 +32,14 @@ pub struct FairQueue(Arc<Shared>);
 struct Shared {
     is_enabled: bool,
     started: Instant,
-    /// The wall-clock time at `started`. It is added to the scheduler's clock, so that all stores measure
-    /// their baseline latencies at the same time. Nothing else depends on its accuracy.
+    /// The wall-clock time at `started`. It is added to the scheduler's clock, so that all stores pause busy
+    /// tenants and measure their baseline latencies at the same time. Nothing else depends on its accuracy.
     offset: Duration,
     state: Mutex<State>,
     waits: Waits,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     scheduler: Scheduler<oneshot::Sender<fair::Permit>>,
     /// Whether the timer task is running. It ends when the queue is empty, so an idle store has no timer.
@@ -69,9 +67,9 @@ impl FairQueue {
     /// Creates a queue. If it is not enabled, every request starts at once.
     #[must_use]
     pub fn new(is_enabled: bool) -> Self {
-        let (state, waits) = Default::default();
+        let state = Mutex::new(State { scheduler: Scheduler::with_pacing(), is_ticking: false });
         let offset = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        Self(Arc::new(Shared { is_enabled, started: Instant::now(), offset, state, waits }))
+        Self(Arc::new(Shared { is_enabled, started: Instant::now(), offset, state, waits: Waits::default() }))
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -138,7 +136,7 @@ impl FairQueue {
         let needs_timer = receiver.is_some() && !std::mem::replace(&mut state.is_ticking, true);
         drop(state);
         if needs_timer {
-            tokio::spawn(self.clone().tick());
+            tokio::spawn(self.clone().tick(now_us));
         }
         let fair::Request { tenant, kind, .. } = request;
         let entered = match (arrival, receiver) {
@@ -159,12 +157,14 @@ impl FairQueue {
         (entered, is_scan_heavy)
     }
 
-    /// Runs the scheduler periodically while requests are queued, so that it reclaims the capacity held by
-    /// stalled requests.
-    async fn tick(self) {
+    /// Runs the scheduler at the start of each period while requests are queued, so that it resumes paused tenants and
+    /// reclaims the capacity held by stalled requests.
+    async fn tick(self, mut last_us: u64) {
         loop {
-            tokio::time::sleep(TICK).await;
+            let due = Duration::from_micros((last_us / PERIOD_US + 1) * PERIOD_US);
+            tokio::time::sleep_until(self.0.started + due.saturating_sub(self.0.offset)).await;
             let (mut state, now_us) = self.lock();
+            last_us = now_us;
             state.dispatch(now_us);
             if state.scheduler.load().queued == 0 {
                 state.is_ticking = false;
@@ -357,7 +357,7 @@ mod tests {
             let began = Instant::now();
             assert_eq!(queue.load().queued, 1, "a scan holds its permit until its body ends");
             queued.permit().await.expect("the capacity expires");
-            assert!(began.elapsed() <= Duration::from_micros(2 * INTERVAL_US) + TICK);
+            assert!(began.elapsed() <= Duration::from_micros(2 * fair::INTERVAL_US + PERIOD_US));
             tokio::time::sleep(WAIT_MAX).await;
         }
     }
