@@ -16,8 +16,9 @@ const SMALL_BATCH_BYTES_MAX: usize = 128 << 10;
 #[derive(Default)]
 pub(crate) struct SharedBatch {
     open: Mutex<Open>,
-    /// Held during a commit. Other apply workers keep preparing keyspaces meanwhile, which join the next batch.
-    committing: Mutex<()>,
+    /// Held during a commit. Other apply workers keep preparing keyspaces meanwhile, which join the next batch. It guards a
+    /// batch that [`try_settle`](Self::try_settle) has closed and could not commit.
+    committing: Mutex<Option<Open>>,
 }
 
 /// The batch that keyspaces are joining.
@@ -27,6 +28,16 @@ struct Open {
     /// The position in `batch` at which the changes of each keyspace end.
     ends: Vec<usize>,
     outcome: Arc<OnceLock<Outcome>>,
+}
+
+impl Open {
+    fn contains(&self, ticket: &Ticket) -> bool {
+        Arc::ptr_eq(&self.outcome, &ticket.outcome)
+    }
+
+    fn is_small(&self) -> bool {
+        self.batch.len() <= SMALL_BATCH_CHANGES_MAX && self.batch.bytes() <= SMALL_BATCH_BYTES_MAX
+    }
 }
 
 enum Outcome {
@@ -58,8 +69,9 @@ impl SharedBatch {
         commit: impl Fn(&Batch) -> Result<u64, StoreError>,
     ) -> Result<u64, StoreError> {
         if ticket.outcome.get().is_none() {
-            let _committing = lock(&self.committing);
-            if let Some(Open { batch, ends, outcome }) = self.close(&ticket) {
+            let mut closed = lock(&self.committing);
+            let own = closed.take_if(|closed| closed.contains(&ticket));
+            if let Some(Open { batch, ends, outcome }) = own.or_else(|| self.close(&ticket, |_| true)) {
                 let committed = commit(&batch);
                 if !committed.as_ref().is_err_and(StoreError::is_damage) {
                     outcome.get_or_init(|| Outcome::Shared(committed.as_ref().ok().copied()));
@@ -82,25 +94,25 @@ impl SharedBatch {
     }
 
     /// Commits the ticket's batch by calling `try_commit`, if it is small and no other commit is running. Returns whether
-    /// the batch is committed, so that [`settle`](Self::settle) will not block. Otherwise nothing has changed.
+    /// the batch is committed, so that [`settle`](Self::settle) will not block. Otherwise `settle` commits it.
     pub(crate) fn try_settle(&self, ticket: &Ticket, try_commit: impl FnOnce(&Batch) -> Option<u64>) -> bool {
         if ticket.outcome.get().is_none()
-            && let Ok(_committing) = self.committing.try_lock()
-            && let Ok(mut open) = self.open.try_lock()
-            && Arc::ptr_eq(&open.outcome, &ticket.outcome)
-            && open.batch.len() <= SMALL_BATCH_CHANGES_MAX
-            && open.batch.bytes() <= SMALL_BATCH_BYTES_MAX
-            && let Some(commit) = try_commit(&open.batch)
+            && let Ok(mut closed) = self.committing.try_lock()
+            && closed.is_none()
+            && let Some(own) = self.close(ticket, Open::is_small)
         {
-            std::mem::take(&mut *open).outcome.get_or_init(|| Outcome::Shared(Some(commit)));
+            match try_commit(&own.batch) {
+                Some(commit) => _ = own.outcome.get_or_init(|| Outcome::Shared(Some(commit))),
+                None => *closed = Some(own),
+            }
         }
         matches!(ticket.outcome.get(), Some(Outcome::Shared(Some(_))))
     }
 
-    /// Takes the open batch, if the ticket belongs to it.
-    fn close(&self, ticket: &Ticket) -> Option<Open> {
+    /// Takes the open batch, if the ticket belongs to it and it meets the condition.
+    fn close(&self, ticket: &Ticket, condition: impl FnOnce(&Open) -> bool) -> Option<Open> {
         let mut open = lock(&self.open);
-        Arc::ptr_eq(&open.outcome, &ticket.outcome).then(|| std::mem::take(&mut *open))
+        (open.contains(ticket) && condition(&open)).then(|| std::mem::take(&mut *open))
     }
 }
 
@@ -171,7 +183,6 @@ mod tests {
     fn an_attempt_commits_only_a_small_batch_and_only_while_no_commit_runs() {
         let common = SharedBatch::default();
         let ticket = common.join_shared_batch(Batch::default());
-        assert!(!common.try_settle(&ticket, |_| None));
         let running = lock(&common.committing);
         assert!(!common.try_settle(&ticket, |_| unreachable!("another commit runs")));
         drop(running);
@@ -183,6 +194,27 @@ mod tests {
         let [ticket, _] = [Batch::default(), large].map(|changes| common.join_shared_batch(changes));
         assert!(!common.try_settle(&ticket, |_| unreachable!("the batch is large")));
         assert_eq!(common.settle(ticket, |_| Ok(2)).unwrap(), 2);
+    }
+
+    #[test]
+    fn an_attempt_lets_keyspaces_join_the_next_batch_and_loses_no_changes_if_it_fails() {
+        let common = SharedBatch::default();
+        let join = |key: &str| {
+            let mut changes = Batch::default();
+            changes.insert(crate::db::Table::History, key, "");
+            common.join_shared_batch(changes)
+        };
+        let ([first, second], mut next) = (["a", "b"].map(join), None);
+        assert!(!common.try_settle(&first, |_| {
+            assert!(common.open.try_lock().is_ok(), "the attempt blocks other keyspaces");
+            next = Some(join("ccccc"));
+            None
+        }));
+        let next = next.unwrap();
+        assert!(!common.try_settle(&next, |_| unreachable!("the failed batch would be replaced")));
+        let bytes = |batch: &Batch| Ok(batch.bytes() as u64);
+        assert_eq!([next, second, first].map(|ticket| common.settle(ticket, bytes).unwrap()), [5, 2, 2]);
+        assert!(common.try_settle(&join("d"), |_| Some(1)));
     }
 
     #[test]
