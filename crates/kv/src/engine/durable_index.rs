@@ -13,13 +13,17 @@ pub(crate) struct DurableIndex {
 
 impl DurableIndex {
     /// Records that the state's latest commit has the applied index `applied`, and that the database is durable up to the
-    /// commit `durable`. Returns the lower bound.
-    pub(crate) fn advance(&mut self, latest: u64, applied: LogIndex, durable: u64) -> LogIndex {
+    /// commit `durable`. The owner calls this after each batch.
+    pub(crate) fn record(&mut self, latest: u64, applied: LogIndex, durable: u64) {
         if self.followed.0 <= durable {
-            self.known = if latest <= durable { applied } else { self.followed.1 };
-            self.followed = (latest, applied);
+            (self.known, self.followed) = (self.followed.1, (latest, applied));
         }
-        self.known
+    }
+
+    /// Returns the lower bound. The arguments are those of [`record`](Self::record).
+    pub(crate) fn get(&self, latest: u64, applied: LogIndex, durable: u64) -> LogIndex {
+        let found = [(latest, applied), self.followed].into_iter().find(|(commit, _)| *commit <= durable);
+        found.map_or(self.known, |(_, applied)| applied)
     }
 }
 
@@ -56,9 +60,10 @@ mod tests {
         for commit in 1..100 {
             // The applied index is twice the commit, and each tenth commit is checkpointed right after it.
             let durable = (commit - 1) / 10 * 10;
-            let known = index.advance(commit, LogIndex(2 * commit), durable).0;
+            index.record(commit, LogIndex(2 * commit), durable);
+            let known = index.get(commit, LogIndex(2 * commit), durable).0;
             assert!((2 * durable.saturating_sub(10)..=2 * durable).contains(&known), "{commit}: {known}");
         }
-        assert_eq!(index.advance(99, LogIndex(198), 100), LogIndex(198));
+        assert_eq!(index.get(99, LogIndex(198), 100), LogIndex(198));
     }
 }

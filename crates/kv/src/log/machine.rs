@@ -117,7 +117,7 @@ impl LogMachine {
         let tables = self.engine.tables();
         writes.insert(Table::Meta, slot::meta_key(self.slot), self.meta.encode());
         self.last_commit = tables.db.commit(&writes)?;
-        self.durable_index();
+        self.durable.record(self.last_commit, self.meta.applied, tables.db.durable_commit());
         self.fresh.clear();
         self.shared.applied(self.meta.applied);
         self.shared.publish(last_of(&self.meta));
@@ -248,7 +248,7 @@ impl StateMachine for LogMachine {
         if self.broken {
             return LogIndex::ZERO;
         }
-        self.durable.advance(self.last_commit, self.meta.applied, self.engine.tables().db.durable_commit())
+        self.durable.get(self.last_commit, self.meta.applied, self.engine.tables().db.durable_commit())
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {

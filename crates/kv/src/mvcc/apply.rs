@@ -192,8 +192,7 @@ impl KeyspaceMachine {
             self.shared.reset_recent(self.writer.meta.revision);
         }
         self.show();
-        // The tracker has to see the commits between two checkpoints.
-        self.writer.durable_index();
+        self.writer.record_commit();
         if self.shared.demand.may_lag() {
             self.engine.tables().db.expect_pause_after(self.writer.last_commit);
         }

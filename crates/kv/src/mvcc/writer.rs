@@ -493,10 +493,14 @@ impl Writer {
         (self.meta, self.pending) = (meta, None);
     }
 
-    /// Returns an applied index that a checkpoint includes. Call it between batches; the result is the more recent, the
-    /// more often it is called.
-    pub(crate) fn durable_index(&mut self) -> LogIndex {
-        self.durable.advance(self.last_commit, self.meta.applied, self.tables.db.durable_commit())
+    /// Records the commit that ended a batch, for [`durable_index`](Self::durable_index).
+    pub(crate) fn record_commit(&mut self) {
+        self.durable.record(self.last_commit, self.meta.applied, self.tables.db.durable_commit());
+    }
+
+    /// Returns an applied index that a checkpoint includes. Call it between batches.
+    pub(crate) fn durable_index(&self) -> LogIndex {
+        self.durable.get(self.last_commit, self.meta.applied, self.tables.db.durable_commit())
     }
 
     fn add_overlay_to_batch(&mut self) {
