@@ -5,7 +5,7 @@
 //! commit notifications. It votes and acknowledges as usual, so durability and availability do not change.
 //!
 //! A state machine opts in with a [`Demand`], through which its readers report their use. The first request to a lazy
-//! follower waits until it has caught up ([`Node::catch_up`](crate::Node::catch_up)), so clients see no older state.
+//! follower waits until it has caught up, or until a short timeout ([`Node::catch_up`](crate::Node::catch_up)).
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};

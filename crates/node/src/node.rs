@@ -54,8 +54,11 @@ use crate::status::GroupStatus;
 pub use bulk_open::Opening;
 pub(crate) use opening::Creation;
 
-/// The longest time for which a serializable read waits until a lazy follower has caught up.
+/// A serializable read waits for a lazy follower to catch up for this time, plus [`CATCH_UP_ROUND_TRIPS`] round trips to
+/// the leader's store.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
+/// One round trip reaches the leader, and the leader needs another to confirm its quorum. The third allows for jitter.
+const CATCH_UP_ROUND_TRIPS: u32 = 3;
 
 /// A running store: shards, apply workers, and the groups that they own. Cheap to clone.
 #[derive(Clone)]
@@ -388,10 +391,12 @@ impl Node {
     /// applies those that it knows of, and the call returns after a short timeout.
     #[doc(hidden)]
     pub async fn catch_up(&self, group: GroupId) {
-        let demand = self.shared(group).and_then(|shared| shared.demand.clone());
-        if let Some(demand) = demand.filter(|demand| demand.may_lag()) {
+        let Some(shared) = self.shared(group) else { return };
+        if let Some(demand) = shared.demand.as_ref().filter(|demand| demand.may_lag()) {
+            let round_trip = shared.leader().and_then(|leader| self.inner.transport.round_trip(leader));
+            let timeout = CATCH_UP_TIMEOUT + round_trip.unwrap_or_default() * CATCH_UP_ROUND_TRIPS;
             // The caller serves what the replica has in any case.
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.read_barrier(group)).await;
+            let _ = tokio::time::timeout(timeout, self.read_barrier(group)).await;
             demand.note_caught_up();
         }
     }

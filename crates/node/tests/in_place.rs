@@ -4,9 +4,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{
-    Committed, MachineError, NonBlocking, SnapshotReader, SnapshotSink, StateMachine,
-};
+use pontoon_node::state_machine::{Committed, MachineError, NonBlocking, StateMachine};
 use pontoon_node::{Node, NodeConfig};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_storage::disk::memory::MemoryDisk;
@@ -80,15 +78,7 @@ impl StateMachine for Machine {
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
     }
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Err(MachineError::new("this test takes no snapshots"))
-    }
-    fn stage(&mut self, _: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Err(MachineError::new("this test sends no snapshots"))
-    }
-    fn activate(&mut self, _: LogIndex) -> Result<(), MachineError> {
-        Err(MachineError::new("nothing is staged"))
-    }
+    crate::support::without_snapshots!();
 }
 
 async fn start(lock: Receiver<()>) -> (Node, Published) {

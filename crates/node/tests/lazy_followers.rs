@@ -58,6 +58,19 @@ impl Setup {
         .await;
     }
 
+    /// Asserts that the lazy follower catches up. An attempt that takes `timeout` proves nothing, and is repeated.
+    async fn assert_catches_up(&self, timeout: Duration) {
+        until("a catch-up within its timeout", || async {
+            self.write_until_lazy().await;
+            let began = Instant::now();
+            self.node(self.follower).catch_up(LAZY).await;
+            (began.elapsed() < timeout).then_some(())
+        })
+        .await;
+        assert_eq!(self.applied(self.follower), self.applied(self.leader));
+        assert!(!self.replicas[self.follower].1.may_lag());
+    }
+
     async fn until_applied(&self) {
         let is_equal = || async { (self.applied(self.follower) == self.applied(self.leader)).then_some(()) };
         until("the follower has applied everything", is_equal).await;
@@ -86,12 +99,18 @@ async fn requests_at_a_lazy_follower_see_every_acknowledged_write() {
     follower.propose(LAZY, Bytes::from_static(b"y")).await.expect("all stores are up");
     assert_eq!(setup.applied(setup.follower), written + 1);
 
-    setup.write_until_lazy().await;
-    let began = Instant::now();
-    follower.catch_up(LAZY).await;
-    let has_timed_out = began.elapsed() >= Duration::from_millis(100);
-    assert!(has_timed_out || setup.applied(setup.follower) == setup.applied(setup.leader));
-    assert!(!setup.replicas[setup.follower].1.may_lag());
+    setup.assert_catches_up(Duration::from_millis(100)).await;
+    setup.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lazy_follower_catches_up_with_a_distant_leader() {
+    const ROUND_TRIP: Duration = Duration::from_millis(200);
+    let setup = Setup::start().await;
+    let (leader, links) = (setup.cluster.stores[setup.leader].id, setup.node(setup.follower).transport());
+    links.set_peer(leader, support::delayed(setup.cluster.address(setup.leader), ROUND_TRIP).await);
+    until("a slow link", || async { links.round_trip(leader).filter(|time| *time >= ROUND_TRIP) }).await;
+    setup.assert_catches_up(3 * ROUND_TRIP).await;
     setup.cluster.stop().await;
 }
 

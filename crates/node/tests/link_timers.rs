@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_node::state_machine::{Committed, MachineError, StateMachine};
 use pontoon_node::{Node, NodeConfig};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_storage::{LogStore, Options};
@@ -29,15 +29,7 @@ impl StateMachine for Nothing {
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
     }
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Err(MachineError::new("the log is never compacted"))
-    }
-    fn stage(&mut self, _: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Err(MachineError::new("the log is never compacted"))
-    }
-    fn activate(&mut self, _: LogIndex) -> Result<(), MachineError> {
-        Err(MachineError::new("nothing is staged"))
-    }
+    crate::support::without_snapshots!();
 }
 
 fn start(dir: &Path, run: u64) -> Node {

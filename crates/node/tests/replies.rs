@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_node::state_machine::{Committed, MachineError, StateMachine};
 use pontoon_node::{Node, NodeConfig, ProposeError, StopReason};
 use pontoon_raft_core::types::{LogIndex, ReplicaId, StoreId};
 use pontoon_storage::LogStore;
@@ -45,15 +45,7 @@ impl StateMachine for Echo {
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
     }
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Err(MachineError::new("the log is never compacted"))
-    }
-    fn stage(&mut self, _: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Err(MachineError::new("the log is never compacted"))
-    }
-    fn activate(&mut self, _: LogIndex) -> Result<(), MachineError> {
-        Err(MachineError::new("nothing is staged"))
-    }
+    crate::support::without_snapshots!();
 }
 
 /// Starts a single store. Every start passes the same `origin` to `Node::start`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_node::state_machine::{Committed, MachineError, StateMachine};
 use pontoon_node::{Node, NodeConfig};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_storage::LogStore;
@@ -36,15 +36,7 @@ impl StateMachine for Counter {
     fn durable_index(&mut self) -> LogIndex {
         if self.has_checkpoints { LogIndex(self.applied.0.saturating_sub(1)) } else { LogIndex::ZERO }
     }
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Err(MachineError::new("this test takes no snapshots"))
-    }
-    fn stage(&mut self, _: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Err(MachineError::new("this test sends no snapshots"))
-    }
-    fn activate(&mut self, _: LogIndex) -> Result<(), MachineError> {
-        Err(MachineError::new("nothing is staged"))
-    }
+    crate::support::without_snapshots!();
 }
 
 const GROUPS: u64 = 20;

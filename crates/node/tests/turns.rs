@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_node::state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
+use pontoon_node::state_machine::{Committed, MachineError, StateMachine};
 use pontoon_node::{Node, NodeConfig};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
 use pontoon_storage::disk::memory::MemoryDisk;
@@ -53,15 +53,7 @@ impl StateMachine for Counter {
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         Ok(LogIndex::ZERO)
     }
-    fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Err(MachineError::new("this test takes no snapshots"))
-    }
-    fn stage(&mut self, _: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
-        Err(MachineError::new("this test sends no snapshots"))
-    }
-    fn activate(&mut self, _: LogIndex) -> Result<(), MachineError> {
-        Err(MachineError::new("nothing is staged"))
-    }
+    crate::support::without_snapshots!();
 }
 
 fn start(disk: &MemoryDisk, run: u64) -> Node {

@@ -1,6 +1,8 @@
 //! Test clusters: stores in one process, with fault-injecting in-memory disks and real links on loopback.
 #![allow(dead_code, reason = "each test binary uses a part")]
 
+mod proxy;
+
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,6 +18,27 @@ use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::{LogStore, Options};
 use pontoon_transport::TransportConfig;
 use tokio::net::TcpListener;
+
+pub(crate) use self::proxy::delayed;
+
+/// Implements the snapshot methods of [`StateMachine`] for a test that neither takes nor sends a snapshot.
+macro_rules! without_snapshots {
+    () => {
+        fn snapshot(&mut self) -> Result<Box<dyn pontoon_node::state_machine::SnapshotReader>, MachineError> {
+            Err(MachineError::new("this test takes no snapshots"))
+        }
+        fn stage(
+            &mut self,
+            _: LogIndex,
+        ) -> Result<Box<dyn pontoon_node::state_machine::SnapshotSink>, MachineError> {
+            Err(MachineError::new("this test sends no snapshots"))
+        }
+        fn activate(&mut self, _: LogIndex) -> Result<(), MachineError> {
+            Err(MachineError::new("nothing is staged"))
+        }
+    };
+}
+pub(crate) use without_snapshots;
 
 /// The group that the tests write to.
 pub(crate) const GROUP: GroupId = GroupId(7);
@@ -281,6 +304,11 @@ impl Cluster {
             self.introduce(store);
         }
         self.stores.len() - 1
+    }
+
+    /// Returns the address at which a store accepts links.
+    pub(crate) fn address(&self, at: usize) -> String {
+        self.addresses[at].1.clone()
     }
 
     fn introduce(&self, store: &Store) {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
-use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use pontoon_proto::etcdserverpb::{
+    PutRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -38,6 +40,25 @@ async fn write_until_lazy(cluster: &Cluster, kv: &mut KvClient<Channel>, followe
     }
 }
 
+/// Makes `follower` lazy, and asserts that `request` returns the revision of the last write. A slow request may have timed
+/// out and proves nothing, so it is repeated.
+async fn assert_sees_the_last_write(
+    cluster: &Cluster,
+    kv: &mut KvClient<Channel>,
+    follower: usize,
+    mut request: impl AsyncFnMut() -> i64,
+) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let (written, began) = (write_until_lazy(cluster, kv, follower).await, Instant::now());
+        let seen = request().await;
+        if began.elapsed() < CATCH_UP_TIMEOUT {
+            return assert_eq!(seen, written);
+        }
+        assert!(Instant::now() < deadline, "no request took less than {CATCH_UP_TIMEOUT:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_client_of_a_lazy_follower_sees_the_latest_revision() {
     let cluster = Cluster::start(3, &["--keyspace-metrics"]);
@@ -49,18 +70,25 @@ async fn the_first_client_of_a_lazy_follower_sees_the_latest_revision() {
     let mut watch = WatchClient::new(cluster.channel(watched_at).await);
     let mut responses = watch.watch(ReceiverStream::new(sent)).await.expect("a stream").into_inner();
 
-    let (revision, began) = (write_until_lazy(&cluster, &mut kv, read_at).await, Instant::now());
     let range = RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() };
-    let read = reader.range(range).await.expect("a read").into_inner();
-    assert!(read.kvs[0].mod_revision == revision || began.elapsed() >= CATCH_UP_TIMEOUT, "{read:?}");
+    let read = async || reader.range(range.clone()).await.expect("a read").into_inner().kvs[0].mod_revision;
+    assert_sees_the_last_write(&cluster, &mut kv, read_at, read).await;
 
-    let (revision, began) = (write_until_lazy(&cluster, &mut kv, watched_at).await, Instant::now());
-    let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    requests.send(create).await.expect("the stream is open");
-    let created = responses.message().await.expect("a response").expect("the stream is open");
-    let start = created.header.expect("a header").revision;
-    assert!(start == revision || began.elapsed() >= CATCH_UP_TIMEOUT, "{start} instead of {revision}");
+    let start_watcher = async || {
+        let mut send = async |request| {
+            requests.send(WatchRequest { request_union: Some(request) }).await.expect("the stream is open");
+            responses.message().await.expect("a response").expect("the stream is open")
+        };
+        let create = WatchCreateRequest { key: "unwritten".into(), ..WatchCreateRequest::default() };
+        let created = send(RequestUnion::CreateRequest(create)).await;
+        assert!(
+            send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: created.watch_id }))
+                .await
+                .canceled
+        );
+        created.header.expect("a header").revision
+    };
+    assert_sees_the_last_write(&cluster, &mut kv, watched_at, start_watcher).await;
 
     cluster.equal_hashes().await;
 }
