@@ -313,7 +313,7 @@ impl<L: LogView> Group<L> {
     }
 
     /// Until the time `until`, this leader sends the follower on `store` no message that only reports a new commit index.
-    /// The next append or heartbeat reports it instead. Use it while nobody on that store waits for entries.
+    /// The next append or heartbeat reports it instead. Call this while no client of that store waits for entries.
     ///
     /// The deferral ends early with a call whose `until` is 0, a read index request from the follower, a new connection
     /// to it, or the end of the term.

@@ -339,7 +339,7 @@ fn next_message(
     let probing = retry;
     let start = progress.next_index;
     if start > log.last() {
-        // A removed follower is sent nothing later, so the commit of a configuration is never deferred.
+        // The commit of a configuration is never deferred: if it removes the follower, no later message would report it.
         let is_deferred =
             now < progress.commits_deferred_until && log.configuration_index() <= progress.sent_commit;
         let advances_commit = !is_deferred && log.commit().min(start.prev()) > progress.sent_commit;
