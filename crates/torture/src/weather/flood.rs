@@ -41,9 +41,9 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// The nice value of the clients' threads.
 const NICE: i32 = 10;
 
-/// Lowers the priority of the calling thread. If that fails, the thread keeps its normal priority.
+/// Gives the calling thread the priority of a load generator.
 pub(super) fn lower_priority() {
-    let _ = rustix::process::setpriority_process(None, NICE);
+    pontoon_platform::thread::lower_priority(NICE);
 }
 
 /// The kind of request that overloads the cluster.
