@@ -12,11 +12,7 @@ const LONG_PREFIX_BYTES_MIN: usize = 64;
 /// A page with a long common prefix may take this many times its size limit in memory.
 const LONG_PREFIX_FACTOR_MAX: usize = 16;
 
-/// The size limit of [`Entries::tail`]. A full leaf of values has eight times as much, and is copied once for each full tail.
-const TAIL_BYTES_MAX: usize = 2 << 10;
-
-/// The position of one record: its key, directly followed by its value. Offsets beyond [`Entries::data`] continue in
-/// [`Entries::tail`].
+/// The position of one record in [`Entries::data`]: its key, directly followed by its value.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     offset: u32,
@@ -44,9 +40,6 @@ pub(super) struct Entries {
     /// The buffer with the page's keys and values. It may contain gaps: removed records, and the length
     /// prefixes of the encoded form.
     data: Bytes,
-    /// Records that were inserted while a snapshot shared `data`. Most commits append one record to a leaf, and would
-    /// otherwise copy all of it under the database's write lock.
-    tail: Bytes,
     /// The size of the allocation behind `data`.
     capacity: usize,
     spans: Vec<Span>,
@@ -77,71 +70,50 @@ impl Entries {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.capacity + self.tail.len() + self.spans.capacity() * size_of::<Span>()
-    }
-
-    /// Returns the buffer that holds a record, and the record's position in that buffer.
-    fn locate(&self, span: Span) -> (&Bytes, Span) {
-        match span.offset.checked_sub(self.data.len() as u32) {
-            None => (&self.data, span),
-            Some(offset) => (&self.tail, Span { offset, ..span }),
-        }
-    }
-
-    fn key_of(&self, span: Span) -> &[u8] {
-        let (buffer, span) = self.locate(span);
-        &buffer[span.key()]
+        self.capacity + self.spans.capacity() * size_of::<Span>()
     }
 
     pub(super) fn key(&self, at: usize) -> &[u8] {
-        self.key_of(self.spans[at])
+        &self.data[self.spans[at].key()]
     }
 
     pub(super) fn value(&self, at: usize) -> &[u8] {
-        let (buffer, span) = self.locate(self.spans[at]);
-        &buffer[span.value()]
+        &self.data[self.spans[at].value()]
     }
 
     /// Returns the key of the record at `at` without copying it. The result keeps the page's whole buffer
     /// alive.
     pub(super) fn shared_key(&self, at: usize) -> Bytes {
-        let (buffer, span) = self.locate(self.spans[at]);
-        buffer.slice(span.key())
+        self.data.slice(self.spans[at].key())
     }
 
     /// Returns a value without copying it. The result keeps the whole buffer alive.
     pub(super) fn shared_value(&self, at: usize) -> Bytes {
-        let (buffer, span) = self.locate(self.spans[at]);
-        buffer.slice(span.value())
+        self.data.slice(self.spans[at].value())
     }
 
     /// Binary search, with the result of [`slice::binary_search`].
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        self.spans.binary_search_by(|span| self.key_of(*span).cmp(key))
+        let data = &self.data[..];
+        self.spans.binary_search_by(|span| data[span.key()].cmp(key))
     }
 
     /// For a branch page: returns the position of the last key that is at most `key`. The first key counts as
     /// lower than any key, so there always is one.
     pub(super) fn floor(&self, key: &[u8]) -> usize {
-        self.spans[1..].partition_point(|span| self.key_of(*span) <= key)
+        let data = &self.data[..];
+        self.spans[1..].partition_point(|span| &data[span.key()] <= key)
     }
 
     pub(super) fn insert(&mut self, at: usize, key: &[u8], value: &[u8]) {
-        let len = key.len() + value.len();
-        let uses_tail = self.data.len() > TAIL_BYTES_MAX
-            && self.tail.len() + len <= TAIL_BYTES_MAX
-            && !self.data.is_unique();
-        if uses_tail {
-            self.tail = [&self.tail[..], key, value].concat().into();
-        } else {
-            let mut data = self.writable(len);
-            data.extend_from_slice(key);
-            data.extend_from_slice(value);
-            self.data = data.freeze();
-        }
-        let offset = (self.data.len() + self.tail.len() - len) as u32;
-        self.spans.insert(at, Span { offset, key_len: key.len() as u32, value_len: value.len() as u32 });
-        self.bytes += len;
+        let mut data = self.writable(key.len() + value.len());
+        let span =
+            Span { offset: data.len() as u32, key_len: key.len() as u32, value_len: value.len() as u32 };
+        data.extend_from_slice(key);
+        data.extend_from_slice(value);
+        self.spans.insert(at, span);
+        self.bytes += key.len() + value.len();
+        self.data = data.freeze();
     }
 
     /// Overwrites the record at `at`, whose key is `key`.
@@ -165,9 +137,10 @@ impl Entries {
         let spans = self.spans.split_off(at);
         let bytes = spans.iter().map(|span| span.record().len()).sum();
         self.bytes -= bytes;
-        let mut right = Self { data: self.data.clone(), tail: self.tail.clone(), capacity: 0, spans, bytes };
+        let mut right = Self { data: self.data.clone(), capacity: 0, spans, bytes };
         for half in [&mut *self, &mut right] {
-            half.data = half.take_packed(0).freeze();
+            let data = std::mem::take(&mut half.data);
+            half.data = half.packed(&data, 0).freeze();
         }
         right
     }
@@ -182,45 +155,35 @@ impl Entries {
         before.count().clamp(1, self.len() - 1)
     }
 
-    /// Takes all records out of `self` in one buffer, unshared and with room for `extra` more bytes.
+    /// Takes the buffer out of `self`, unshared and with room for `extra` more bytes.
     fn writable(&mut self, extra: usize) -> BytesMut {
-        let (data, spare) = match std::mem::take(&mut self.data).try_into_mut() {
-            Ok(mut own) if own.capacity() - own.len() >= self.tail.len() + extra => {
-                own.extend_from_slice(&std::mem::take(&mut self.tail));
-                return own;
-            }
+        let data = std::mem::take(&mut self.data);
+        let (data, spare) = match data.try_into_mut() {
+            Ok(own) if own.capacity() - own.len() >= extra => return own,
             // The buffer is already unshared, so this batch has inserted into the page before. Reserve extra
             // space, because more inserts are likely to follow.
             Ok(own) => (own.freeze(), (self.bytes / 2).min(8 << 10)),
             Err(shared) => (shared, 0),
         };
-        self.data = data;
-        self.take_packed(extra + spare)
+        self.packed(&data, extra + spare)
     }
 
-    /// Moves the page's records into a new buffer with room for `extra` more bytes. Drops the gaps between records
-    /// unless they are small.
-    fn take_packed(&mut self, extra: usize) -> BytesMut {
-        let len = self.data.len() + self.tail.len();
-        let keeps_gaps = len <= self.bytes + self.bytes / 8;
-        let mut copy = BytesMut::with_capacity(if keeps_gaps { len } else { self.bytes } + extra);
+    /// Copies the page's records from `data` into a new buffer with room for `extra` more bytes. Drops the
+    /// gaps between records unless they are small.
+    fn packed(&mut self, data: &[u8], extra: usize) -> BytesMut {
+        let keeps_gaps = data.len() <= self.bytes + self.bytes / 8;
+        let mut copy = BytesMut::with_capacity(if keeps_gaps { data.len() } else { self.bytes } + extra);
         if keeps_gaps {
-            copy.extend_from_slice(&self.data);
-            copy.extend_from_slice(&self.tail);
+            copy.extend_from_slice(data);
         } else {
-            for at in 0..self.len() {
-                let offset = copy.len() as u32;
-                copy.extend_from_slice(self.record(self.spans[at]));
-                self.spans[at].offset = offset;
+            for span in &mut self.spans {
+                let record = &data[span.record()];
+                span.offset = copy.len() as u32;
+                copy.extend_from_slice(record);
             }
         }
-        (self.data, self.tail, self.capacity) = (Bytes::new(), Bytes::new(), copy.capacity());
+        self.capacity = copy.capacity();
         copy
-    }
-
-    fn record(&self, span: Span) -> &[u8] {
-        let (buffer, span) = self.locate(span);
-        &buffer[span.record()]
     }
 
     /// Encodes the page's records: their count, then for each record the lengths of its key and value, the
@@ -230,7 +193,7 @@ impl Entries {
         for span in &self.spans {
             put_varint(out, u64::from(span.key_len));
             put_varint(out, u64::from(span.value_len));
-            out.extend_from_slice(self.record(*span));
+            out.extend_from_slice(&self.data[span.record()]);
         }
     }
 
@@ -246,7 +209,7 @@ impl Entries {
             *rest = rest.get(len..)?;
             bytes += len;
         }
-        Some(Self { data: page.clone(), tail: Bytes::new(), capacity: page.len(), spans, bytes })
+        Some(Self { data: page.clone(), capacity: page.len(), spans, bytes })
     }
 }
 
@@ -262,19 +225,6 @@ mod tests {
 
     fn records(entries: &Entries) -> Records {
         (0..entries.len()).map(|at| (entries.key(at).to_vec(), entries.shared_value(at).to_vec())).collect()
-    }
-
-    #[test]
-    fn appends_to_a_shared_leaf_rarely_copy_it() {
-        let (mut entries, mut copied) = (Entries::default(), 0);
-        for key in 0..60 {
-            let snapshot = entries.clone();
-            entries.insert(entries.len(), &[key], &[key; 255]);
-            copied +=
-                if entries.data.as_ptr() == snapshot.data.as_ptr() { &entries.tail } else { &entries.data }
-                    .len();
-        }
-        assert!(copied < 60 * entries.bytes() / 6, "{copied} bytes, of a leaf with {}", entries.bytes());
     }
 
     proptest! {
