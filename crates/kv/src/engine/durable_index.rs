@@ -20,7 +20,7 @@ impl DurableIndex {
         }
     }
 
-    /// Returns the lower bound. The arguments are those of [`record`](Self::record).
+    /// Returns a lower bound, which may be below an earlier one. The arguments are those of [`record`](Self::record).
     pub(crate) fn get(&self, latest: u64, applied: LogIndex, durable: u64) -> LogIndex {
         let found = [(latest, applied), self.followed].into_iter().find(|(commit, _)| *commit <= durable);
         found.map_or(self.known, |(_, applied)| applied)
