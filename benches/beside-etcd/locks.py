@@ -23,7 +23,6 @@ SAMPLES_PER_SECOND = 499
 # it has released the write lock.
 PARTS = {
     "the engine's write lock": r"(?s)\A(?!.*kv/src/db/shared\.rs publish).*kv/src/db/shared\.rs change_locked",
-    "the engine's open batch": r"kv/src/engine/group_commit\.rs join_shared_batch",
     "the log's index": r"storage/src/(state|index)\.rs |storage/src/reader\.rs plan",
     "the log's writer thread": r"storage/src/journal/committer\.rs ",
     "flow control's token pools": r"flow/src/(controller|pools|follower)\.rs ",

@@ -1,7 +1,7 @@
 //! The embedded database of a store: copy-on-write B+trees, checkpointed to immutable segment files.
 //!
 //! - **Commits** change pages in memory and publish new roots. They write nothing to disk: the Raft log is the
-//!   write-ahead log.
+//!   write-ahead log. Inserts run in parallel, and only their merge takes the write lock.
 //! - **Snapshots** are references to roots. Readers never wait for writers, nor writers for readers.
 //! - **Checkpoints** write the dirty pages to new segments in the background, then replace the manifest. After a crash
 //!   the database is at its last checkpoint, all tables at the same commit.
@@ -19,6 +19,7 @@
 //! |---|---|
 //! | `table.rs`, `batch.rs`, `snapshot.rs` | the interface: tables, atomic changes, reads |
 //! | `entries.rs`, `page.rs`, `edit.rs` | pages in memory, and the B+tree algorithms |
+//! | `draft.rs` | changing pages outside the write lock |
 //! | `segments.rs`, `manifest.rs` | the files, and the page cache |
 //! | `no_wait.rs` | reads that must not wait for the disk |
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
@@ -31,6 +32,7 @@
 mod batch;
 mod checkpoint;
 mod cleaner;
+mod draft;
 mod edit;
 mod entries;
 mod health;

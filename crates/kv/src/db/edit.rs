@@ -302,7 +302,7 @@ fn shorten(root: &mut Child) {
 }
 
 /// Runs `change` on one child of a branch, and keeps the totals of the branch up to date.
-fn in_child<T>(branch: &mut Page, at: usize, change: impl FnOnce(&mut Child) -> T) -> T {
+pub(super) fn in_child<T>(branch: &mut Page, at: usize, change: impl FnOnce(&mut Child) -> T) -> T {
     let child = &mut branch.children[at];
     branch.below -= child.totals;
     let result = change(child);
@@ -310,7 +310,7 @@ fn in_child<T>(branch: &mut Page, at: usize, change: impl FnOnce(&mut Child) -> 
     result
 }
 
-fn adopt(branch: &mut Page, at: usize, children: Siblings) {
+pub(super) fn adopt(branch: &mut Page, at: usize, children: Siblings) {
     for (at, (bound, child)) in (at..).zip(children) {
         branch.entries.insert(at, &bound, &[]);
         branch.below += child.totals;
@@ -318,7 +318,7 @@ fn adopt(branch: &mut Page, at: usize, children: Siblings) {
     }
 }
 
-fn detach(branch: &mut Page, range: Range<usize>) -> Vec<Child> {
+pub(super) fn detach(branch: &mut Page, range: Range<usize>) -> Vec<Child> {
     branch.entries.remove(range.clone());
     let children: Vec<_> = branch.children.drain(range).collect();
     children.iter().for_each(|child| branch.below -= child.totals);

@@ -92,6 +92,15 @@ impl Child {
         matches!(self.link, Link::Stored(own) if own == address)
     }
 
+    /// Whether both refer to the same page. A page that two references share never changes.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        match (&self.link, &other.link) {
+            (Link::Dirty(own), Link::Dirty(other)) => Arc::ptr_eq(own, other),
+            (_, Link::Stored(address)) => self.is_at(*address),
+            (Link::Stored(_), Link::Dirty(_)) => false,
+        }
+    }
+
     /// Encodes a reference to a child page: its disk address, and the totals of its subtree.
     pub(super) fn encode(address: Address, totals: Totals, out: &mut Vec<u8>) {
         let Address { segment, offset, len, crc } = address;

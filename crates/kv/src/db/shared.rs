@@ -10,7 +10,7 @@ use pontoon_storage::SpaceReport;
 
 use super::batch::Batch;
 use super::checkpoint::Released;
-use super::edit::Editor;
+use super::draft::Draft;
 use super::health::Health;
 use super::no_wait::if_certainly_in_memory;
 use super::page::Address;
@@ -124,27 +124,29 @@ impl Shared {
 
     /// Commits a batch. Returns the number of the commit, and whether the worker has to be woken.
     pub(super) fn apply(&self, batch: &Batch) -> Result<(u64, bool), StoreError> {
-        self.apply_locked(self.write_lock(), batch)
+        let mut draft = Draft::new(self.latest(), batch)?;
+        self.commit_draft(self.write_lock(), &mut draft)
     }
 
     /// Like [`apply`](Self::apply). Returns `None` if that would wait or fail, or if the write buffers are full.
     pub(super) fn try_apply(&self, batch: &Batch) -> Option<(u64, bool)> {
-        let write_lock = self.released.try_lock().ok().filter(|_| !self.are_write_buffers_full())?;
+        if self.are_write_buffers_full() {
+            return None;
+        }
         // A read that misses fails the batch, so nothing has been committed if the result is `None`.
-        if_certainly_in_memory(|| self.apply_locked(write_lock, batch))?.ok()
+        if_certainly_in_memory(|| {
+            let mut draft = Draft::new(self.latest(), batch).ok()?;
+            self.commit_draft(self.released.try_lock().ok()?, &mut draft).ok()
+        })?
     }
 
-    fn apply_locked(
+    fn commit_draft(
         &self,
         write_lock: MutexGuard<'_, Released>,
-        batch: &Batch,
+        draft: &mut Draft<'_>,
     ) -> Result<(u64, bool), StoreError> {
         let (commit, dirty) = self.change_locked(write_lock, |state, released| {
-            for (table, operation) in batch.operations() {
-                state.admit(table, operation)?;
-                Editor { segments: &state.segments, table, released }
-                    .apply(&mut state.roots[table as usize], operation)?;
-            }
+            draft.merge_into(state, released)?;
             Ok((state.commit, state.dirty_bytes()))
         })?;
         let is_due = dirty >= self.checkpoint_bytes.load(Ordering::Relaxed);

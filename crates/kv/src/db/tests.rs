@@ -1,5 +1,6 @@
 //! Compares the database with a model, and tests its guarantees about space, memory and crashes.
 
+mod drafts;
 mod faults;
 
 use std::collections::BTreeMap;

@@ -1,9 +1,10 @@
-//! Group commit: the keyspaces that an apply worker processes together share one write batch, and so one copy
-//! of each page that they touch.
+//! Group commit: the keyspaces that one thread processes together share a write batch, and so one copy of each page that they
+//! touch. Each thread has a batch of its own, so that the commits of several apply workers run in parallel.
 
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::cell::RefCell;
+use std::sync::{Arc, OnceLock, PoisonError, Weak};
 
-use pontoon_platform::sync::{Mutex, MutexGuard};
+use pontoon_platform::sync::Mutex;
 
 use crate::db::Batch;
 use crate::error::StoreError;
@@ -12,79 +13,88 @@ use crate::error::StoreError;
 const SMALL_BATCH_CHANGES_MAX: usize = 256;
 const SMALL_BATCH_BYTES_MAX: usize = 128 << 10;
 
-/// The write batch that keyspaces share. Each keyspace adds either all of its changes or none.
-#[derive(Default)]
-pub(crate) struct SharedBatch {
-    open: Mutex<Open>,
-    /// Held during a commit. Other apply workers keep preparing keyspaces meanwhile, which join the next batch. It guards a
-    /// batch that [`try_settle`](Self::try_settle) has closed and could not commit.
-    committing: Mutex<Option<Open>>,
+thread_local! {
+    /// The batch that a keyspace has last joined on this thread. The tickets own it.
+    static LAST_JOINED: RefCell<Weak<SharedBatch>> = const { RefCell::new(Weak::new()) };
 }
 
-/// The batch that keyspaces are joining.
+/// Groups the changes of one engine's keyspaces into batches.
 #[derive(Default)]
+pub(crate) struct GroupCommit {
+    /// Its address identifies the engine, because one thread may serve several.
+    engine: Arc<()>,
+}
+
+/// A write batch that keyspaces share. Each keyspace adds either all of its changes or none.
+struct SharedBatch {
+    engine: Arc<()>,
+    /// Locked during the commit, and `None` after it.
+    open: Mutex<Option<Open>>,
+    outcome: OnceLock<Outcome>,
+}
+
 struct Open {
     batch: Batch,
     /// The position in `batch` at which the changes of each keyspace end.
     ends: Vec<usize>,
-    outcome: Arc<OnceLock<Outcome>>,
-}
-
-impl Open {
-    fn contains(&self, ticket: &Ticket) -> bool {
-        Arc::ptr_eq(&self.outcome, &ticket.outcome)
-    }
-
-    fn is_small(&self) -> bool {
-        self.batch.len() <= SMALL_BATCH_CHANGES_MAX && self.batch.bytes() <= SMALL_BATCH_BYTES_MAX
-    }
 }
 
 enum Outcome {
     /// The number of the batch's commit, or `None` if it failed.
     Shared(Option<u64>),
     /// The batch needs a damaged page. Each keyspace commits its own part, so that only the damaged ones fail.
-    Split(Batch, Vec<usize>),
+    Split(Open),
 }
 
-/// A keyspace's part of a shared batch.
+/// A keyspace's part of a shared batch. Any thread may settle it.
 pub(crate) struct Ticket {
-    outcome: Arc<OnceLock<Outcome>>,
+    shared: Arc<SharedBatch>,
     part: usize,
 }
 
-impl SharedBatch {
+impl GroupCommit {
+    /// Adds `changes` to this thread's batch, or starts a new one if that is being committed. It never blocks.
     pub(crate) fn join_shared_batch(&self, changes: Batch) -> Ticket {
-        let Open { batch, ends, outcome } = &mut *lock(&self.open);
-        batch.append(changes);
-        ends.push(batch.len());
-        Ticket { outcome: Arc::clone(outcome), part: ends.len() - 1 }
+        if let Some(shared) = LAST_JOINED.with_borrow(Weak::upgrade)
+            && Arc::ptr_eq(&shared.engine, &self.engine)
+            && let Ok(mut open) = shared.open.try_lock()
+            && let Some(Open { batch, ends }) = &mut *open
+        {
+            batch.append(changes);
+            ends.push(batch.len());
+            return Ticket { shared: Arc::clone(&shared), part: ends.len() - 1 };
+        }
+        let open = Mutex::new(Some(Open { ends: vec![changes.len()], batch: changes }));
+        let shared =
+            Arc::new(SharedBatch { engine: Arc::clone(&self.engine), open, outcome: OnceLock::new() });
+        LAST_JOINED.set(Arc::downgrade(&shared));
+        Ticket { shared, part: 0 }
     }
+}
 
-    /// Commits the shared batch that the ticket belongs to by calling `commit`, unless another keyspace has
-    /// done so. Returns the number of the commit.
+impl Ticket {
+    /// Commits the shared batch by calling `commit`, unless another keyspace has done so. Returns the number of the commit.
     pub(crate) fn settle(
-        &self,
-        ticket: Ticket,
+        self,
         commit: impl Fn(&Batch) -> Result<u64, StoreError>,
     ) -> Result<u64, StoreError> {
-        if ticket.outcome.get().is_none() {
-            let mut closed = lock(&self.committing);
-            let own = closed.take_if(|closed| closed.contains(&ticket));
-            if let Some(Open { batch, ends, outcome }) = own.or_else(|| self.close(&ticket, |_| true)) {
-                let committed = commit(&batch);
+        let SharedBatch { open, outcome, .. } = &*self.shared;
+        if outcome.get().is_none() {
+            let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(closed) = open.take() {
+                let committed = commit(&closed.batch);
                 if !committed.as_ref().is_err_and(StoreError::is_damage) {
                     outcome.get_or_init(|| Outcome::Shared(committed.as_ref().ok().copied()));
                     return committed;
                 }
-                outcome.get_or_init(|| Outcome::Split(batch, ends));
+                outcome.get_or_init(|| Outcome::Split(closed));
             }
         }
-        match ticket.outcome.get() {
+        match outcome.get() {
             Some(Outcome::Shared(Some(commit))) => Ok(*commit),
-            Some(Outcome::Split(batch, ends)) => {
-                let start = ticket.part.checked_sub(1).map_or(0, |before| ends[before]);
-                commit(&batch.part(start..ends[ticket.part]))
+            Some(Outcome::Split(Open { batch, ends })) => {
+                let start = self.part.checked_sub(1).map_or(0, |before| ends[before]);
+                commit(&batch.part(start..ends[self.part]))
             }
             _ => {
                 Err(std::io::Error::other("the batch that this keyspace shared with others has failed")
@@ -93,31 +103,21 @@ impl SharedBatch {
         }
     }
 
-    /// Commits the ticket's batch by calling `try_commit`, if it is small and no other commit is running. Returns whether
+    /// Commits the shared batch by calling `try_commit`, if it is small and no other thread is committing it. Returns whether
     /// the batch is committed, so that [`settle`](Self::settle) will not block. Otherwise `settle` commits it.
-    pub(crate) fn try_settle(&self, ticket: &Ticket, try_commit: impl FnOnce(&Batch) -> Option<u64>) -> bool {
-        if ticket.outcome.get().is_none()
-            && let Ok(mut closed) = self.committing.try_lock()
-            && closed.is_none()
-            && let Some(own) = self.close(ticket, Open::is_small)
+    pub(crate) fn try_settle(&self, try_commit: impl FnOnce(&Batch) -> Option<u64>) -> bool {
+        let SharedBatch { open, outcome, .. } = &*self.shared;
+        if let Ok(mut open) = open.try_lock()
+            && let Some(Open { batch, .. }) = &*open
+            && batch.len() <= SMALL_BATCH_CHANGES_MAX
+            && batch.bytes() <= SMALL_BATCH_BYTES_MAX
+            && let Some(commit) = try_commit(batch)
         {
-            match try_commit(&own.batch) {
-                Some(commit) => _ = own.outcome.get_or_init(|| Outcome::Shared(Some(commit))),
-                None => *closed = Some(own),
-            }
+            outcome.get_or_init(|| Outcome::Shared(Some(commit)));
+            *open = None;
         }
-        matches!(ticket.outcome.get(), Some(Outcome::Shared(Some(_))))
+        matches!(outcome.get(), Some(Outcome::Shared(Some(_))))
     }
-
-    /// Takes the open batch, if the ticket belongs to it and it meets the condition.
-    fn close(&self, ticket: &Ticket, condition: impl FnOnce(&Open) -> bool) -> Option<Open> {
-        let mut open = lock(&self.open);
-        (open.contains(ticket) && condition(&open)).then(|| std::mem::take(&mut *open))
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -130,6 +130,7 @@ mod tests {
     use pontoon_raft_core::types::{EntryId, GroupId, LogIndex, Term};
 
     use super::*;
+    use crate::db::Table;
     use crate::{Command, Engine, EngineOptions};
 
     #[test]
@@ -156,74 +157,67 @@ mod tests {
         assert_eq!(engine.open_keyspace(GroupId(3)).unwrap().applied(), LogIndex(3));
     }
 
+    fn join(groups: &GroupCommit, key: &str) -> Ticket {
+        let mut changes = Batch::default();
+        changes.insert(Table::History, key, "");
+        groups.join_shared_batch(changes)
+    }
+
+    /// Settles a ticket with the size of the batch as the number of its commit.
+    fn settle(ticket: Ticket) -> u64 {
+        ticket.settle(|batch| Ok(batch.bytes() as u64)).unwrap()
+    }
+
     #[test]
-    fn a_commit_delays_neither_the_next_batch_nor_the_keyspaces_of_an_earlier_one() {
-        let common = &SharedBatch::default();
-        let [first, second] = [(); 2].map(|()| common.join_shared_batch(Batch::default()));
-        assert_eq!(common.settle(first, |_| Ok(1)).unwrap(), 1);
-        let slow = common.join_shared_batch(Batch::default());
+    fn threads_and_engines_have_batches_of_their_own() {
+        let (groups, other_engine) = (GroupCommit::default(), GroupCommit::default());
+        let first = join(&groups, "a");
+        let other_thread = std::thread::scope(|scope| scope.spawn(|| join(&groups, "bbbb")).join().unwrap());
+        let (second, other_engine) = (join(&groups, "c"), join(&other_engine, "ddd"));
+        assert_eq!([first, second, other_thread, other_engine].map(settle), [2, 2, 4, 3]);
+    }
+
+    #[test]
+    fn a_running_commit_delays_no_other_batch() {
+        let groups = GroupCommit::default();
+        let [slow, same_batch] = ["a", "b"].map(|key| join(&groups, key));
         let ((started, has_started), (release, released)) = (mpsc::channel(), mpsc::channel());
         std::thread::scope(|scope| {
             let commit = move |_: &Batch| {
                 started.send(()).unwrap();
                 released.recv_timeout(Duration::from_secs(60)).expect("the other worker is not blocked");
-                Ok(2)
+                Ok(7)
             };
-            let slow = scope.spawn(move || common.settle(slow, commit));
+            let slow = scope.spawn(move || slow.settle(commit));
             has_started.recv().unwrap();
-            assert_eq!(common.settle(second, |_| unreachable!("it is committed")).unwrap(), 1);
-            let next = common.join_shared_batch(Batch::default());
+            assert!(!same_batch.try_settle(|_| unreachable!("the other thread commits it")));
+            assert_eq!(settle(join(&groups, "ccc")), 3);
             release.send(()).unwrap();
-            assert_eq!(common.settle(next, |_| Ok(3)).unwrap(), 3);
-            assert_eq!(slow.join().unwrap().unwrap(), 2);
+            assert_eq!([settle(same_batch), slow.join().unwrap().unwrap()], [7, 7]);
         });
     }
 
     #[test]
-    fn an_attempt_commits_only_a_small_batch_and_only_while_no_commit_runs() {
-        let common = SharedBatch::default();
-        let ticket = common.join_shared_batch(Batch::default());
-        let running = lock(&common.committing);
-        assert!(!common.try_settle(&ticket, |_| unreachable!("another commit runs")));
-        drop(running);
-        assert!(common.try_settle(&ticket, |_| Some(1)));
-        assert_eq!(common.settle(ticket, |_| unreachable!("it is committed")).unwrap(), 1);
+    fn an_attempt_commits_only_a_small_batch_and_loses_no_changes_if_it_fails() {
+        let groups = GroupCommit::default();
+        let small = join(&groups, "a");
+        assert!(small.try_settle(|_| Some(7)));
+        let [first, second] = ["b", "c"].map(|key| join(&groups, key));
+        assert!(!first.try_settle(|_| None));
+        assert_eq!([small, second, first].map(settle), [7, 2, 2]);
 
-        let mut large = Batch::default();
-        large.insert(crate::db::Table::History, "k", vec![0; SMALL_BATCH_BYTES_MAX]);
-        let [ticket, _] = [Batch::default(), large].map(|changes| common.join_shared_batch(changes));
-        assert!(!common.try_settle(&ticket, |_| unreachable!("the batch is large")));
-        assert_eq!(common.settle(ticket, |_| Ok(2)).unwrap(), 2);
-    }
-
-    #[test]
-    fn an_attempt_lets_keyspaces_join_the_next_batch_and_loses_no_changes_if_it_fails() {
-        let common = SharedBatch::default();
-        let join = |key: &str| {
-            let mut changes = Batch::default();
-            changes.insert(crate::db::Table::History, key, "");
-            common.join_shared_batch(changes)
-        };
-        let ([first, second], mut next) = (["a", "b"].map(join), None);
-        assert!(!common.try_settle(&first, |_| {
-            assert!(common.open.try_lock().is_ok(), "the attempt blocks other keyspaces");
-            next = Some(join("ccccc"));
-            None
-        }));
-        let next = next.unwrap();
-        assert!(!common.try_settle(&next, |_| unreachable!("the failed batch would be replaced")));
-        let bytes = |batch: &Batch| Ok(batch.bytes() as u64);
-        assert_eq!([next, second, first].map(|ticket| common.settle(ticket, bytes).unwrap()), [5, 2, 2]);
-        assert!(common.try_settle(&join("d"), |_| Some(1)));
+        let [ticket, _] = ["d", &"e".repeat(SMALL_BATCH_BYTES_MAX)].map(|key| join(&groups, key));
+        assert!(!ticket.try_settle(|_| unreachable!("the batch is large")));
+        assert_eq!(settle(ticket), SMALL_BATCH_BYTES_MAX as u64 + 1);
     }
 
     #[test]
     fn a_failed_batch_fails_all_its_keyspaces_and_no_later_ones() {
-        let common = SharedBatch::default();
-        let [one, other] = [(); 2].map(|()| common.join_shared_batch(Batch::default()));
-        assert!(common.settle(one, |_| Err(StoreError::stopped())).is_err());
-        let later = common.join_shared_batch(Batch::default());
-        assert!(common.settle(other, |_| Ok(1)).is_err());
-        assert_eq!(common.settle(later, |_| Ok(1)).unwrap(), 1);
+        let groups = GroupCommit::default();
+        let [one, other] = ["a", "b"].map(|key| join(&groups, key));
+        assert!(one.settle(|_| Err(StoreError::stopped())).is_err());
+        let later = join(&groups, "c");
+        assert!(other.settle(|_| Ok(1)).is_err());
+        assert_eq!(settle(later), 1);
     }
 }

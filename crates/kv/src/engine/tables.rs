@@ -15,7 +15,7 @@ use crate::check::Limits;
 use crate::db::{self, Batch, Database, Snapshot, Survey, Table, is_page_error};
 use crate::engine::creation::Creation;
 use crate::engine::format;
-use crate::engine::group_commit::SharedBatch;
+use crate::engine::group_commit::GroupCommit;
 use crate::engine::{layout, quarantine};
 use crate::error::StoreError;
 use crate::limits::low_priority::LowPriority;
@@ -84,7 +84,7 @@ pub fn table_files_max(limit: usize) -> usize {
 
 pub(crate) struct Tables {
     pub(crate) db: Database,
-    pub(crate) common: SharedBatch,
+    pub(crate) group_commit: GroupCommit,
     pub(crate) answers: ResponsePools,
     /// The compacted versions whose removal is deferred.
     pub(crate) deferrals: Arc<Deferrals>,
@@ -124,7 +124,7 @@ impl Tables {
         };
         Ok(Self {
             db,
-            common: SharedBatch::default(),
+            group_commit: GroupCommit::default(),
             answers: ResponsePools::new(options.answers_bytes_max),
             deferrals: Arc::default(),
             dir: dir.into(),

@@ -466,14 +466,14 @@ impl Writer {
     /// keyspaces. The next call must be [`settle`](Self::settle).
     pub(crate) fn join_shared_batch(&mut self) {
         let changes = self.take_changes();
-        self.shared_batch = Some(self.tables.common.join_shared_batch(changes));
+        self.shared_batch = Some(self.tables.group_commit.join_shared_batch(changes));
     }
 
     /// The second half of a shared commit: waits until the batch that [`join_shared_batch`](Self::join_shared_batch) joined is
     /// committed.
     pub(crate) fn settle(&mut self) -> Result<(), StoreError> {
         if let Some(ticket) = self.shared_batch.take() {
-            self.last_commit = self.tables.common.settle(ticket, |changes| self.tables.db.commit(changes))?;
+            self.last_commit = ticket.settle(|changes| self.tables.db.commit(changes))?;
         }
         self.written();
         Ok(())
@@ -481,10 +481,8 @@ impl Writer {
 
     /// Tries to commit the shared batch without blocking. Returns whether [`settle`](Self::settle) will return at once.
     pub(crate) fn try_settle(&self) -> bool {
-        let Tables { common, db, .. } = &*self.tables;
-        self.shared_batch
-            .as_ref()
-            .is_none_or(|ticket| common.try_settle(ticket, |changes| db.try_commit(changes)))
+        let try_commit = |changes: &Batch| self.tables.db.try_commit(changes);
+        self.shared_batch.as_ref().is_none_or(|ticket| ticket.try_settle(try_commit))
     }
 
     /// Discards the uncommitted changes of keys. `meta` is the metadata of the last commit.
