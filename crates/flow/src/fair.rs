@@ -476,11 +476,11 @@ impl<W> Scheduler<W> {
         self.window.end_interval(self.held.total());
         let mut busy = Vec::new();
         for id in self.busy.drain(..) {
-            if let Some(tenant) =
-                self.tenants.get_mut(&id).filter(|tenant| follows && tenant.demand.is_busy())
+            if let Some(tenant) = self.tenants.get_mut(&id).filter(|_| follows)
+                && let Some(peak) = tenant.demand.peak_if_busy()
             {
                 tenant.busy_until_us = (interval + BUSY_INTERVALS) * INTERVAL_US;
-                busy.push((tenant.demand, tenant.weight));
+                busy.push((peak, tenant.weight));
             }
         }
         let is_saturated = self.window.is_saturated();

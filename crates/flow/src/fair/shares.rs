@@ -39,15 +39,15 @@ impl Demand {
         !is_light && self.heavy == BUSY_REQUESTS_MIN
     }
 
-    pub(super) fn is_busy(self) -> bool {
-        self.heavy >= BUSY_REQUESTS_MIN && self.heavy > self.light
+    /// Returns the peak cost if the tenant was busy. Call it only after [`record`](Self::record) has returned `true`.
+    pub(super) fn peak_if_busy(self) -> Option<u64> {
+        (self.heavy > self.light).then_some(self.peak.into())
     }
 }
 
-/// Returns the highest rank at which a tenant may start a request, given the demands and weights of the tenants that were busy in
+/// Returns the highest rank at which a tenant may start a request, given the peak costs and weights of the tenants that were busy in
 /// the last interval. There is no limit unless there were several.
-pub(super) fn rank_max(busy: &[(Demand, u32)]) -> Option<u64> {
-    let busy: Vec<_> = busy.iter().map(|&(demand, weight)| (u64::from(demand.peak), weight)).collect();
+pub(super) fn rank_max(busy: &[(u64, u32)]) -> Option<u64> {
     let lowest = busy.iter().map(|&(peak, weight)| rank(peak, 0, weight)).min()?;
     let &(largest, weight) = busy.iter().max()?;
     let others = busy.iter().map(|(peak, _)| peak).sum::<u64>() - largest;

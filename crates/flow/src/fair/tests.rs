@@ -462,8 +462,10 @@ fn overlapping_scans_are_heavy_only_while_there_are_neighbours() {
 #[test]
 fn random_calls_keep_the_accounts_exact_and_the_window_full() {
     let kinds = [Kind::Probe, Kind::LocalRead, Kind::Read, Kind::Scan, Kind::Write, Kind::LargeWrite];
-    for seed in 0..40 {
-        let (mut rng, mut scheduler) = (Rng(seed), Scheduler::<u64>::with_pacing());
+    for (seed, new) in
+        (0..40).flat_map(|seed| [Scheduler::<u64>::default, Scheduler::with_pacing].map(|new| (seed, new)))
+    {
+        let (mut rng, mut scheduler) = (Rng(seed), new());
         let (mut permits, mut tickets) = (Vec::<Permit>::new(), BTreeMap::new());
         let (mut now_us, mut ever_queued) = (0, false);
         for step in 0..3000 {
@@ -504,8 +506,9 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
             let held: u64 = permits.iter().filter(holds).map(|permit| u64::from(permit.cost)).sum();
             let load = scheduler.load();
             assert_eq!((load.held, load.queued), (held, tickets.len() as u64), "seed {seed}");
-            let is_limited = load.held >= load.window || scheduler.rank_max < u64::MAX || load.is_pacing;
-            assert!(load.queued == 0 || is_limited, "seed {seed}: idle capacity, {load:?}");
+            let may_start = |&(rank, _, id): &Order| rank <= scheduler.rank_max && !scheduler.is_paused(id);
+            let has_idle_capacity = load.held < load.window && scheduler.backlog.iter().any(may_start);
+            assert!(!has_idle_capacity, "seed {seed}: idle capacity, {load:?}");
             assert!(load.window >= WINDOW_MIN && scheduler.queued_bytes <= QUEUED_BYTES_MAX, "seed {seed}");
             ever_queued |= load.queued > 0;
         }
