@@ -89,12 +89,16 @@ pub(crate) struct Flood {
     why: Arc<OnceLock<String>>,
     since: Instant,
     tasks: JoinSet<()>,
-    runtime: Option<Runtime>,
+    _runtime: ClientRuntime,
 }
 
-impl Drop for Flood {
+/// The runtime of the clients. Unlike a plain one, it may be dropped in a task, as when a signal ends the benchmark.
+#[derive(Debug)]
+struct ClientRuntime(Option<Runtime>);
+
+impl Drop for ClientRuntime {
     fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
+        if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
     }
@@ -229,19 +233,10 @@ impl Flood {
             .on_thread_start(lower_priority)
             .enable_all()
             .build()?;
-        let started = runtime
-            .spawn(async move { Self::start_here(kind, count, &addresses, &keyspace, tls).await })
-            .await;
-        match started {
-            Ok(Ok(mut flood)) => {
-                flood.runtime = Some(runtime);
-                Ok(flood)
-            }
-            failed => {
-                runtime.shutdown_background();
-                failed?
-            }
-        }
+        let started =
+            runtime.spawn(async move { Self::start_here(kind, count, &addresses, &keyspace, tls).await });
+        let runtime = ClientRuntime(Some(runtime));
+        Ok(Self { _runtime: runtime, ..started.await?? })
     }
 
     async fn start_here(
@@ -272,7 +267,7 @@ impl Flood {
             why: Arc::default(),
             since: Instant::now(),
             tasks: JoinSet::new(),
-            runtime: None,
+            _runtime: ClientRuntime(None),
         };
         match kind {
             Kind::Lists => {
