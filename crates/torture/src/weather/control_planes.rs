@@ -6,9 +6,11 @@
 
 mod client;
 mod hosting;
+mod probe;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -23,7 +25,7 @@ use pontoon_proto::etcdserverpb::{
 };
 use prost::Message;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval_at};
+use tokio::time::{Instant, Interval, interval_at};
 
 use super::super::args::ClusterArguments;
 use super::super::cluster::Cluster;
@@ -84,8 +86,49 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The latencies of the renewals and the failures of all requests, since the last measurement began.
-type Shared = Arc<Mutex<Figures>>;
+/// The state that all control planes share with the benchmark.
+#[derive(Default)]
+struct Shared {
+    /// The latencies of the renewals and the failures of all requests, since the last measurement began.
+    figures: Mutex<Figures>,
+    /// Whether the control planes skip their requests, so that the busy tenant runs alone.
+    is_paused: AtomicBool,
+}
+
+impl Shared {
+    fn figures(&self) -> MutexGuard<'_, Figures> {
+        self.figures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the next tick of `timer` outside a pause, and returns the time at which it was due.
+    async fn tick(&self, timer: &mut Interval) -> Instant {
+        loop {
+            let due = timer.tick().await;
+            if !self.is_paused.load(Ordering::Relaxed) {
+                return due;
+            }
+        }
+    }
+
+    /// Returns the figures of the renewals in the next `length`, and those of the floor in `dir`.
+    async fn sample(&self, dir: &Path, length: Duration) -> anyhow::Result<(Figures, Figures)> {
+        *self.figures() = Figures::default();
+        let began = Instant::now();
+        let floor = probe::measure(dir, length).await.context("measuring the floor")?;
+        let (seconds, renewals) = (began.elapsed().as_secs_f64(), std::mem::take(&mut *self.figures()));
+        Ok((Figures::of(vec![Figures { seconds, ..renewals }]), floor))
+    }
+
+    /// Pauses the control planes, and returns the rate of the busy tenant over `length`.
+    async fn rate_alone(&self, flood: &mut Flood, length: Duration) -> f64 {
+        self.is_paused.store(true, Ordering::Relaxed);
+        tokio::time::sleep(SETTLE).await;
+        flood.take();
+        tokio::time::sleep(length).await;
+        self.is_paused.store(false, Ordering::Relaxed);
+        flood.take().0
+    }
+}
 
 /// The client that simulates one Kubernetes control plane.
 #[derive(Clone)]
@@ -94,7 +137,7 @@ struct Plane {
     /// This control plane's offset within the period of each recurring request, from 0 to 1, so that the
     /// control planes do not act in step.
     phase: f64,
-    figures: Shared,
+    shared: Arc<Shared>,
 }
 
 fn op(request: Op) -> RequestOp {
@@ -128,7 +171,7 @@ impl Plane {
     }
 
     fn fail(&self, why: String) {
-        let mut figures = self.figures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut figures = self.shared.figures();
         figures.failed += 1;
         *figures.reasons.entry(why).or_default() += 1;
     }
@@ -149,7 +192,7 @@ impl Plane {
         let mut timer = interval_at(start + offset, RENEW_EVERY);
         let (key, mut revision) = (format!("/registry/0/{lease}"), 0);
         loop {
-            let due = timer.tick().await;
+            let due = self.shared.tick(&mut timer).await;
             let unchanged = Compare {
                 key: key.clone().into(),
                 target: CompareTarget::Mod.into(),
@@ -171,7 +214,7 @@ impl Plane {
                 continue;
             }
             revision = response.header.map_or(0, |header| header.revision);
-            self.figures.lock().unwrap_or_else(PoisonError::into_inner).latencies.push(due.elapsed());
+            self.shared.figures().latencies.push(due.elapsed());
         }
     }
 
@@ -180,7 +223,7 @@ impl Plane {
         let mut lists = interval_at(start + LIST_EVERY.mul_f64(self.phase), LIST_EVERY);
         let mut compact_at = start + COMPACT_EVERY.mul_f64(self.phase);
         loop {
-            let due = lists.tick().await;
+            let due = self.shared.tick(&mut lists).await;
             let listed = self.checked::<RangeResponse>(RANGE, &resource(1)).await;
             if let Some(header) = listed.and_then(|listed| listed.header).filter(|_| due >= compact_at) {
                 compact_at += COMPACT_EVERY;
@@ -250,13 +293,18 @@ fn disk_bytes(path: &Path) -> u64 {
 
 impl Arguments {
     /// Connects the control planes `0..planes`, and starts their requests.
-    async fn start(&self, hosting: &Hosting, planes: u32, figures: &Shared) -> anyhow::Result<JoinSet<()>> {
+    async fn start(
+        &self,
+        hosting: &Hosting,
+        planes: u32,
+        shared: &Arc<Shared>,
+    ) -> anyhow::Result<JoinSet<()>> {
         let (mut setting_up, mut ready) = (JoinSet::new(), Vec::new());
         for n in 0..planes {
             let addresses = hosting.addresses(n);
             let address = &addresses[n as usize % addresses.len()];
             let client = Client::connect(address, hosting.tls(n), &keyspace(n)).await?;
-            let plane = Plane { client, phase: f64::from(n) / f64::from(planes), figures: figures.clone() };
+            let plane = Plane { client, phase: f64::from(n) / f64::from(planes), shared: Arc::clone(shared) };
             let only_renewals = self.only_renewals;
             setting_up.spawn(async move {
                 let events = if only_renewals { None } else { Some(plane.set_up().await?) };
@@ -287,25 +335,16 @@ impl Arguments {
     /// the lease renewals without the busy tenant, with the failures of the whole run.
     async fn measure(&self, planes: u32) -> anyhow::Result<(String, Figures)> {
         let hosting = Hosting::start(&self.cluster, planes + 1, self.open).await?;
-        let figures = Shared::default();
-        let mut tasks = self.start(&hosting, planes, &figures).await?;
-        let take = || {
-            Figures::of(vec![std::mem::take(&mut *figures.lock().unwrap_or_else(PoisonError::into_inner))])
-        };
-        let length = Duration::from_secs(self.seconds);
-        let sample = async || {
-            take();
-            let began = Instant::now();
-            tokio::time::sleep(length).await;
-            Figures { seconds: began.elapsed().as_secs_f64(), ..take() }
-        };
+        let shared = Arc::default();
+        let mut tasks = self.start(&hosting, planes, &shared).await?;
+        let (dir, length) = (hosting.clusters[0].dir(), Duration::from_secs(self.seconds));
 
         tokio::time::sleep(SETTLE + SETTLE_PER_PLANE * planes).await;
         let before = Usage::of(&hosting.clusters)?;
-        let idle = sample().await;
+        let (idle, floor) = shared.sample(dir, length).await?;
         let after = Usage::of(&hosting.clusters)?;
         let disk: u64 = hosting.clusters.iter().map(|cluster| disk_bytes(cluster.dir())).sum();
-        println!("{planes} control planes, idle: {idle}");
+        println!("{planes} control planes, idle: {idle}\n    floor: {floor}");
         let each_us = |seconds: f64| 1e6 * seconds / idle.latencies.len() as f64;
         println!(
             "CPU time per renewal: {:.0} µs in the servers, {:.0} µs in the clients",
@@ -316,17 +355,18 @@ impl Arguments {
         let clients = self.clients.unwrap_or_else(|| self.flood.clients());
         let (addresses, tls) = (hosting.addresses(planes), hosting.tls(planes));
         let mut flood = Flood::start_as(self.flood, clients, &addresses, &keyspace(planes), tls).await?;
+        // The busy tenant runs alone both before and after, because its rate changes as its data grows.
+        let alone_before = shared.rate_alone(&mut flood, length / 2).await;
         tokio::time::sleep(SETTLE).await;
         flood.take();
-        let busy = sample().await;
+        let (busy, floor) = shared.sample(dir, length).await?;
         let (rate, rejected) = flood.take();
         println!("{planes} control planes, with the busy tenant ({rejected} of its requests failed): {busy}");
-
+        println!("    floor: {floor}");
+        let alone_after = shared.rate_alone(&mut flood, length / 2).await;
+        println!("the busy tenant alone: {alone_before:.0}/s before, {alone_after:.0}/s after");
+        let rate_alone = f64::midpoint(alone_before, alone_after);
         tasks.shutdown().await;
-        tokio::time::sleep(SETTLE).await;
-        flood.take();
-        tokio::time::sleep(length).await;
-        let (rate_alone, _) = flood.take();
         flood.end().await;
 
         let row = format!(
