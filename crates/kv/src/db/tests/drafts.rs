@@ -82,7 +82,11 @@ fn overlapping_commits_match_a_model_and_release_each_page_once() {
         let snapshot = db.snapshot();
         assert!(contents(&snapshot) == model);
         assert!(model.keys().all(|(table, key)| snapshot.get(*table, key).unwrap().is_some()));
-        assert!((1_000..appended as usize / 2).contains(&repeated), "{repeated} of {appended} are repeated");
+        let merged = appended as usize - repeated;
+        assert!(
+            merged.min(repeated) > 1_000,
+            "one path is hardly tested: {merged} merged, {repeated} repeated"
+        );
         drop((drafts, snapshot));
         drop(db);
         audit(dir.path());
@@ -93,31 +97,35 @@ fn overlapping_commits_match_a_model_and_release_each_page_once() {
 /// A put changes three tables. Only the leaves of `meta` hold records of many keyspaces.
 #[test]
 fn four_workers_whose_commits_all_overlap_repeat_about_a_quarter_of_their_inserts() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Database::create(dir.path(), Options { write_buffer_bytes: 1 << 30, ..SMALL }).unwrap();
-    let mut random = Random(1);
-    let mut puts = |worker: u8, revision: u64| {
-        let mut batch = Batch::default();
-        for slot in (0..32).map(|n| 4 * n + worker) {
-            batch.insert(Table::History, history_key(slot, revision), [0; 500]);
-            batch.insert(Table::Current, history_key(slot, random.below(200)), [0; 50]);
-            batch.insert(Table::Meta, [slot], [0; 50]);
+    // Simulated time stands still here, so no checkpoint adds conflicts.
+    simulated_disk::Disk::run(|_| {
+        let dir = Path::new("/kv");
+        pontoon_platform::fs::create_dir(dir).unwrap();
+        let db = Database::create(dir, Options { write_buffer_bytes: 1 << 30, ..SMALL }).unwrap();
+        let mut random = Random(1);
+        let mut puts = |worker: u8, revision: u64| {
+            let mut batch = Batch::default();
+            for slot in (0..32).map(|n| 4 * n + worker) {
+                batch.insert(Table::History, history_key(slot, revision), [0; 500]);
+                batch.insert(Table::Current, history_key(slot, random.below(200)), [0; 50]);
+                batch.insert(Table::Meta, [slot], [0; 50]);
+            }
+            batch
+        };
+        let (mut inserts, mut repeated) = (0, 0);
+        for revision in 0..300 {
+            let batches = [0, 1, 2, 3].map(|worker| puts(worker, revision));
+            let drafts = batches.each_ref().map(|batch| Draft::new(db.shared.latest(), batch).unwrap());
+            let counts = drafts.map(|draft| merge(&db, draft).unwrap());
+            // New keyspaces share leaves until those are full.
+            if revision >= 200 {
+                inserts += batches.iter().map(Batch::len).sum::<usize>();
+                repeated += counts.iter().sum::<usize>();
+            }
         }
-        batch
-    };
-    let (mut inserts, mut repeated) = (0, 0);
-    for revision in 0..300 {
-        let batches = [0, 1, 2, 3].map(|worker| puts(worker, revision));
-        let drafts = batches.each_ref().map(|batch| Draft::new(db.shared.latest(), batch).unwrap());
-        let counts = drafts.map(|draft| merge(&db, draft).unwrap());
-        // New keyspaces share leaves until those are full.
-        if revision >= 200 {
-            inserts += batches.iter().map(Batch::len).sum::<usize>();
-            repeated += counts.iter().sum::<usize>();
-        }
-    }
-    assert_eq!(db.snapshot().totals::<&[u8]>(Table::History, ..).unwrap().records, 300 * 128);
-    assert!(repeated * 100 < inserts * 30, "{repeated} of {inserts} inserts are repeated");
+        assert_eq!(db.snapshot().totals::<&[u8]>(Table::History, ..).unwrap().records, 300 * 128);
+        assert!(repeated * 100 < inserts * 30, "{repeated} of {inserts} inserts are repeated");
+    });
 }
 
 #[test]
