@@ -48,13 +48,15 @@ pub(super) struct Checkpoint<'a> {
     frozen: &'a State,
     writer: SegmentWriter<'a>,
     written: HashMap<*const Page, (Address, Totals)>,
+    /// By new segment, the memory that its pages take.
+    pub(super) memory_bytes: BTreeMap<u64, u64>,
     buffer: Vec<u8>,
 }
 
 impl<'a> Checkpoint<'a> {
     pub(super) fn new(frozen: &'a State) -> Self {
         let writer = SegmentWriter::new(&frozen.segments);
-        Self { frozen, writer, written: HashMap::new(), buffer: Vec::new() }
+        Self { frozen, writer, written: HashMap::new(), memory_bytes: BTreeMap::new(), buffer: Vec::new() }
     }
 
     /// Writes and syncs the segment files and the new manifest, but does not rename the manifest into place.
@@ -134,6 +136,7 @@ impl<'a> Checkpoint<'a> {
             stored += totals.stored;
         }
         let address = self.writer.append(&self.buffer, true)?;
+        *self.memory_bytes.entry(address.segment).or_default() += page.memory_bytes();
         let totals = Totals { stored: stored + u64::from(address.len), dirty: 0, ..child.totals };
         self.written.insert(Arc::as_ptr(page), (address, totals));
         Ok((address, totals))

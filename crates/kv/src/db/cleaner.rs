@@ -31,6 +31,10 @@ const THOROUGH_GARBAGE_DIVISOR: u64 = 16;
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 const SMALL_SEGMENTS_MAX: usize = 32;
 
+/// A segment whose pages took at least an eighth of the write buffer is *full*, and is not merged however small it is. A merge
+/// passes through the write buffer, so it would turn data that compresses well into small segments again, and never end.
+const FULL_SEGMENT_DIVISOR: u64 = 8;
+
 /// The number of bytes of pages that one step of segment cleaning reads.
 pub(super) const STEP_BYTES: u64 = 512 << 10;
 
@@ -45,10 +49,16 @@ pub(super) fn is_behind(segments: &BTreeMap<u64, Usage>) -> bool {
     garbage > live / 4 * 3 + 4 * SLACK_BYTES
 }
 
+/// Whether a segment is full, given the memory that its pages took before the checkpoint wrote them.
+pub(super) fn is_full(memory_bytes: u64, write_buffer_bytes: u64) -> bool {
+    memory_bytes >= write_buffer_bytes / FULL_SEGMENT_DIVISOR
+}
+
 /// Picks the segments for the next pass of routine background cleaning; none if there is little garbage.
 /// `obsolete_bytes` of the live pages count as garbage.
 pub(super) fn routine_victims(
     segments: &BTreeMap<u64, Usage>,
+    full: &BTreeSet<u64>,
     obsolete_bytes: u64,
     is_eligible: impl Fn(u64) -> bool,
     copy_bytes_max: u64,
@@ -65,9 +75,10 @@ pub(super) fn routine_victims(
             garbage - live / 3,
         );
     }
-    let is_small = |usage: Usage| usage.len < SMALL_SEGMENT_BYTES;
-    if segments.values().filter(|usage| is_small(**usage)).count() > SMALL_SEGMENTS_MAX {
-        return emptiest(segments, |id, usage| is_eligible(id) && is_small(usage), copy_bytes_max, u64::MAX);
+    let is_small =
+        |id, usage: Usage| usage.len < SMALL_SEGMENT_BYTES && !full.contains(&id) && is_eligible(id);
+    if segments.iter().filter(|(id, usage)| is_small(**id, **usage)).count() > SMALL_SEGMENTS_MAX {
+        return emptiest(segments, is_small, copy_bytes_max, u64::MAX);
     }
     BTreeSet::new()
 }

@@ -149,10 +149,14 @@ fn compare_reads(random: &mut Random, snapshot: &Snapshot, model: &Model) {
     assert_eq!(snapshot.nth_key(table, &a, skip).unwrap().as_deref(), nth.map(|key| &key[..]));
 }
 
-/// `PONTOON_DB_SEEDS=500` runs more seeds.
+/// The seeds of the model tests. `PONTOON_DB_SEEDS=500` runs more.
+fn seeds() -> std::ops::Range<u64> {
+    0..std::env::var("PONTOON_DB_SEEDS").map_or(3, |seeds| seeds.parse().unwrap())
+}
+
 #[test]
 fn random_changes_match_a_model_through_checkpoints_cleaning_and_restarts() {
-    for seed in 0..std::env::var("PONTOON_DB_SEEDS").map_or(3, |seeds| seeds.parse().unwrap()) {
+    for seed in seeds() {
         eprintln!("seed {seed}");
         let dir = tempfile::tempdir().unwrap();
         let (mut random, mut model, mut appended) = (Random(seed), Model::new(), 0);
@@ -276,6 +280,33 @@ fn many_small_checkpoints_do_not_leave_many_files() {
         db.persist().unwrap();
     }
     assert!(files(dir.path()).len() < 60, "{:?}", files(dir.path()));
+}
+
+/// Each checkpoint of such data writes a small segment, and so does each checkpoint of a merge.
+#[test]
+fn an_idle_database_stops_merging_segments_that_compress_well() {
+    simulated_disk::Disk::run(|_| {
+        let dir = Path::new("/kv");
+        pontoon_platform::fs::create_dir(dir).unwrap();
+        let options = Options { cache_bytes: 4 << 20, ..SMALL };
+        let assert_comes_to_rest = |db: &Database| {
+            let [first, second] = [4, 1].map(|seconds| {
+                pontoon_platform::thread::sleep(std::time::Duration::from_secs(seconds));
+                db.disk_usage().written_bytes
+            });
+            assert_eq!(first, second, "the bytes written by an idle database");
+            assert_eq!(db.snapshot().totals::<&[u8]>(Table::History, ..).unwrap().records, 1_000);
+        };
+        let db = Database::create(dir, options).unwrap();
+        for n in 0..1_000 {
+            let mut batch = Batch::default();
+            batch.insert(Table::History, history_key(1, n), vec![0; 64 << 10]);
+            db.commit(&batch).unwrap();
+        }
+        assert_comes_to_rest(&db);
+        drop(db);
+        assert_comes_to_rest(&Database::open(dir, options).unwrap());
+    });
 }
 
 #[test]

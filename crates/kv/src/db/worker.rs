@@ -79,6 +79,9 @@ pub(super) struct Worker {
     shared: Arc<Shared>,
     /// The size and live bytes of each segment, as of the last checkpoint.
     segments: BTreeMap<u64, Usage>,
+    /// The segments that are known to be [full](cleaner::is_full). The files do not record that, so small segments may be
+    /// merged once more after a restart.
+    full: BTreeSet<u64>,
     /// Segments that the last checkpoint no longer needs but that a snapshot may still read, with their
     /// lengths.
     retired: Vec<(u64, u64, Arc<Pin>)>,
@@ -106,6 +109,7 @@ impl Worker {
             space: FreeSpace::new(&shared.dir, shared.write_buffer_bytes),
             shared,
             segments,
+            full: BTreeSet::new(),
             retired: Vec::new(),
             last_checkpoint: now,
             changed: None,
@@ -279,6 +283,10 @@ impl Worker {
         let pins: Pins = segments.keys().map(|segment| (*segment, pin(segment))).collect();
         let emptied = self.segments.iter().filter(|(segment, _)| !segments.contains_key(segment));
         self.retired.extend(emptied.map(|(segment, usage)| (*segment, usage.len, pin(segment))));
+        let new = checkpoint.memory_bytes.iter();
+        let full = new.filter(|(_, bytes)| cleaner::is_full(**bytes, shared.write_buffer_bytes));
+        self.full.extend(full.map(|(segment, _)| segment));
+        self.full.retain(|segment| segments.contains_key(segment));
         self.segments = segments;
         let mut write_lock = shared.write_lock();
         let mut latest = shared.latest().with_pins(pins);
@@ -390,7 +398,7 @@ impl Worker {
         }
         if victims.is_empty() && !is_low {
             let obsolete = self.shared.obsolete_stored_bytes();
-            victims = cleaner::routine_victims(&self.segments, obsolete, is_readable, copy_max);
+            victims = cleaner::routine_victims(&self.segments, &self.full, obsolete, is_readable, copy_max);
         }
         self.pass = Pass::new(victims);
     }
