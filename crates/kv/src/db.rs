@@ -1,7 +1,7 @@
 //! The embedded database of a store: copy-on-write B+trees, checkpointed to immutable segment files.
 //!
 //! - **Commits** change pages in memory and publish new roots. They write nothing to disk: the Raft log is the
-//!   write-ahead log. Inserts run in parallel, and only their merge takes the write lock.
+//!   write-ahead log. Inserts run in parallel. Their merge, those that conflict, and removals take the write lock.
 //! - **Snapshots** are references to roots. Readers never wait for writers, nor writers for readers.
 //! - **Checkpoints** write the dirty pages to new segments in the background, then replace the manifest. After a crash
 //!   the database is at its last checkpoint, all tables at the same commit.

@@ -51,10 +51,9 @@ fn random_writes(random: &mut Random, appended: &mut u64) -> Batch {
     batch
 }
 
-/// `PONTOON_DB_SEEDS=500` runs more seeds.
 #[test]
 fn overlapping_commits_match_a_model_and_release_each_page_once() {
-    for seed in 0..std::env::var("PONTOON_DB_SEEDS").map_or(3, |seeds| seeds.parse().unwrap()) {
+    for seed in seeds() {
         eprintln!("seed {seed}");
         let dir = tempfile::tempdir().unwrap();
         let (mut random, mut model, mut appended) = (Random(seed), Model::new(), 0);
@@ -146,6 +145,23 @@ fn a_commit_reads_its_pages_from_disk_without_the_write_lock() {
         assert!(has_read);
     });
     assert!(db.snapshot().get(Table::Current, "k").unwrap().is_some());
+}
+
+#[test]
+fn an_attempt_to_commit_leaves_the_cache_alone_while_the_write_lock_is_held() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Database::create(dir.path(), SMALL).unwrap();
+    let mut batch = Batch::default();
+    batch.insert(Table::Current, "k", "v");
+    db.commit(&batch).unwrap();
+    drop(db);
+    let db = Database::open(dir.path(), SMALL).unwrap();
+    assert!(db.snapshot().get(Table::Current, "k").unwrap().is_some());
+    let write_lock = db.shared.write_lock();
+    let attempt = thread::scope(|scope| scope.spawn(|| db.try_commit(&batch)).join().unwrap());
+    drop(write_lock);
+    assert_eq!(attempt, None);
+    assert_ne!(db.cached_bytes(), 0);
 }
 
 #[test]
