@@ -39,9 +39,9 @@ impl Demand {
         !is_light && self.heavy == BUSY_REQUESTS_MIN
     }
 
-    /// Returns the peak cost if the tenant was busy. Call it only after [`record`](Self::record) has returned `true`.
+    /// Returns the peak cost if the tenant was busy.
     pub(super) fn peak_if_busy(self) -> Option<u64> {
-        (self.heavy > self.light).then_some(self.peak.into())
+        (self.heavy >= BUSY_REQUESTS_MIN && self.heavy > self.light).then_some(self.peak.into())
     }
 }
 
