@@ -12,6 +12,7 @@ use pontoon_storage::{LogStore, OpenError, Options};
 use tempfile::TempDir;
 
 const GROUPS: u64 = 5;
+const POLL: Duration = Duration::from_micros(100);
 
 /// The directory left by a simulated power failure.
 struct Cut {
@@ -49,7 +50,7 @@ fn record(
                 // Space the simulated power failures by sync count instead of time, so that a loaded machine
                 // gets just as many.
                 if disk.syncs() < next {
-                    std::thread::yield_now();
+                    std::thread::sleep(POLL);
                     continue;
                 }
                 let dir = memory_dir();
@@ -73,7 +74,7 @@ fn record(
             while acknowledged_is_behind(&store) {
                 assert_eq!(store.failed(), None, "seed {seed}");
                 assert!(began.elapsed() < Duration::from_secs(60));
-                std::thread::yield_now();
+                std::thread::sleep(POLL);
             }
         }
         store.clone().close();

@@ -250,7 +250,10 @@ fn gap(segment: &Segment, end: &End, expected: u64, head: &Head, next: &Segment)
 }
 
 fn read_whole(segment: &Segment, bytes: &mut Vec<u8>) -> Result<(), OpenError> {
-    bytes.resize(segment.bytes as usize, 0);
+    if bytes.len() != segment.bytes as usize {
+        // Unlike `resize`, this takes zeroed memory from the allocator, and is fast in a debug build too.
+        *bytes = vec![0; segment.bytes as usize];
+    }
     segment.file.read_at(0, bytes).map_err(OpenError::io("read", &segment.name))
 }
 
