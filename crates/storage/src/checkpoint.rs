@@ -11,10 +11,8 @@
 use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pontoon_platform::thread;
-use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::codec;
@@ -25,22 +23,15 @@ use crate::journal::segment::{self, Segment};
 use crate::state::Shared;
 use crate::stats::Counters;
 
+mod pacer;
 mod rewrite;
 mod salvage;
 mod schedule;
 
+use pacer::Pacer;
 use salvage::Salvage;
 use schedule::{Job, Oldest, Scheduler};
 
-/// Number of bytes copied from the journal to sled in one write. The rate limit is enforced between such
-/// writes.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Number of keys deleted from sled in one rate-limited write. A deletion reads the old value, so this is
-/// about as much work as copying `CHUNK_BYTES`.
-const CHUNK_KEYS: usize = 1024;
-/// The checkpoint rate limit is multiplied by this factor for each further segment by which the journal
-/// exceeds its size limit.
-const RATE_FACTOR_PER_SEGMENT: u32 = 4;
 /// The nice value (scheduling priority) of the checkpoint thread.
 const NICE: i32 = 10;
 
@@ -132,16 +123,7 @@ struct Checkpoint<'a> {
     moved: Vec<(GroupId, LogIndex, EntryLocation)>,
     salvage: Salvage,
     wrote: bool,
-    limiter: RateLimiter,
-}
-
-/// Rate limiter for a checkpoint's writes to sled.
-struct RateLimiter {
-    /// Time of the checkpoint's last write to sled.
-    since: Instant,
-    /// The delay that the rate limit requires between the last write to sled and the next one. It is shortened
-    /// when the journal is far over its size limit.
-    rest: Duration,
+    pacer: Pacer,
 }
 
 impl<'a> Checkpoint<'a> {
@@ -155,7 +137,7 @@ impl<'a> Checkpoint<'a> {
             moved: Vec::new(),
             salvage: Salvage::default(),
             wrote: false,
-            limiter: RateLimiter::new(),
+            pacer: Pacer::new(shared),
         }
     }
 
@@ -209,7 +191,7 @@ impl<'a> Checkpoint<'a> {
                 let range = group.entries_of(&self.batches);
                 let mut bytes = self.changes.bytes;
                 from = from.max(range.start);
-                while from < range.end && bytes < CHUNK_BYTES {
+                while from < range.end && !self.pacer.is_full_at(bytes, self.changes.len() + places.len()) {
                     let place = group.place(from).expect("within the log");
                     bytes += place.shape.encoded_len();
                     let (batch, offset) = place.batch_and_offset(next_batch);
@@ -219,14 +201,14 @@ impl<'a> Checkpoint<'a> {
                     places.push((from, place, at + offset as u64));
                     from = from.next();
                 }
-                if places.is_empty() && from >= range.end && bytes < CHUNK_BYTES {
+                if places.is_empty() && from >= range.end && !self.pacer.is_full(&self.changes) {
                     return Ok(());
                 }
             }
             for (index, place, at) in places {
                 self.copy_entry(id, index, place, at)?;
             }
-            if self.changes.bytes >= CHUNK_BYTES {
+            if self.pacer.is_full(&self.changes) {
                 self.flush()?;
             }
         }
@@ -268,7 +250,7 @@ impl<'a> Checkpoint<'a> {
             }
             self.as_of = as_of;
             drop(guard);
-            if self.changes.bytes >= CHUNK_BYTES {
+            if self.pacer.is_full(&self.changes) {
                 self.flush()?;
             }
         }
@@ -286,7 +268,7 @@ impl<'a> Checkpoint<'a> {
 
     /// Deletes obsolete entries from sled and writes the buffered changes to it.
     fn flush(&mut self) -> Result<(), Failure> {
-        let mut first = Changes::default();
+        let (mut firsts, mut first) = (Vec::new(), Changes::default());
         let garbage = {
             let mut guard = self.shared.lock();
             let state = &mut *guard;
@@ -297,15 +279,20 @@ impl<'a> Checkpoint<'a> {
             for part in garbage.chunk_by(|a, b| a.group == b.group) {
                 let id = part[0].group;
                 if let Some(group) = state.groups.get_mut(&id) {
-                    // Put the group's current metadata into `first`, the batch that goes to sled before the
-                    // group's obsolete entries are deleted. Also put it into `self.changes`, which is written
-                    // later and could otherwise overwrite it with an older version.
-                    put_meta(&mut self.changes, id, group, self.as_of);
+                    // Put the group's current metadata into `first`, a batch that goes to sled before the
+                    // group's obsolete entries are deleted. `self.changes` is written later, and must not
+                    // overwrite it with an older version.
                     put_meta(&mut first, id, group, self.as_of);
+                    if self.changes.contains(&cold::meta_key(id)) {
+                        put_meta(&mut self.changes, id, group, self.as_of);
+                    }
                 } else if let Some(tomb) = state.tombs.get(&id) {
                     let tombstone = Tombstone { as_of: self.as_of, replica: tomb.replica };
                     first.put(cold::tombstone_key(id), tombstone.encode());
                     first.remove(cold::meta_key(id));
+                }
+                if self.pacer.is_full(&first) {
+                    firsts.push(mem::take(&mut first));
                 }
             }
             garbage
@@ -315,7 +302,7 @@ impl<'a> Checkpoint<'a> {
         }
         // Write the groups' metadata to sled before deleting their entries there, so that a crash in between
         // does not look like data loss.
-        if !first.is_empty() {
+        for first in firsts.into_iter().chain([first]).filter(|first| !first.is_empty()) {
             self.apply(first)?;
         }
         // Delete obsolete entries from sled before writing those copied from the journal: a copied entry may
@@ -337,7 +324,7 @@ impl<'a> Checkpoint<'a> {
         let mut from = cold::entry_key(group, LogIndex(range.start), 0);
         let to = cold::entry_key(group, LogIndex(range.end), 0);
         loop {
-            let keys = self.shared.cold.current().keys(&from, &to, CHUNK_KEYS);
+            let keys = self.shared.cold.current().keys(&from, &to, self.pacer.removals_max());
             let keys = keys.map_err(tier::unreadable).map_err(io("reading the cold tier"))?;
             let Some(last) = keys.last() else { return Ok(()) };
             from.clone_from(last);
@@ -349,7 +336,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     fn apply(&mut self, changes: Changes) -> Result<(), Failure> {
-        self.limiter.keep(self.shared, changes.bytes)?;
+        self.pacer.wait_for_turn(self.shared, &changes)?;
         Counters::add(&self.shared.counters.checkpoint_bytes, changes.bytes as u64);
         self.wrote = true;
         self.shared.cold.apply(changes).map_err(io("writing the cold tier"))
@@ -442,33 +429,4 @@ fn put_meta(changes: &mut Changes, id: GroupId, group: &mut GroupIndex, as_of: u
     changes.put(cold::meta_key(id), Meta::of(group, as_of).encode());
     group.dirty = CLEAN;
     group.begins_later = false;
-}
-
-impl RateLimiter {
-    fn new() -> Self {
-        Self { since: Instant::now(), rest: Duration::ZERO }
-    }
-
-    /// Sleeps as needed to enforce the checkpoint rate limit, then counts `bytes` against it. The rate rises
-    /// the further the journal is over its size limit, and is recomputed during the sleep.
-    fn keep(&mut self, shared: &Shared, bytes: usize) -> Result<(), Stopped> {
-        let options = &shared.options;
-        loop {
-            let state = shared.lock();
-            if state.stopping || state.failed.is_some() {
-                return Err(Stopped);
-            }
-            let late = state.excess_segments(options).saturating_sub(1);
-            drop(state);
-            let rest = self.rest / RATE_FACTOR_PER_SEGMENT.saturating_pow(late as u32);
-            let left = rest.saturating_sub(self.since.elapsed());
-            if left.is_zero() {
-                break;
-            }
-            thread::sleep(left.min(Duration::from_millis(5)));
-        }
-        let seconds = bytes as f64 / options.checkpoint_bytes_per_second as f64;
-        *self = Self { since: Instant::now(), rest: Duration::from_secs_f64(seconds) };
-        Ok(())
-    }
 }

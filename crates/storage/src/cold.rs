@@ -43,6 +43,14 @@ impl Changes {
     pub(crate) fn is_empty(&self) -> bool {
         self.map.is_empty()
     }
+    /// Returns the number of keys that this batch sets or removes.
+    pub(crate) fn len(&self) -> usize {
+        self.map.len()
+    }
+    /// Returns whether this batch sets or removes `key`.
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.map.contains_key(key)
+    }
     /// Sets `key`. The last put wins.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.bytes += key.len() + value.len();

@@ -48,6 +48,9 @@ pub struct Options {
     /// The limit quadruples for each segment beyond the first by which the journal exceeds its size limit. At
     /// two excess segments, writes are also throttled to this rate, and each further segment divides their
     /// rate by four. This backpressure bounds the journal under any load.
+    ///
+    /// While the store takes writes and its first excess segment is less than half full, checkpoints are also limited
+    /// to 4,000 keys a second.
     pub checkpoint_bytes_per_second: u64,
     /// Bytes to keep free on the file system. Default: 64 MiB.
     ///

@@ -10,6 +10,7 @@ mod damage;
 mod faults;
 mod golden;
 mod model;
+mod pacing;
 mod power_cut;
 mod power_cut_sled;
 mod recovery;

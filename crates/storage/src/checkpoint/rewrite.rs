@@ -17,8 +17,9 @@ use pontoon_platform::thread;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
+use super::pacer::Pacer;
 use super::salvage::Salvage;
-use super::{CHUNK_BYTES, Failure, RateLimiter, io, wait_durable};
+use super::{Failure, io, wait_durable};
 use crate::codec;
 use crate::cold::contents::Contents;
 use crate::cold::{self, Changes, Cold, Meta, Tombstone, tier};
@@ -90,7 +91,7 @@ struct NewGeneration<'a> {
     contents: Contents,
     changes: Changes,
     salvage: Salvage,
-    limiter: RateLimiter,
+    pacer: Pacer,
 }
 
 /// Writes and syncs a complete generation.
@@ -106,7 +107,7 @@ fn write(shared: &Shared, generation: u64) -> Result<NewGeneration<'_>, Failure>
         contents: Contents::default(),
         changes: Changes::default(),
         salvage: Salvage::default(),
-        limiter: RateLimiter::new(),
+        pacer: Pacer::new(shared),
     };
     new.changes.put(cold::journal_key(), cold::encode_number(shared.journal));
     // A group or note that is created after this listing is entirely in the journal.
@@ -157,12 +158,12 @@ impl NewGeneration<'_> {
     }
 
     fn flush_if_full(&mut self) -> Result<(), Failure> {
-        if self.changes.bytes >= CHUNK_BYTES { self.flush() } else { Ok(()) }
+        if self.pacer.is_full(&self.changes) { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), Failure> {
         let changes = mem::take(&mut self.changes);
-        self.limiter.keep(self.shared, changes.bytes)?;
+        self.pacer.wait_for_turn(self.shared, &changes)?;
         Counters::add(&self.shared.counters.checkpoint_bytes, changes.bytes as u64);
         self.contents =
             tier::apply_to(&*self.cold, self.contents, changes).map_err(io("writing the new cold tier"))?;
