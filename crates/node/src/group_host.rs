@@ -223,6 +223,7 @@ impl GroupHost {
             // Start as `true` even if the log is intact. The replica may have recovered from a possibly lost
             // log tail while it was being opened, and the store-wide `DoubtTracker` must still be told.
             in_doubt: true,
+            lazy: LazyFollower::new(shared.id),
             core,
             shared,
             dirty: false,
@@ -256,7 +257,6 @@ impl GroupHost {
             lost: None,
             damaged: LogIndex::ZERO,
             flow,
-            lazy: LazyFollower::default(),
             led: Term::ZERO,
             relayed_upto: LogIndex::ZERO,
             failure_handed_over: Term::ZERO,

@@ -10,17 +10,19 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use pontoon_raft_core::types::LogIndex;
+use pontoon_raft_core::types::{GroupId, LogIndex};
 
-/// A follower turns lazy once entries have been committed for this long, with no pause of [`HOLD_MS`] or more.
+/// A follower turns lazy once entries have been committed for this long, with no pause of [`STREAK_PAUSE_MS`] or more.
 const STREAK_MS: u64 = 500;
+const STREAK_PAUSE_MS: u64 = 750;
 /// A follower does not turn lazy for this long after a client has used it. Catching up costs a round trip, which clients
 /// that spread their requests over all stores should not pay.
 const USED_MS: u64 = 5_000;
-/// Held entries are applied with the first commit after this time, so that the groups of a store do not act in step.
-const HOLD_MS: u64 = 750;
-/// Held entries are applied after this time at the latest.
-const HOLD_MS_MAX: u64 = 1_000;
+/// Held entries are applied with the first commit in each period of this length, and after this time at the latest. Each group's
+/// periods have their own phase. Otherwise groups that became busy together would apply their entries in one burst for ever.
+const HOLD_MS: u64 = 1_000;
+/// 2^64 over the golden ratio. Its multiples spread regular sequences of group ids evenly (Fibonacci hashing).
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Held entries are applied once there are this many, or they have this size. Catching up then takes about a millisecond.
 const HELD_ENTRIES_MAX: u64 = 64;
 const HELD_BYTES_MAX: u64 = 256 << 10;
@@ -62,6 +64,7 @@ impl Demand {
 /// A shard's record of the committed entries that one replica holds back.
 #[derive(Debug, Default)]
 pub(crate) struct LazyFollower {
+    phase_ms: u64,
     /// The held entries, and the time at which the first was committed.
     held: Option<(Range<LogIndex>, u64)>,
     /// Entries are applied at once until this time.
@@ -73,6 +76,11 @@ pub(crate) struct LazyFollower {
 }
 
 impl LazyFollower {
+    pub(crate) fn new(group: GroupId) -> Self {
+        let phase_ms = group.0.wrapping_mul(GOLDEN_RATIO) / u64::MAX.div_ceil(HOLD_MS);
+        Self { phase_ms, ..Self::default() }
+    }
+
     /// Makes the replica apply its entries at once, at least for a moment.
     pub(crate) fn interrupt(&mut self, now: u64) {
         self.eager_until = self.eager_until.max(now + STREAK_MS);
@@ -85,7 +93,7 @@ impl LazyFollower {
 
     /// Adds newly committed entries.
     pub(crate) fn add(&mut self, committed: Range<LogIndex>, demand: &Demand, now: u64) {
-        if now >= std::mem::replace(&mut self.streak_ends, now + HOLD_MS) {
+        if now >= std::mem::replace(&mut self.streak_ends, now + STREAK_PAUSE_MS) {
             self.interrupt(now);
         }
         if now >= self.eager_until {
@@ -100,9 +108,10 @@ impl LazyFollower {
 
     /// Returns the entries to apply now. `bytes` is about the size of all entries that are not applied yet.
     pub(crate) fn take_due(&mut self, bytes: u64, now: u64) -> Option<Range<LogIndex>> {
+        let period = |at: u64| (at + self.phase_ms) / HOLD_MS;
         let is_due = |(range, since): &mut (Range<LogIndex>, u64)| {
             now < self.eager_until
-                || now >= *since + HOLD_MS
+                || period(now) > period(*since)
                 || range.end.0 - range.start.0 >= HELD_ENTRIES_MAX
                 || bytes >= HELD_BYTES_MAX
         };
@@ -125,7 +134,7 @@ impl LazyFollower {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<u64> {
-        self.held.as_ref().map(|(_, since)| since + HOLD_MS_MAX)
+        self.held.as_ref().map(|(_, since)| since + HOLD_MS)
     }
 }
 
@@ -162,10 +171,28 @@ mod tests {
     #[test]
     fn an_unused_follower_applies_four_writes_a_second_in_one_batch() {
         let mut follower = Follower::default();
-        assert_eq!(follower.commit(every(250, 0..2750)), [1, 1, 0, 0, 0, 4, 0, 0, 0, 4, 0]);
-        assert_eq!(follower.lazy.next_deadline(), Some(3500));
-        assert_eq!(follower.lazy.take_due(0, 3500), Some(LogIndex(11)..LogIndex(12)));
+        assert_eq!(follower.commit(every(250, 0..2750)), [1, 1, 0, 0, 3, 0, 0, 0, 4, 0, 0]);
+        assert_eq!(follower.lazy.next_deadline(), Some(3250));
+        assert_eq!(follower.lazy.take_due(0, 3250), Some(LogIndex(10)..LogIndex(12)));
         assert_eq!(follower.lazy.next_deadline(), None);
+    }
+
+    #[test]
+    fn groups_that_begin_to_write_together_apply_their_batches_at_different_times() {
+        // A store may be a lazy follower of every third group only.
+        for stride in [1, 3] {
+            let mut by_quarter = [0; 4];
+            for group in (0..1200).step_by(stride) {
+                let mut follower =
+                    Follower { lazy: LazyFollower::new(GroupId(group)), ..Follower::default() };
+                follower.commit(every(250, 0..3000));
+                let applied = follower.commit(every(250, 3000..4000));
+                assert_eq!(applied.iter().max(), Some(&4));
+                by_quarter.iter_mut().zip(applied).for_each(|(sum, applied)| *sum += applied);
+            }
+            let mean = 1200 / stride as u64;
+            assert!(by_quarter.iter().all(|sum| sum.abs_diff(mean) < mean / 10), "{by_quarter:?}");
+        }
     }
 
     #[test]
@@ -180,20 +207,20 @@ mod tests {
     #[test]
     fn a_use_ends_the_holding_for_five_seconds() {
         let mut follower = Follower::default();
-        follower.commit(every(250, 0..1000));
+        follower.commit(every(250, 0..1750));
         follower.demand.note_use();
-        assert_eq!(follower.commit([1000]), [3]);
-        assert!(follower.commit(every(250, 1250..6000)).iter().all(|applied| *applied == 1));
-        assert!(!follower.lazy.renews(&follower.demand, 5999));
-        assert_eq!(follower.commit([6000]), [0]);
+        assert_eq!(follower.commit([1750]), [3]);
+        assert!(follower.commit(every(250, 2000..6750)).iter().all(|applied| *applied == 1));
+        assert!(!follower.lazy.renews(&follower.demand, 6749));
+        assert_eq!(follower.commit([6750]), [0]);
     }
 
     #[test]
     fn held_entries_are_bounded_in_number_and_size() {
         let mut follower = Follower::default();
-        assert_eq!(follower.commit(0..2001).into_iter().max(), Some(HELD_ENTRIES_MAX));
-        assert!(follower.lazy.take_due(HELD_BYTES_MAX - 1, 2000).is_none());
-        assert!(follower.lazy.take_due(HELD_BYTES_MAX, 2000).is_some());
+        assert_eq!(follower.commit(0..2002).into_iter().max(), Some(HELD_ENTRIES_MAX));
+        assert!(follower.lazy.take_due(HELD_BYTES_MAX - 1, 2001).is_none());
+        assert!(follower.lazy.take_due(HELD_BYTES_MAX, 2001).is_some());
     }
 
     #[test]
