@@ -130,7 +130,8 @@ impl Shared {
 
     /// Like [`apply`](Self::apply). Returns `None` if that would wait or fail, or if the write buffers are full.
     pub(super) fn try_apply(&self, batch: &Batch) -> Option<(u64, bool)> {
-        // A draft evicts the pages that it changes from the cache, so none is made while a long removal holds the lock.
+        // A draft evicts the pages that it changes from the cache, so none is made while the lock is held. The holder may be a
+        // long removal.
         if self.are_write_buffers_full() || self.released.try_lock().is_err() {
             return None;
         }
