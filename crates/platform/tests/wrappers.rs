@@ -7,26 +7,10 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 use pontoon_platform::fs::{self, File};
-use pontoon_platform::simulation::{self, Connecting, Environment};
+use pontoon_platform::simulation::{self, Constant};
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::{random, thread, time};
 use tokio::sync::{mpsc, watch};
-
-struct Constant;
-
-impl Environment for Constant {
-    fn random(&self) -> u64 {
-        7
-    }
-
-    fn scheduling_delay(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn connect(&self, _: &str) -> Connecting {
-        Box::pin(async { Err(ErrorKind::NetworkDown.into()) })
-    }
-}
 
 #[test]
 fn files_are_real_outside_a_simulation() {
@@ -54,7 +38,7 @@ fn files_are_real_outside_a_simulation() {
 
 #[test]
 fn the_clock_and_random_bytes_are_real_outside_a_simulation() {
-    simulation::run(Rc::new(Constant), async {
+    simulation::run(Rc::new(Constant(7)), async {
         assert_eq!(random::bytes().unwrap(), [7; 16]);
         let began = time::wall_clock();
         tokio::time::sleep(Duration::from_secs(3600)).await;
@@ -68,13 +52,13 @@ fn the_clock_and_random_bytes_are_real_outside_a_simulation() {
 #[test]
 fn a_simulation_without_a_file_system_cannot_reach_real_files() {
     let dir = tempfile::tempdir().unwrap();
-    let created = simulation::run(Rc::new(Constant), async { File::create(dir.path().join("file")) });
+    let created = simulation::run(Rc::new(Constant(7)), async { File::create(dir.path().join("file")) });
     assert_eq!(created.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
 #[test]
 fn waiters_of_a_watch_channel_wake_in_order() {
-    let order = simulation::run(Rc::new(Constant), async {
+    let order = simulation::run(Rc::new(Constant(7)), async {
         let ((sender, receiver), (report, mut reports)) = (watch::channel(()), mpsc::unbounded_channel());
         for n in 0..32 {
             let (mut receiver, report) = (receiver.clone(), report.clone());
@@ -93,7 +77,7 @@ fn waiters_of_a_watch_channel_wake_in_order() {
 
 #[test]
 fn an_early_unpark_ends_only_the_next_park() {
-    let parked = simulation::run(Rc::new(Constant), async {
+    let parked = simulation::run(Rc::new(Constant(7)), async {
         let park_twice = || {
             let began = time::Instant::now();
             thread::park_timeout(Duration::from_secs(100));

@@ -455,7 +455,7 @@ impl LogStore {
 
     /// Returns the free-space status, which is refreshed about once a second. Lock-free.
     pub fn space(&self) -> Space {
-        self.inner.shared.space.get().max(self.inner.shared.state_space.space())
+        self.inner.shared.worst_space()
     }
 
     /// Returns a handle through which a state machine reports the free space on its own disk, so that

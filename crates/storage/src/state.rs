@@ -25,7 +25,7 @@ use crate::journal::batch_cache::BatchCache;
 use crate::journal::segment::Segment;
 use crate::metadata::header::Header;
 use crate::metadata::marker::MarkerFile;
-use crate::space::{AtomicSpace, SpaceReport};
+use crate::space::{AtomicSpace, Space, SpaceReport};
 use crate::stats::Counters;
 
 /// Callback for a submitted batch. Called with `Ok` once the batch is durable, or with the store's fatal error.
@@ -249,6 +249,11 @@ impl Shared {
             checkpoint_work: Signal::default(),
             progress: Signal::default(),
         }
+    }
+
+    /// Returns the worse of the log's and the state machine's free-space status.
+    pub(crate) fn worst_space(&self) -> Space {
+        self.space.get().max(self.state_space.space())
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {

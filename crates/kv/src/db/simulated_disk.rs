@@ -63,12 +63,7 @@ impl Disk {
     /// Runs `test` on a simulated thread, with an empty disk of 1 GiB.
     pub(crate) fn run<T: Send + 'static>(test: impl FnOnce(Self) -> T + Send + 'static) -> T {
         let disk = Self(Arc::new(Mutex::new(State { capacity_bytes: 1 << 30, ..State::default() })));
-        simulation::run(Rc::new(disk.clone()), async {
-            let (done, result) = tokio::sync::oneshot::channel();
-            thread::Builder::new().spawn(move || drop(done.send(test(disk)))).unwrap();
-            let result = tokio::time::timeout(Duration::from_secs(3600), result).await;
-            result.expect("the test hangs").expect("the test has panicked")
-        })
+        simulation::run_thread(Rc::new(disk.clone()), move || test(disk))
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {

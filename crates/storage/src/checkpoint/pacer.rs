@@ -2,7 +2,8 @@
 //!
 //! A byte rate limit always applies. It does not bound the CPU time, because sled takes about 30 µs for a key of any size. Nor
 //! does the thread's low priority: Linux may leave a busy thread a core of its own while the threads that serve requests share
-//! another. So while clients write and the journal has room, the thread is *gentle*: it writes a few keys at a time, and pauses.
+//! another. So while clients write and the journal has room, a key rate limit applies too: the thread writes a few keys at a time,
+//! and pauses.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use crate::state::{Shared, State};
 const CHUNK_BYTES: usize = 256 << 10;
 /// The most keys that one write deletes. A deletion reads the old value, so this is about as much work as copying [`CHUNK_BYTES`].
 const CHUNK_REMOVALS: usize = 1024;
-/// A gentle write is also full at this many keys, which take about a millisecond.
-const GENTLE_CHUNK_KEYS: usize = 32;
-/// The time that a gentle thread allows for each key. It then takes about an eighth of a core.
-const GENTLE_TIME_PER_KEY: Duration = Duration::from_micros(250);
+/// Under the key rate limit, a write is also full at this many keys, which take about a millisecond.
+const LIMITED_CHUNK_KEYS: usize = 32;
+/// The key rate limit, as the time for each key. The thread then takes about an eighth of a core.
+const TIME_PER_KEY: Duration = Duration::from_micros(250);
 /// The store counts as idle after this time without a write batch.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// The rate limit is multiplied by this factor for each further segment by which the journal exceeds its size limit.
@@ -31,7 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Paces one checkpoint or rewrite.
 pub(super) struct Pacer {
-    is_gentle: bool,
+    /// Whether the key rate limit applies.
+    limits_keys: bool,
     /// The start of the last write to sled, and its size.
     wrote_at: Instant,
     bytes: usize,
@@ -43,8 +45,8 @@ pub(super) struct Pacer {
 impl Pacer {
     pub(super) fn new(shared: &Shared) -> Self {
         let (state, now) = (shared.lock(), Instant::now());
-        let is_gentle = has_room(shared, &state);
-        Self { is_gentle, wrote_at: now, bytes: 0, keys: 0, next_batch: (state.next_batch, now) }
+        let limits_keys = has_room(shared, &state);
+        Self { limits_keys, wrote_at: now, bytes: 0, keys: 0, next_batch: (state.next_batch, now) }
     }
 
     /// Returns whether `changes` fill one write to sled.
@@ -53,19 +55,20 @@ impl Pacer {
     }
 
     pub(super) fn is_full_at(&self, bytes: usize, keys: usize) -> bool {
-        bytes >= CHUNK_BYTES || (self.is_gentle && keys >= GENTLE_CHUNK_KEYS)
+        bytes >= CHUNK_BYTES || (self.limits_keys && keys >= LIMITED_CHUNK_KEYS)
     }
 
     /// Returns the most keys that one write to sled may delete.
     pub(super) fn removals_max(&self) -> usize {
-        if self.is_gentle { GENTLE_CHUNK_KEYS } else { CHUNK_REMOVALS }
+        if self.limits_keys { LIMITED_CHUNK_KEYS } else { CHUNK_REMOVALS }
     }
 
     /// Sleeps until the pause after the previous write has ended, and then records the write of `changes`. The pause
     /// shrinks as the journal grows.
     pub(super) fn wait_for_turn(&mut self, shared: &Shared, changes: &Changes) -> Result<(), Stopped> {
         let options = &shared.options;
-        let at_rate = Duration::from_secs_f64(self.bytes as f64 / options.checkpoint_bytes_per_second as f64);
+        let at_byte_rate =
+            Duration::from_secs_f64(self.bytes as f64 / options.checkpoint_bytes_per_second as f64);
         loop {
             let (state, now) = (shared.lock(), Instant::now());
             if state.stopping || state.failed.is_some() {
@@ -74,11 +77,11 @@ impl Pacer {
             if self.next_batch.0 != state.next_batch {
                 self.next_batch = (state.next_batch, now);
             }
-            self.is_gentle = now < self.next_batch.1 + IDLE_AFTER && has_room(shared, &state);
+            self.limits_keys = now < self.next_batch.1 + IDLE_AFTER && has_room(shared, &state);
             let late = state.excess_segments(options).saturating_sub(1);
             drop(state);
-            let gentle = if self.is_gentle { GENTLE_TIME_PER_KEY * self.keys as u32 } else { Duration::ZERO };
-            let pause = gentle.max(at_rate / RATE_FACTOR_PER_SEGMENT.saturating_pow(late as u32));
+            let at_key_rate = if self.limits_keys { TIME_PER_KEY * self.keys as u32 } else { Duration::ZERO };
+            let pause = at_key_rate.max(at_byte_rate / RATE_FACTOR_PER_SEGMENT.saturating_pow(late as u32));
             let left = pause.saturating_sub(now.duration_since(self.wrote_at));
             if left.is_zero() {
                 (self.wrote_at, self.bytes, self.keys) = (now, changes.bytes, changes.len());
@@ -98,5 +101,5 @@ fn has_room(shared: &Shared, state: &State) -> bool {
         1 => state.newest_segment().last_batch_at() < options.segment_bytes / 2,
         _ => false,
     };
-    is_early && !state.damage.has_parts() && shared.space.get() == Space::Enough
+    is_early && !state.damage.has_parts() && shared.worst_space() == Space::Enough
 }
