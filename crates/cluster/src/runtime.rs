@@ -35,7 +35,7 @@ use crate::membership::driver::Members;
 use crate::membership::join::{Granted, MembershipService};
 use crate::net::address::{HostPort, NamedAddress};
 use crate::net::address_book::{AddressBook, alternate_addresses};
-use crate::placement::{Downtime, SiteReporter};
+use crate::placement::{Downtime, SiteReporter, follow_clients};
 use crate::random::random_u64;
 use crate::replicas::compare::{Comparer, ReplicasService};
 use crate::replicas::directory::KeyspaceDirectory;
@@ -72,6 +72,8 @@ pub struct Settings {
     pub site: Site,
     /// Whether leaders serve reads under a lease.
     pub lease_reads: bool,
+    /// Whether the store transfers a leadership to the store that receives most of the group's requests.
+    pub follow_clients: bool,
     /// The number of keyspaces above which idle ones stay dormant after the start.
     pub dormant_above: usize,
     /// The default retention of the keyspaces' history.
@@ -329,6 +331,9 @@ impl Runtime {
         let members = Members { node: node.clone(), registry: registry.clone() };
         self.spawn(self.tasks.lasting(reconciler.run(stop.clone())));
         self.spawn(self.tasks.lasting(members.run_with(self.downtime.clone(), stop.clone())));
+        if settings.follow_clients {
+            self.background(follow_clients::run(node.clone(), engine.clone(), registry.clone()));
+        }
         let reporter = SiteReporter {
             node: node.clone(),
             engine: engine.clone(),

@@ -50,6 +50,8 @@ pub(crate) struct Leases {
     /// The term in which an import from etcd finished. The leader of that term keeps the imported deadlines,
     /// because no earlier leader can have renewed a lease.
     taken_over: Option<Term>,
+    /// The last deadline that this store set when it became the leader.
+    restarted_until: Option<Instant>,
     /// Notified when a lease is revoked or the leader changes. That wakes renewals that wait for the outcome
     /// of a proposed expiry ([`Renewal::Ending`]).
     changes: Arc<Notify>,
@@ -139,7 +141,13 @@ impl Leases {
             }
             self.queue.insert((lease.deadline, id));
         }
+        self.restarted_until = self.queue.last().map(|(deadline, _)| *deadline);
         self.changes.notify_waiters();
+    }
+
+    /// Returns whether a TTL that the last leader change restarted is still running.
+    pub(crate) fn has_restarted(&self, now: Instant) -> bool {
+        self.restarted_until.is_some_and(|until| now < until)
     }
 
     /// Records that this store does not lead the keyspace, and so stops tracking lease deadlines.
@@ -285,6 +293,19 @@ mod tests {
         let mut leases = opened();
         leases.lead(Term(4), t + seconds(1));
         assert_eq!(leases.time_to_live(1, t + seconds(1)), Some((10, seconds(10))));
+    }
+
+    #[test]
+    fn only_leases_from_before_a_leadership_count_as_restarted() {
+        let t = Instant::now();
+        let mut leases = Leases::default();
+        leases.granted(7, 3600, t);
+        leases.granted(8, 5, t);
+        leases.lead(Term(1), t + seconds(100));
+        leases.granted(9, 3600, t + seconds(200));
+        assert!(leases.has_restarted(t + seconds(3699)) && !leases.has_restarted(t + seconds(3700)));
+        leases.lead(Term(3), t + seconds(3700));
+        assert!(leases.has_restarted(t + seconds(3700)));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::failure::MemberSteps;
 use crate::flow::GroupFlow;
 use crate::flow::wait_queue::QueueSlot;
 use crate::lazy_follower::LazyFollower;
+use crate::monitoring::request_source::RequestSource;
 use crate::repair::lost_state::LostState;
 use crate::requests::readers::ReadResult;
 use crate::shard::timers::Timer;
@@ -105,6 +106,7 @@ pub(crate) struct GroupHost {
     pub(crate) damaged: LogIndex,
     pub(crate) flow: GroupFlow,
     pub(crate) lazy: LazyFollower,
+    pub(crate) source: RequestSource,
     /// The latest term for which this replica has recorded in the log store that it was the leader. The
     /// offline log checker uses these records.
     pub(crate) led: Term,
@@ -224,6 +226,7 @@ impl GroupHost {
             // log tail while it was being opened, and the store-wide `DoubtTracker` must still be told.
             in_doubt: true,
             lazy: LazyFollower::new(shared.id),
+            source: RequestSource::default(),
             core,
             shared,
             dirty: false,

@@ -5,3 +5,4 @@ pub(crate) mod lags;
 pub(crate) mod latency;
 pub(crate) mod log_digest;
 pub(crate) mod rejections;
+pub(crate) mod request_source;

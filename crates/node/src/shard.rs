@@ -54,6 +54,7 @@ use crate::lazy_follower::UNOBSERVED_MS;
 use crate::monitoring::activity::Activity;
 use crate::monitoring::lags::{self, Lags};
 use crate::monitoring::log_digest::LogDigest;
+use crate::monitoring::request_source::SourceEvent;
 use crate::peers::origins::Origin;
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::lost_state::SnapshotPermit;
@@ -367,9 +368,12 @@ impl Shard {
 
     fn handle(&mut self, now: u64, input: Input) {
         match input {
-            Input::Propose { group, id } => self.on(group, |host| host.arrived.push(id)),
+            Input::Propose { group, id } => {
+                self.on_source_event(now, group, SourceEvent::Local, |host| host.arrived.push(id));
+            }
             Input::Read { group, reader } => match self.groups.get_mut(&group) {
                 Some(host) => {
+                    self.activity.note_source(group, &mut host.source, SourceEvent::Local, now);
                     host.readers.push(reader);
                     mark(&mut self.dirty, host);
                 }
@@ -466,8 +470,9 @@ impl Shard {
                     Some(host) => transfer(host, now, to),
                     None => Err(ControlError::NoReplica { group }),
                 };
+                let event = if result.is_ok() { SourceEvent::Transfer } else { SourceEvent::Reset };
+                self.on_source_event(now, group, event, |_| ());
                 let _ = answer.send(result);
-                self.on(group, |_| ());
             }
             Input::TakeLeadership { group, answer } => {
                 let disk = DiskHealth::of(&self.log);
@@ -543,6 +548,21 @@ impl Shard {
     /// Runs `f` on a group, and marks the group for processing at the end of this event-loop iteration.
     pub(crate) fn on(&mut self, group: GroupId, f: impl FnOnce(&mut GroupHost)) {
         if let Some(host) = self.groups.get_mut(&group) {
+            f(host);
+            mark(&mut self.dirty, host);
+        }
+    }
+
+    /// Like [`Self::on`], and also passes `event` to the group's record of where its requests come from.
+    fn on_source_event(
+        &mut self,
+        now: u64,
+        group: GroupId,
+        event: SourceEvent,
+        f: impl FnOnce(&mut GroupHost),
+    ) {
+        if let Some(host) = self.groups.get_mut(&group) {
+            self.activity.note_source(group, &mut host.source, event, now);
             f(host);
             mark(&mut self.dirty, host);
         }

@@ -7,6 +7,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::{Registry, StoreRecord};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_transport::LinkStatus;
 
 use crate::net::liveness::{leads, reached};
 use crate::placement::leaders::slow_stores;
@@ -68,8 +69,8 @@ impl LeaderBalancer {
                 && (s.store == node.store().0 || reached.contains(&s.store))
         };
         let stores: Vec<_> = registry.stores.values().filter(takes).map(|s| s.store).collect();
-        let (known, reported) = (node.leaders(), leads(&links));
-        let led_by = |store: &u64| known.get(&StoreId(*store)).max(reported.get(store)).copied().unwrap_or(0);
+        let (led, reported) = (leader_counts(node, &links), leads(&links));
+        let led_by = |store: &u64| led.get(store).copied().unwrap_or(0);
         if !stores.iter().any(|store| is_uneven(node.groups_led(), led_by(store))) {
             self.imbalanced_checks = 0;
             return;
@@ -99,9 +100,25 @@ impl LeaderBalancer {
     }
 }
 
+/// Returns how many groups each store leads: the number that it has reported, or the number among the local replicas if that is
+/// higher.
+pub(crate) fn leader_counts(node: &Node, links: &[LinkStatus]) -> BTreeMap<u64, usize> {
+    let mut led = leads(links);
+    for (store, known) in node.leaders() {
+        let count = led.entry(store.0).or_default();
+        *count = known.max(*count);
+    }
+    led
+}
+
+/// Returns by how many groups another store may trail one that leads `count` groups.
+pub(crate) fn tolerated_difference(count: usize) -> usize {
+    DIFFERENCE_MIN.max(count / DIFFERENCE_DIVISOR)
+}
+
 /// Returns whether a store that leads `mine` groups leads too many compared with one that leads `theirs`.
 fn is_uneven(mine: usize, theirs: usize) -> bool {
-    mine.saturating_sub(theirs) > DIFFERENCE_MIN.max(mine / DIFFERENCE_DIVISOR)
+    mine.saturating_sub(theirs) > tolerated_difference(mine)
 }
 
 /// Chooses which of `own`'s leaderships to transfer, and to which stores. `groups` has each group's leader, if known locally, and

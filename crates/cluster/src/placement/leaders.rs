@@ -90,6 +90,13 @@ impl LeaderPlacement {
     }
 }
 
+/// Returns whether a store may be offered leaderships. One with a full disk would ignore the transfer.
+pub(super) fn is_fit(registry: &Registry, reached: &BTreeSet<u64>, store: u64) -> bool {
+    reached.contains(&store)
+        && registry.sites.accepts(store)
+        && registry.stores.get(&store).is_some_and(|record| record.stays())
+}
+
 /// Returns the stores that should lead the group instead of `own`. The result is empty if `own` may stay the leader.
 fn successors(
     registry: &Registry,
@@ -100,13 +107,8 @@ fn successors(
 ) -> Vec<u64> {
     let sites = &registry.sites;
     let is_preferred = |store: u64| group.leader_zone() == Some(sites.zone(store));
-    // A store with a full disk would ignore a leadership transfer.
-    let is_fit = |store: &u64| {
-        reached.contains(store)
-            && sites.accepts(*store)
-            && registry.stores.get(store).is_some_and(|record| record.stays())
-    };
-    let mut successors: Vec<u64> = group.voters().map(|voter| voter.store).filter(is_fit).collect();
+    let voters = group.voters().map(|voter| voter.store);
+    let mut successors: Vec<u64> = voters.filter(|store| is_fit(registry, reached, *store)).collect();
     let has_fast = successors.iter().any(|store| !slow.contains(store));
     // Only a drain moves a leadership to a slow disk, and only if there is no other.
     successors.retain(|store| !slow.contains(store) || (sites.is_draining(own) && !has_fast));

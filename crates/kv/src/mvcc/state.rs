@@ -233,6 +233,13 @@ impl Keyspace {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns whether this store restarted a lease's TTL when it became the leader, and that TTL is still running.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn has_restarted_leases(&self) -> bool {
+        self.leases().has_restarted(Instant::now())
+    }
+
     /// Alarms, users and roles as applied here.
     pub(crate) fn control(&self) -> Arc<Control> {
         Arc::clone(&self.control.read().unwrap_or_else(PoisonError::into_inner))

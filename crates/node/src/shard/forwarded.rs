@@ -12,6 +12,7 @@ use super::{Shard, set_timer};
 use crate::error::ProposeError;
 use crate::group_host::RelayedCommand;
 use crate::monitoring::rejections::REMOTE_LEADER;
+use crate::monitoring::request_source::SourceEvent;
 use crate::shard::routing::RETRY_MS;
 
 impl Shard {
@@ -26,7 +27,17 @@ impl Shard {
             let refusal = match self.groups.get_mut(&p.group) {
                 None => Some(ProposalOutcome::NotLeader { leader: None }),
                 Some(_) if self.failed => Some(ProposalOutcome::NotLeader { leader: None }),
-                Some(_) => None,
+                Some(host) => {
+                    if host.core.is_leader() && !p.asks {
+                        self.activity.note_source(
+                            p.group,
+                            &mut host.source,
+                            SourceEvent::Forwarded(from),
+                            now,
+                        );
+                    }
+                    None
+                }
             };
             if let Some(outcome) = refusal {
                 if p.asks {

@@ -22,6 +22,7 @@ use crate::elections::leader_transfer::DiskHealth;
 use crate::flow::ReadyEffects;
 use crate::group_host::{Election, GroupHost};
 use crate::monitoring::log_digest::LogDigest;
+use crate::monitoring::request_source::SourceEvent;
 use crate::repair::state_fetch;
 use crate::retention::catch_up;
 use crate::retention::{compaction, has_grown, wants_sync};
@@ -122,6 +123,10 @@ impl Shard {
                 self.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
                 self.checks.state_changed(host);
                 host.lazy.interrupt(now);
+                // The first leader of a new group is asked to lead too, but takes over from nobody.
+                let takes_over = host.asked_to_lead && change.term > Term(1);
+                let event = if takes_over { SourceEvent::Transfer } else { SourceEvent::Reset };
+                self.activity.note_source(group, &mut host.source, event, now);
                 note_state_change(host, &change, now);
                 if !host.arrived.is_empty() {
                     route(host);

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args};
 use pontoon_cli::units;
 use pontoon_node::meta::check_zone;
 
@@ -20,6 +21,11 @@ pub(crate) struct PlacementArgs {
     /// empty volume from replacing its predecessor. Use the same value on all stores
     #[arg(long, value_name = "D|off", default_value = "5m", value_parser = duration_or_off)]
     pub(crate) rebuild_after: DurationOrOff,
+
+    /// In a cluster with over 32 keyspaces, move a keyspace's leader to the store that receives most of its requests
+    #[arg(long, value_name = "on|off", default_value = "on", action = ArgAction::Set, hide_possible_values = true)]
+    #[arg(value_parser = BoolishValueParser::new())]
+    pub(crate) leaders_follow_clients: bool,
 
     /// How often the store reads all its data from disk, to find and repair damage
     #[arg(long, value_name = "D|off", default_value = "24h", value_parser = duration_or_off)]

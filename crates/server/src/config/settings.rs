@@ -44,6 +44,7 @@ impl Config {
             ),
             ("backup-keep", or_off(archive.map(|archive| format!("{:?}", archive.keep)))),
             ("rebuild-after", or_off(self.placement.rebuild_after.0.map(|after| format!("{after:?}")))),
+            ("leaders-follow-clients", self.placement.leaders_follow_clients.to_string()),
             ("lease-reads", self.lease_reads.to_string()),
             ("flow-control", self.flow_control.name().to_owned()),
             ("fair-queueing", self.fair_queueing.to_string()),

@@ -490,7 +490,7 @@ impl Cluster {
         .await;
     }
 
-    async fn store_id(&self, i: usize) -> u64 {
+    pub(crate) async fn store_id(&self, i: usize) -> u64 {
         retry("identity", || async {
             let identity = AdminClient::new(self.channel(i).await).identity(IdentityRequest {}).await;
             identity.map(|identity| identity.into_inner().store).map_err(|status| status.to_string())

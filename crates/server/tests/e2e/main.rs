@@ -32,6 +32,7 @@ mod failures;
 mod fairness;
 mod fence;
 mod flow;
+mod follow_clients;
 mod full_disk;
 #[path = "../gateway/mod.rs"]
 mod gateway;

@@ -45,12 +45,12 @@ fn of_store(stores: &Value, id: &Value, field: &str) -> String {
     store.and_then(|store| store[field].as_str()).unwrap_or_default().to_owned()
 }
 
-fn tenants(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn tenants(list: &Value) -> impl Iterator<Item = &Value> {
     items(&list["keyspaces"])
         .filter(|keyspace| keyspace["name"] != "default" && keyspace["name"] != "pontoon-audit")
 }
 
-fn create(cluster: &Cluster, count: usize) -> Vec<String> {
+pub(crate) fn create(cluster: &Cluster, count: usize) -> Vec<String> {
     let names: Vec<_> = (0..count).map(|n| format!("t{n}")).collect();
     let file = cluster.beside("names");
     std::fs::write(&file, names.join("\n")).expect("writes");
