@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use pontoon_node::Node;
-use pontoon_node::meta::{Registry, StoreRecord};
+use pontoon_node::meta::Registry;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_transport::LinkStatus;
 
 use crate::net::liveness::{leads, reached};
-use crate::placement::leaders::slow_stores;
+use crate::placement::leaders::{is_fit, slow_stores};
 
 /// The leader balancer always tolerates a difference of up to this many leaderships between two stores.
 const DIFFERENCE_MIN: usize = 8;
@@ -62,16 +62,12 @@ impl LeaderBalancer {
         // Skip slow disks too, unless this store has one: their stores would hand the leaderships back.
         let (mut reached, slow) = (reached(&links), slow_stores(node));
         reached.retain(|store| !slow.contains(store) || slow.contains(&node.store().0));
-        let takes = |s: &&StoreRecord| {
-            s.stays()
-                && !s.learner
-                && !registry.sites.is_draining(s.store)
-                && (s.store == node.store().0 || reached.contains(&s.store))
-        };
-        let stores: Vec<_> = registry.stores.values().filter(takes).map(|s| s.store).collect();
-        let (led, reported) = (leader_counts(node, &links), leads(&links));
-        let led_by = |store: &u64| led.get(store).copied().unwrap_or(0);
-        if !stores.iter().any(|store| is_uneven(node.groups_led(), led_by(store))) {
+        let (own, counts) = (node.store().0, leader_counts(node, &links));
+        let voting = registry.stores.values().filter(|record| !record.learner).map(|record| record.store);
+        let stores = voting.filter(|store| *store == own || is_fit(registry, &reached, *store));
+        let led: BTreeMap<_, _> =
+            stores.map(|store| (store, counts.get(&store).copied().unwrap_or(0))).collect();
+        if !led.values().any(|theirs| is_uneven(node.groups_led(), *theirs)) {
             self.imbalanced_checks = 0;
             return;
         }
@@ -86,7 +82,7 @@ impl LeaderBalancer {
                 (g.id(), leader(g.id()), g.voters().map(|r| r.store).filter(may_lead).collect())
             })
             .collect();
-        let moves = choose(node.store().0, &stores, &groups, &reported);
+        let moves = choose(own, led, &groups);
         self.cool_down_until = Some(Instant::now() + began.elapsed() * COOL_DOWN_FACTOR);
         self.imbalanced_checks = if moves.is_empty() { 0 } else { self.imbalanced_checks + 1 };
         if self.imbalanced_checks < IMBALANCED_CHECKS_MIN {
@@ -101,7 +97,7 @@ impl LeaderBalancer {
 }
 
 /// Returns how many groups each store leads: the number that it has reported, or the number among the local replicas if that is
-/// higher.
+/// higher. The report may be stale, and the local count misses the groups without a replica here.
 pub(crate) fn leader_counts(node: &Node, links: &[LinkStatus]) -> BTreeMap<u64, usize> {
     let mut led = leads(links);
     for (store, known) in node.leaders() {
@@ -121,27 +117,13 @@ fn is_uneven(mine: usize, theirs: usize) -> bool {
     mine.saturating_sub(theirs) > tolerated_difference(mine)
 }
 
-/// Chooses which of `own`'s leaderships to transfer, and to which stores. `groups` has each group's leader, if known locally, and
-/// its voters. `reported` has the total leader counts that the other stores reported.
+/// Chooses which of `own`'s leaderships to transfer, and to which stores. `led` has the stores that may lead, and the number of
+/// groups that each leads. `groups` has each group's leader, if known locally, and its voters.
 fn choose(
     own: u64,
-    stores: &[u64],
+    mut led: BTreeMap<u64, usize>,
     groups: &[(GroupId, Option<u64>, Vec<u64>)],
-    reported: &BTreeMap<u64, usize>,
 ) -> Vec<(GroupId, u64)> {
-    let mut led: BTreeMap<u64, usize> = stores.iter().map(|s| (*s, 0)).collect();
-    for (_, leader, _) in groups {
-        if let Some(n) = leader.and_then(|leader| led.get_mut(&leader)) {
-            *n += 1;
-        }
-    }
-    // This store's own count of another store's leaderships misses the groups without a local replica, and
-    // the count that the other store reported may be stale. Use the larger of the two.
-    for (store, reported) in reported {
-        if let Some(n) = led.get_mut(store).filter(|_| *store != own) {
-            *n = (*n).max(*reported);
-        }
-    }
     let step_max = BATCH_MIN.max(led.get(&own).map_or(0, |mine| mine / BATCH_DIVISOR));
     let mut moves = Vec::new();
     for (group, leader, voters) in groups {
@@ -181,7 +163,7 @@ mod tests {
                     (*group, leader.filter(|_| voters.contains(own)), voters.clone())
                 };
                 let known: Vec<_> = groups.iter().map(seen).collect();
-                for (group, to) in choose(*own, stores, &known, &count(stores, groups)) {
+                for (group, to) in choose(*own, count(stores, groups), &known) {
                     moved = true;
                     let found = groups.iter_mut().find(|g| g.0 == group).expect("it is there");
                     assert!(found.1 == Some(*own) && found.2.contains(&to));
@@ -221,17 +203,17 @@ mod tests {
     #[test]
     fn a_few_leaderships_stay_where_an_operator_has_put_them() {
         let groups: Vec<_> = (0..8).map(|i| (GroupId(i), Some(1), vec![1, 2, 3])).collect();
-        assert_eq!(choose(1, &[1, 2, 3], &groups, &BTreeMap::new()), vec![]);
+        assert_eq!(choose(1, count(&[1, 2, 3], &groups), &groups), vec![]);
     }
 
     #[test]
     fn only_own_leaderships_move_and_only_to_reachable_voters() {
         let mut groups: Vec<_> = (0..100).map(|i| (GroupId(i), Some(1), vec![1, 2])).collect();
         groups.push((GroupId(500), Some(2), vec![1, 2, 3]));
-        let moves = choose(1, &[1, 3], &groups, &BTreeMap::new());
+        let moves = choose(1, count(&[1, 3], &groups), &groups);
         assert_eq!(moves, vec![], "store 2 is away, store 3 has no replica");
-        let moves = choose(1, &[1, 2, 3], &groups, &BTreeMap::new());
+        let moves = choose(1, count(&[1, 2, 3], &groups), &groups);
         assert!(moves.len() == BATCH_MIN && moves.iter().all(|(g, to)| *to == 2 && g.0 < 100), "{moves:?}");
-        assert_eq!(choose(2, &[1, 2, 3], &groups, &BTreeMap::new()), vec![]);
+        assert_eq!(choose(2, count(&[1, 2, 3], &groups), &groups), vec![]);
     }
 }

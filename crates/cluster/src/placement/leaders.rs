@@ -91,7 +91,7 @@ impl LeaderPlacement {
 }
 
 /// Returns whether a store may be offered leaderships. One with a full disk would ignore the transfer.
-pub(super) fn is_fit(registry: &Registry, reached: &BTreeSet<u64>, store: u64) -> bool {
+pub(crate) fn is_fit(registry: &Registry, reached: &BTreeSet<u64>, store: u64) -> bool {
     reached.contains(&store)
         && registry.sites.accepts(store)
         && registry.stores.get(&store).is_some_and(|record| record.stays())

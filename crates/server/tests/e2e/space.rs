@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest};
 use serde_json::Value;
@@ -12,7 +14,8 @@ use tonic::{Code, Request, Status};
 
 use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 use crate::healing::metric;
-use crate::keyspaces::pontoon;
+use crate::keyspaces::{pontoon, pontoon_at};
+use crate::zones::{create, tenants};
 
 const MIB: u64 = 1 << 20;
 
@@ -229,4 +232,37 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     }
     cluster.put(0, "after", "a deletion").await;
     assert!((0..3).all(|store| !cluster.log(store).contains("has hit a fatal error")));
+}
+
+/// A full store ignores a leadership transfer, and the group takes no writes until that transfer times out.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
+    /// The balancer begins transfers after three checks, which are 2 s apart.
+    const BALANCES_WITHIN: Duration = Duration::from_secs(8);
+    let mut cluster = Cluster::new(3, &[KEEP_HISTORY]);
+    let Some(disk) = SmallDisk::mount(cluster.data_dir(2), 384) else {
+        return pontoon_testing::skip("root, to mount a tmpfs");
+    };
+    cluster.restart_all();
+    let names = create(&cluster, 24);
+    let (code, _, err) =
+        pontoon_at(&cluster, 2, &["log-level", "info,pontoon_node::shard::heartbeats=debug"]);
+    assert_eq!(code, Some(0), "{err}");
+
+    disk.fill(48 * MIB);
+    let full = format!("{:016x}", cluster.store_id(2).await);
+    retry("the full store to lead no keyspace", || async {
+        join_all(names.iter().map(|name| put(&cluster, name, "k".into(), "v"))).await;
+        let list = run(&cluster, &["keyspace", "list"]);
+        let leads = tenants(&list).any(|keyspace| keyspace["leader"] == full);
+        if leads { Err(list.to_string()) } else { Ok(()) }
+    })
+    .await;
+    let ignored = || cluster.log(2).matches("ignored a message").count();
+    retry("the transfers to the full store to end", || async {
+        let before = ignored();
+        tokio::time::sleep(BALANCES_WITHIN).await;
+        if ignored() == before { Ok(()) } else { Err(format!("it has ignored {} transfers", ignored())) }
+    })
+    .await;
 }
