@@ -59,6 +59,8 @@ pub(crate) use opening::Creation;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 /// One round trip reaches the leader, and the leader needs another to confirm its quorum. The third allows for jitter.
 const CATCH_UP_ROUND_TRIPS: u32 = 3;
+/// The number of led groups that a stopping store advertises.
+const LEADS_WHILE_STOPPING: u64 = u32::MAX as u64;
 
 /// A running store: shards, apply workers, and the groups that they own. Cheap to clone.
 #[derive(Clone)]
@@ -415,7 +417,15 @@ impl Node {
     /// ([`LinkStatus::leads`](pontoon_transport::LinkStatus::leads)).
     #[doc(hidden)]
     pub fn advertise_groups_led(&self, groups: u64) {
-        self.inner.leads.store(groups, Ordering::Relaxed);
+        let unless_stopping = |advertised| (advertised != LEADS_WHILE_STOPPING).then_some(groups);
+        let _ = self.inner.leads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, unless_stopping);
+    }
+
+    /// Advertises a huge number of led groups from now on, so that peers offer this store no leadership. Peers of every release
+    /// understand that number.
+    #[doc(hidden)]
+    pub fn advertise_stopping(&self) {
+        self.inner.leads.store(LEADS_WHILE_STOPPING, Ordering::Relaxed);
     }
 
     /// Returns a counter of leader and membership changes in this store's groups. While it is unchanged, a caller

@@ -114,7 +114,6 @@ pub async fn leave(node: &Node, reason: &str) {
     node.fail_store(reason);
     let left = async {
         while node.groups_led() > 0 {
-            super::shutdown::advertise_no_room(node);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

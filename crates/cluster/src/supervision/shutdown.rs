@@ -38,17 +38,11 @@ pub fn watch_signals(stop: CancellationToken) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Advertises a huge number of led groups. With the true count of a stopping store, its peers would offer it leaderships. Repeat
-/// the call, because the membership driver may still advertise that count.
-pub(super) fn advertise_no_room(node: &Node) {
-    node.advertise_groups_led(u32::MAX.into());
-}
-
 /// Transfers all leaderships, and waits until none is left or the timeout expires.
 pub async fn hand_over(node: &Node) {
+    node.advertise_stopping();
     let moved = async {
         for poll in 0_u32.. {
-            advertise_no_room(node);
             // Repeat the request for transfers that could not start, and for leaderships that arrived meanwhile.
             if poll % POLLS_PER_REQUEST == 0 {
                 node.transfer_all_leaderships();

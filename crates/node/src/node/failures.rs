@@ -46,6 +46,7 @@ impl Node {
     #[doc(hidden)]
     pub fn fail_store(&self, reason: &str) {
         self.vitals().fail(reason);
+        self.advertise_stopping();
         self.send_to_all_shards(|| Input::GiveUp);
     }
 
