@@ -475,19 +475,10 @@ impl Shard {
                 let _ = answer.send(result);
             }
             Input::TakeLeadership { group, answer } => {
-                let disk = DiskHealth::of(&self.log);
-                let mut result = Err(ControlError::NoReplica { group });
-                self.on(group, |host| {
-                    result = if disk.hangs(&host.core) {
-                        Err(ControlError::DiskStalled { group })
-                    } else if host.lost.is_some() {
-                        Err(ControlError::StateLost { group })
-                    } else {
-                        host.asked_to_lead = true;
-                        host.core.campaign(now);
-                        Ok(())
-                    };
-                });
+                let result = self.campaign(now, group);
+                if result.is_ok() {
+                    self.on_source_event(now, group, SourceEvent::Transfer, |_| ());
+                }
                 let _ = answer.send(result);
             }
             Input::ElectionTimer { group, id, millis, answer } => {
@@ -566,6 +557,21 @@ impl Shard {
             f(host);
             mark(&mut self.dirty, host);
         }
+    }
+
+    /// Starts an election in a group, even if it has a leader.
+    fn campaign(&mut self, now: u64, group: GroupId) -> Result<(), ControlError> {
+        let host = self.groups.get_mut(&group).ok_or(ControlError::NoReplica { group })?;
+        if DiskHealth::of(&self.log).hangs(&host.core) {
+            return Err(ControlError::DiskStalled { group });
+        }
+        if host.lost.is_some() {
+            return Err(ControlError::StateLost { group });
+        }
+        host.asked_to_lead = true;
+        host.core.campaign(now);
+        mark(&mut self.dirty, host);
+        Ok(())
     }
 
     fn persisted(&mut self, now: u64, tickets: Vec<(GroupId, Ticket)>, ok: bool) {

@@ -3,7 +3,7 @@
 
 use pontoon_raft_core::types::StoreId;
 
-/// A store is reported at this score. A client that picks one of two stores at random reaches it once in 70,000 commands.
+/// A store is reported at this score. It is high enough that clients which pick stores at random rarely reach it.
 const SCORE_MIN: u8 = 16;
 /// The score is capped, so that it soon falls when the clients move.
 const SCORE_MAX: u8 = 32;
@@ -36,7 +36,7 @@ pub(crate) enum SourceEvent {
     Forwarded(StoreId),
     /// The group's role or leader has changed, or a transfer was refused.
     Reset,
-    /// This replica has begun a leadership transfer, or has received one.
+    /// This replica has begun a leadership transfer, or was asked to take the leadership.
     Transfer,
 }
 

@@ -234,10 +234,6 @@ impl Node {
         let shard = shared.shard;
         self.inner.groups.write().unwrap_or_else(PoisonError::into_inner).insert(group, shared);
         let _ = self.inner.shards[shard].send(Input::Open { host: Box::new(host), is_first, origin });
-        if is_first == Some(true) && !rests {
-            let (answer, _) = oneshot::channel();
-            let _ = self.inner.shards[shard].send(Input::TakeLeadership { group, answer });
-        }
         Ok(())
     }
 

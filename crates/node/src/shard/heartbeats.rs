@@ -10,6 +10,7 @@ use crate::config::CROWDED_GROUPS;
 use crate::elections::leader_transfer::{DiskHealth, SpaceState};
 use crate::group_host::GroupHost;
 use crate::meta::META_GROUP;
+use crate::monitoring::request_source::SourceEvent;
 use crate::repair::state_fetch;
 use crate::shard::timers::Timer;
 use crate::shard::{Shard, deadline, mark, set_timer};
@@ -37,7 +38,10 @@ impl Shard {
         if self.failures.is_armed() {
             self.failures.received(&message);
         }
-        host.asked_to_lead |= asks_to_lead && !host.core.is_leader();
+        if asks_to_lead && !host.core.is_leader() {
+            host.asked_to_lead = true;
+            self.activity.note_source(group, &mut host.source, SourceEvent::Transfer, now);
+        }
         let is_beat = matches!(message.body, Body::Heartbeat(_) | Body::HeartbeatReply { .. });
         let is_quiet = is_beat && is_quiet(host, now, disk);
         Self::note_for_lost(host, now, &message);

@@ -24,7 +24,8 @@ impl Shard {
             host.inherit(closed);
         }
         let while_dormant = self.dormant.end(group);
-        if host.core.are_elections_suspended() {
+        let is_suspended = host.core.are_elections_suspended();
+        if is_suspended {
             match while_dormant {
                 Some(_) => self.starting.add_needed(group),
                 None => self.starting.add(now, &host.core, group, is_first),
@@ -37,6 +38,10 @@ impl Shard {
         self.on(group, |_| ());
         for message in self.early.take(group).into_iter().chain(while_dormant.unwrap_or_default()) {
             self.receive(now, group, message);
+        }
+        if is_first == Some(true) && !is_suspended {
+            // If this replica cannot campaign, another one does after its election timeout.
+            let _ = self.campaign(now, group);
         }
     }
 

@@ -123,10 +123,7 @@ impl Shard {
                 self.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
                 self.checks.state_changed(host);
                 host.lazy.interrupt(now);
-                // The first leader of a new group is asked to lead too, but takes over from nobody.
-                let takes_over = host.asked_to_lead && change.term > Term(1);
-                let event = if takes_over { SourceEvent::Transfer } else { SourceEvent::Reset };
-                self.activity.note_source(group, &mut host.source, event, now);
+                self.activity.note_source(group, &mut host.source, SourceEvent::Reset, now);
                 note_state_change(host, &change, now);
                 if !host.arrived.is_empty() {
                     route(host);
