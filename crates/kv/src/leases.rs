@@ -50,7 +50,9 @@ pub(crate) struct Leases {
     /// The term in which an import from etcd finished. The leader of that term keeps the imported deadlines,
     /// because no earlier leader can have renewed a lease.
     taken_over: Option<Term>,
-    /// The last deadline that this store set when it became the leader.
+    /// The term of the last grant that found no other lease. That term's leader has inherited no lease.
+    first_granted: Option<Term>,
+    /// The last deadline of the leases that this store inherited when it became the leader.
     restarted_until: Option<Instant>,
     /// Notified when a lease is revoked or the leader changes. That wakes renewals that wait for the outcome
     /// of a proposed expiry ([`Renewal::Ending`]).
@@ -70,7 +72,7 @@ impl Leases {
         let lease =
             |(id, ttl_seconds)| (id, Lease { ttl_seconds, deadline: deadline(ttl_seconds), ending: None });
         self.granted = leases.map(lease).collect();
-        self.taken_over = None;
+        (self.taken_over, self.first_granted) = (None, None);
         self.follow();
     }
 
@@ -90,8 +92,11 @@ impl Leases {
         Arc::clone(&self.changes)
     }
 
-    /// Adds a lease whose grant was applied.
-    pub(crate) fn granted(&mut self, id: i64, ttl_seconds: i64, now: Instant) {
+    /// Adds a lease whose grant, an entry of `term`, was applied.
+    pub(crate) fn granted(&mut self, id: i64, ttl_seconds: i64, term: Term, now: Instant) {
+        if self.granted.is_empty() {
+            (self.first_granted, self.restarted_until) = (Some(term), None);
+        }
         let deadline = after(now, ttl_seconds);
         self.granted.insert(id, Lease { ttl_seconds, deadline, ending: None });
         if self.leading.is_some() {
@@ -141,13 +146,15 @@ impl Leases {
             }
             self.queue.insert((lease.deadline, id));
         }
-        self.restarted_until = self.queue.last().map(|(deadline, _)| *deadline);
+        // The expiry task skips keyspaces without leases, so it reports a leadership only after the first grant.
+        let has_inherited = self.first_granted != Some(term);
+        self.restarted_until = self.queue.last().filter(|_| has_inherited).map(|(deadline, _)| *deadline);
         self.changes.notify_waiters();
     }
 
     /// Returns whether a TTL that the last leader change restarted is still running.
     pub(crate) fn has_restarted(&self, now: Instant) -> bool {
-        self.restarted_until.is_some_and(|until| now < until)
+        !self.is_empty() && self.restarted_until.is_some_and(|until| now < until)
     }
 
     /// Records that this store does not lead the keyspace, and so stops tracking lease deadlines.
@@ -236,8 +243,8 @@ mod tests {
         let t = Instant::now();
         let mut leases = Leases::default();
         leases.lead(Term(1), t);
-        leases.granted(7, 10, t);
-        leases.granted(8, 5, t);
+        leases.granted(7, 10, Term(0), t);
+        leases.granted(8, 5, Term(0), t);
         assert_eq!(leases.time_to_live(7, t + seconds(4)), Some((10, seconds(6))));
         assert_eq!(leases.take_expired(t + seconds(4) + Duration::from_nanos(999_999_999), 9), [0; 0]);
         assert_eq!(leases.renew(8, t + seconds(4)), Renewal::Renewed(5));
@@ -299,13 +306,28 @@ mod tests {
     fn only_leases_from_before_a_leadership_count_as_restarted() {
         let t = Instant::now();
         let mut leases = Leases::default();
-        leases.granted(7, 3600, t);
-        leases.granted(8, 5, t);
+        leases.granted(7, 3600, Term(0), t);
+        leases.granted(8, 5, Term(0), t);
         leases.lead(Term(1), t + seconds(100));
-        leases.granted(9, 3600, t + seconds(200));
+        leases.granted(9, 3600, Term(1), t + seconds(200));
         assert!(leases.has_restarted(t + seconds(3699)) && !leases.has_restarted(t + seconds(3700)));
         leases.lead(Term(3), t + seconds(3700));
         assert!(leases.has_restarted(t + seconds(3700)));
+    }
+
+    #[test]
+    fn a_first_lease_counts_as_restarted_only_under_the_next_leader_and_until_it_ends() {
+        let t = Instant::now();
+        let mut leases = Leases::default();
+        leases.granted(7, 3600, Term(1), t);
+        leases.lead(Term(1), t + seconds(1));
+        assert!(!leases.has_restarted(t + seconds(2)));
+        leases.lead(Term(3), t + seconds(2));
+        assert!(leases.has_restarted(t + seconds(3)));
+        leases.ended(7);
+        assert!(!leases.has_restarted(t + seconds(3)));
+        leases.granted(8, 3600, Term(3), t + seconds(3));
+        assert!(!leases.has_restarted(t + seconds(4)));
     }
 
     #[test]
@@ -313,7 +335,7 @@ mod tests {
         let t = Instant::now();
         let mut leases = Leases::default();
         leases.lead(Term(1), t);
-        leases.granted(1, 10, t);
+        leases.granted(1, 10, Term(0), t);
         leases.extend_deadlines(seconds(30));
         assert_eq!(leases.take_expired(t + seconds(39), 9), [0; 0]);
         assert_eq!(leases.take_expired(t + seconds(40), 9), [1]);
@@ -324,7 +346,7 @@ mod tests {
         let t = Instant::now();
         let mut leases = Leases::default();
         leases.lead(Term(1), t);
-        leases.granted(1, 10, t);
+        leases.granted(1, 10, Term(0), t);
         assert_eq!(
             leases.renew(1, t + seconds(10)),
             Renewal::Ending,
@@ -353,8 +375,8 @@ mod tests {
         let t = Instant::now();
         let mut leases = Leases::default();
         leases.lead(Term(1), t);
-        leases.granted(1, 9_000_000_000, t);
-        leases.granted(2, i64::MAX, t);
+        leases.granted(1, 9_000_000_000, Term(0), t);
+        leases.granted(2, i64::MAX, Term(0), t);
         leases.extend_deadlines(seconds(u64::MAX / 2));
         assert_eq!(leases.take_expired(t + seconds(1_000_000_000), 9), [0; 0]);
     }

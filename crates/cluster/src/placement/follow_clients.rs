@@ -56,8 +56,11 @@ pub(crate) async fn run(node: Node, engine: Engine, registry: watch::Receiver<Ar
 
 /// Returns the transfers to begin now.
 fn plan(node: &Node, engine: &Engine, registry: &Registry) -> Vec<(GroupId, StoreId)> {
+    if registry.groups.len() <= GROUPS_MIN {
+        return Vec::new();
+    }
     let forwarded = node.forwarded_groups();
-    if forwarded.is_empty() || registry.groups.len() <= GROUPS_MIN || is_busy(registry) {
+    if forwarded.is_empty() || is_busy(registry) {
         return Vec::new();
     }
     let (own, links, slow) = (node.store().0, node.transport().links(), slow_stores(node));

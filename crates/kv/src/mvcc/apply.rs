@@ -58,7 +58,7 @@ static NOT_KEPT: Bytes = Bytes::new();
 
 /// A lease's grant or end, which is passed to the lessor once it is committed to the engine.
 enum LeaseChange {
-    Granted { id: i64, ttl_seconds: i64 },
+    Granted { id: i64, ttl_seconds: i64, term: Term },
     Ended { id: i64 },
 }
 
@@ -180,7 +180,9 @@ impl KeyspaceMachine {
             let mut leases = self.shared.leases();
             for change in self.lease_changes.drain(..) {
                 match change {
-                    LeaseChange::Granted { id, ttl_seconds } => leases.granted(id, ttl_seconds, now),
+                    LeaseChange::Granted { id, ttl_seconds, term } => {
+                        leases.granted(id, ttl_seconds, term, now);
+                    }
                     LeaseChange::Ended { id } => leases.ended(id),
                 }
             }
@@ -296,7 +298,11 @@ impl KeyspaceMachine {
             Command::LeaseGrant(r) => {
                 let result = settle(lease_grant(&mut self.writer, &r))?;
                 if result.is_ok() {
-                    self.lease_changes.push(LeaseChange::Granted { id: r.id, ttl_seconds: r.ttl });
+                    self.lease_changes.push(LeaseChange::Granted {
+                        id: r.id,
+                        ttl_seconds: r.ttl,
+                        term: entry.term,
+                    });
                 }
                 self.reply(wants_reply, &result)
             }

@@ -48,7 +48,7 @@ async fn leader(channels: &[Channel], keyspace: &str) -> usize {
 async fn write(channels: &[Channel], keyspace: &str, through: &[usize], expected: usize) {
     let (began, mut puts) = (Instant::now(), 0);
     for store in through.iter().cycle() {
-        let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+        let put = PutRequest { key: "counted".into(), ..PutRequest::default() };
         KvClient::new(channels[*store].clone()).put(addressed(put, keyspace)).await.expect("a put");
         puts += 1;
         if began.elapsed() > MOVES_WITHIN && leader(channels, keyspace).await == expected {
@@ -57,9 +57,14 @@ async fn write(channels: &[Channel], keyspace: &str, through: &[usize], expected
         assert!(began.elapsed() < PATIENCE, "store {expected} does not lead {keyspace}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let get = RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let get = RangeRequest { key: "counted".into(), ..RangeRequest::default() };
     let got = KvClient::new(channels[0].clone()).range(addressed(get, keyspace)).await.expect("a read");
     assert_eq!(got.into_inner().kvs[0].version, puts);
+}
+
+async fn grant_lease(channels: &[Channel], keyspace: &str) {
+    let mut leases = LeaseClient::new(channels[leader(channels, keyspace).await].clone());
+    leases.lease_grant(addressed(LeaseGrantRequest { ttl: 3600, id: 0 }, keyspace)).await.expect("a lease");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,13 +81,32 @@ async fn a_leader_follows_its_clients_unless_they_spread_or_a_move_would_do_harm
     let chosen = (first + 1) % 3;
     json(&cluster, &["transfer-leadership", "t2", &format!("n{}", chosen + 1)]);
     let placed_by_hand = async { write(&channels, "t2", &[first], chosen).await };
-    let with_lease = async {
-        let first = leader(&channels, "t3").await;
-        let grant = addressed(LeaseGrantRequest { ttl: 3600, id: 0 }, "t3");
-        LeaseClient::new(channels[first].clone()).lease_grant(grant).await.expect("a lease");
-        write(&channels, "t3", &[(first + 1) % 3], first).await;
+    let taken_by_hand = async {
+        let first = leader(&channels, "t5").await;
+        let taker = (first + 1) % 3;
+        assert_eq!(pontoon_at(&cluster, taker, &["take-leadership", "t5"]).0, Some(0));
+        write(&channels, "t5", &[first], taker).await;
     };
-    tokio::join!(follows("t0"), follows("alone"), spread, placed_by_hand, with_lease);
+    // No leader change has restarted this lease.
+    grant_lease(&channels, "t4").await;
+    tokio::join!(follows("t0"), follows("alone"), follows("t4"), spread, placed_by_hand, taken_by_hand);
+    cluster.verify_backup(0, &["t0", "t4"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_returns_to_the_clients_of_a_restarted_store_unless_its_election_restarted_a_lease() {
+    let (mut cluster, channels) = start(33, &[]).await;
+    // The balancer moves the first groups, so it leaves these two alone.
+    let (plain, leased) = ("t29", "t32");
+    grant_lease(&channels, leased).await;
+    let killed = leader(&channels, leased).await;
+    cluster.kill(killed);
+    join_all([plain, leased].map(|keyspace| put(&cluster, (killed + 1) % 3, keyspace, "v"))).await;
+    cluster.restart(killed);
+    let channels = join_all((0..3).map(|store| cluster.channel(store))).await;
+    let (elected, through) = (leader(&channels, leased).await, [killed]);
+    assert_ne!(elected, killed);
+    tokio::join!(write(&channels, plain, &through, killed), write(&channels, leased, &through, elected));
 }
 
 #[tokio::test(flavor = "multi_thread")]
