@@ -31,7 +31,7 @@ fn idle_groups() -> impl Iterator<Item = u64> {
     BUSY + 1..=BUSY + IDLE_GROUPS
 }
 
-/// What a client saw of a checkpoint that moved two keys of each idle group: its metadata and its entry.
+/// Measurements of a checkpoint that moved two keys of each idle group: its metadata and its entry.
 #[derive(Debug)]
 struct Observed {
     duration: Duration,

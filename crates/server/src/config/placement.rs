@@ -22,7 +22,7 @@ pub(crate) struct PlacementArgs {
     #[arg(long, value_name = "D|off", default_value = "5m", value_parser = duration_or_off)]
     pub(crate) rebuild_after: DurationOrOff,
 
-    /// In a cluster with over 32 keyspaces, move a keyspace's leader to the store that receives most of its requests
+    /// In a cluster with over 32 keyspaces and logs, move a keyspace's leader to the store that receives most of its requests
     #[arg(long, value_name = "on|off", default_value = "on", action = ArgAction::Set, hide_possible_values = true)]
     #[arg(value_parser = BoolishValueParser::new())]
     pub(crate) leaders_follow_clients: bool,
