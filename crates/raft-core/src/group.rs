@@ -228,6 +228,15 @@ impl<L: LogView> Group<L> {
         self.raft.transfer_leadership(to)
     }
 
+    /// Aborts the leader transfer in progress if its target is on `store`, which has reported that it will not campaign.
+    /// Returns whether it did. The leader accepts proposals again, and prefers other successors for ten election timeouts.
+    ///
+    /// A stale or false report is safe: it has the effect of the transfer's timeout.
+    pub fn transfer_declined(&mut self, now: u64, store: StoreId) -> bool {
+        self.raft.advance_clock(now);
+        self.raft.transfer_declined(store)
+    }
+
     /// Steps down without waiting for a successor, and tells the most up-to-date follower to campaign
     /// immediately. Use it when this store cannot serve the group, for example because its disk hangs. Does
     /// nothing on a non-leader.

@@ -5,7 +5,10 @@ use crate::error::TransferError;
 use crate::leader::Leader;
 use crate::message::Body;
 use crate::raft::{Raft, RoleState};
-use crate::types::ReplicaId;
+use crate::types::{ReplicaId, StoreId};
+
+/// A follower that has declined a transfer is the last choice as a successor for this many election timeouts.
+const DECLINED_ELECTION_TIMEOUTS: u64 = 10;
 
 /// A leader transfer in progress.
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +62,18 @@ impl Raft {
         Ok(())
     }
 
+    pub(crate) fn transfer_declined(&mut self, by: StoreId) -> bool {
+        let until = self.now.saturating_add(DECLINED_ELECTION_TIMEOUTS * self.election_timer_ms);
+        let RoleState::Leader(leader) = &mut self.role else { return false };
+        let Some(transfer) = leader.transfer.take_if(|transfer| transfer.to.store == by) else {
+            return false;
+        };
+        if let Some(progress) = leader.followers.get_mut(&transfer.to) {
+            progress.declines_until = until;
+        }
+        true
+    }
+
     /// Whether `voter` has not responded for an election timeout. Under a one-way partition it could receive TimeoutNow
     /// but never win.
     fn is_silent(&self, leader: &Leader, voter: ReplicaId) -> bool {
@@ -72,7 +87,8 @@ impl Raft {
     }
 
     /// The best successor to this leader: the voter with the highest match index among those that responded
-    /// within the election timeout and are not recovering from a possibly lost log tail.
+    /// within the election timeout and are not recovering from a possibly lost log tail. One that has recently
+    /// declined a transfer comes last.
     pub(crate) fn best_successor(&self) -> Option<ReplicaId> {
         self.best_successor_at(self.last_awake())
     }
@@ -87,7 +103,7 @@ impl Raft {
             .followers
             .iter()
             .filter(|(id, p)| voters.contains(id) && p.doubt.is_none() && alive(p.heard_at))
-            .max_by_key(|(id, p)| (p.match_index, std::cmp::Reverse(**id)))
+            .max_by_key(|(id, p)| (p.declines_until <= self.now, p.match_index, std::cmp::Reverse(**id)))
             .map(|(id, _)| *id)
     }
 

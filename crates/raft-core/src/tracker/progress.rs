@@ -62,6 +62,8 @@ pub(crate) struct Progress {
     pub(crate) sent_commit: LogIndex,
     /// Until this time the follower learns of commits only from messages that it is sent anyway.
     pub(crate) commits_deferred_until: u64,
+    /// Until this time the follower is the last choice as a successor, because it has declined a leader transfer.
+    pub(crate) declines_until: u64,
     pub(crate) state: SendState,
     /// The appends that the follower has not yet acknowledged; empty outside [`SendState::Replicate`].
     pub(crate) inflights: Inflights,
@@ -103,6 +105,7 @@ impl Progress {
             next_index,
             sent_commit: LogIndex::ZERO,
             commits_deferred_until: 0,
+            declines_until: 0,
             state: SendState::Probe { sent_at: None, retry: false, paced: false },
             inflights: Inflights::default(),
             heard_at: None,

@@ -22,6 +22,7 @@
 //! prereq N ID P          propose a command with the prerequisite P
 //! read N CONTEXT         request a read index
 //! transfer N M|best      transfer leadership
+//! declined N M           report to N that M declines a leader transfer
 //! change N +4 ~5 -2      add a voter, add a learner, remove a member
 //! joint N .. | leave N   like change, but stay in the joint configuration | leave it
 //! add N M | kick N M     add | remove server M in phases
@@ -267,6 +268,10 @@ impl Interpreter {
                 let to = (words[2] != "best").then(|| replica(arg(2)));
                 let result = self.group(arg(1)).transfer_leadership(now, to);
                 self.result(result.map(|()| "transferring".into()));
+            }
+            "declined" => {
+                let is_aborted = self.group(arg(1)).transfer_declined(now, replica(arg(2)).store);
+                self.say(if is_aborted { "aborted" } else { "ignored" });
             }
             "change" | "joint" | "leave" => {
                 let changes = words[2..].iter().map(|word| {

@@ -192,6 +192,10 @@ impl Cluster {
         self.act(leader.store, group, None, |host, now| {
             if let Some(core) = &mut host.group {
                 accepted = core.transfer_leadership(now, to).is_ok();
+                // A false report that the target has declined: the leader takes commands while the target campaigns.
+                if let Some(to) = to.filter(|_| now % 4 == 0) {
+                    core.transfer_declined(now, to.store);
+                }
             }
         })?;
         if accepted {
