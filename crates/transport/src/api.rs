@@ -286,6 +286,12 @@ pub trait Inbound: Send + Sync + 'static {
         let _ = (from, groups);
     }
 
+    /// Reports groups in which the follower on `from` has declined a leader transfer.
+    #[doc(hidden)]
+    fn transfers_declined(&self, from: StoreId, groups: Vec<GroupId>) {
+        let _ = (from, groups);
+    }
+
     /// Reports the feature bits of `store` (the `FEATURE_*` constants, such as [`FEATURE_CREDITS`]) whenever
     /// the control connection to it opens, before [`Inbound::link_up`]. They may include bits unknown to this
     /// version.

@@ -267,6 +267,15 @@ impl Transport {
         }
     }
 
+    /// Tells the leader on `to` that this store's follower of `group` will not take over. There is no notification if that
+    /// is lost or the peer does not support it.
+    #[doc(hidden)]
+    pub fn decline_transfer(&self, to: StoreId, group: GroupId) {
+        if let Some(peer) = self.shared.peer(to) {
+            let _ = peer.control.queue.push([Item::Declined(group)]);
+        }
+    }
+
     /// Streams a snapshot on a separate connection, and reports the result exactly once through
     /// [`Inbound::snapshot_sent`]. `message` is the `InstallSnapshot` that the receiver gets once the
     /// snapshot is on its disk. A store is sent one large snapshot and eight [small](SnapshotReader::size_hint) ones at a

@@ -487,6 +487,10 @@ pub struct LaneFrame {
     /// appends that only report a commit index. The acceptor may ignore this. Control lane only.
     #[prost(uint64, repeated, tag = "16")]
     pub unobserved_groups: ::prost::alloc::vec::Vec<u64>,
+    /// Groups in which the dialer's follower has ignored a `timeout_now`. Their leaders can abort the transfer instead of
+    /// waiting for its timeout. The acceptor may ignore this. Control lane only.
+    #[prost(uint64, repeated, tag = "17")]
+    pub declined_transfers: ::prost::alloc::vec::Vec<u64>,
 }
 /// A replica's description of its origin. Replicas with different initial voters ignore each other's Raft messages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

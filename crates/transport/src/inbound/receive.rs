@@ -385,6 +385,7 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
         states_wanted,
         checks,
         unobserved,
+        declined_transfers,
         reached,
         disk_waits_ms,
         disk_full,
@@ -420,6 +421,9 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     }
     if !unobserved.is_empty() && accepted_stream.admitted {
         shared.inbound.unobserved(accepted_stream.store, unobserved);
+    }
+    if !declined_transfers.is_empty() && accepted_stream.admitted {
+        shared.inbound.transfers_declined(accepted_stream.store, declined_transfers);
     }
     if !checks.is_empty() && accepted_stream.admitted {
         shared.inbound.replica_checks(accepted_stream.store, checks);

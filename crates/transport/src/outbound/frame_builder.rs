@@ -307,6 +307,10 @@ impl Builder<'_> {
                 self.frame.rest.unobserved_groups.push(group.0);
                 self.count(BEAT_BYTES);
             }
+            Item::Declined(group) => {
+                self.frame.rest.declined_transfers.push(group.0);
+                self.count(BEAT_BYTES);
+            }
             Item::Check(_) if self.features & FEATURE_REPLICA_CHECKS == 0 => {}
             Item::Check(check) => {
                 self.count(MESSAGE_BYTES + check.initial_voters.len() * 16);

@@ -23,6 +23,8 @@ pub(crate) enum Item {
     Check(ReplicaCheck),
     /// No client uses this store's follower of the group.
     Unobserved(GroupId),
+    /// This store's follower of the group will not take over the leadership.
+    Declined(GroupId),
 }
 
 impl Item {
@@ -51,7 +53,11 @@ impl Item {
                 Self::Beats(beats) => beats.len() * size_of::<Beat>(),
                 Self::Proposal(proposal) => proposal.data.len(),
                 Self::Check(check) => check.initial_voters.len() * 16,
-                Self::Reply(_) | Self::Report(_) | Self::StateWanted(_) | Self::Unobserved(_) => 0,
+                Self::Reply(_)
+                | Self::Report(_)
+                | Self::StateWanted(_)
+                | Self::Unobserved(_)
+                | Self::Declined(_) => 0,
             }
     }
 
@@ -67,7 +73,8 @@ impl Item {
             | Self::Report(_)
             | Self::StateWanted(_)
             | Self::Check(_)
-            | Self::Unobserved(_) => None,
+            | Self::Unobserved(_)
+            | Self::Declined(_) => None,
         }
     }
 }

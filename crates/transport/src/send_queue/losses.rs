@@ -83,7 +83,8 @@ impl Losses {
             | Item::Report(_)
             | Item::StateWanted(_)
             | Item::Check(_)
-            | Item::Unobserved(_) => {}
+            | Item::Unobserved(_)
+            | Item::Declined(_) => {}
         }
     }
 

@@ -24,6 +24,7 @@ const FRAME_PIECES: u64 = 10;
 const FRAME_STATES_WANTED: u64 = 13;
 const FRAME_REPLICA_CHECKS: u64 = 15;
 const FRAME_UNOBSERVED_GROUPS: u64 = 16;
+const FRAME_DECLINED_TRANSFERS: u64 = 17;
 const BEATS_GROUPS: u64 = 2;
 pub(super) const MESSAGE_APPEND: u32 = 9;
 pub(super) const APPEND_ENTRIES: u32 = 4;
@@ -114,7 +115,7 @@ pub(super) fn frame(encoded: &[u8]) -> Result<usize, WireError> {
             }
             (FRAME_PROPOSALS | FRAME_REPLIES | FRAME_ADMITTED | FRAME_PIECES, _)
             | (FRAME_STATES_WANTED | FRAME_REPLICA_CHECKS, _) => items += 1,
-            (FRAME_UNOBSERVED_GROUPS, groups) => items += groups.numbers(),
+            (FRAME_UNOBSERVED_GROUPS | FRAME_DECLINED_TRANSFERS, groups) => items += groups.numbers(),
             _ => {}
         }
         if items > ITEMS_MAX {

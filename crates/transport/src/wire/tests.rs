@@ -235,6 +235,7 @@ fn encode((messages, proposals, replies, reports, ping): Parts) -> Vec<u8> {
         states_wanted: Vec::new(),
         replica_checks: Vec::new(),
         unobserved_groups: Vec::new(),
+        declined_transfers: Vec::new(),
     }
     .encode_to_vec()
 }
@@ -420,6 +421,9 @@ fn counts_are_refused_before_they_are_decoded() {
         gate(unobserved(scan::ITEMS_MAX + 1)),
         Err(WireError::TooMany { what: "messages", .. })
     ));
+    let declined = |n| pb::LaneFrame { declined_transfers: vec![7; n], ..Default::default() }.encode_to_vec();
+    assert_eq!(gate(declined(2)).unwrap().declined_transfers, [GroupId(7); 2]);
+    assert!(matches!(gate(declined(scan::ITEMS_MAX + 1)), Err(WireError::TooMany { what: "messages", .. })));
     // Coalesced heartbeats that claim a position beyond the frame's last message.
     let nowhere = pb::Beats { after: 1, ..Default::default() };
     assert!(matches!(gate(frame(nowhere)), Err(WireError::OutOfRange { .. })));
