@@ -137,6 +137,11 @@ pub(crate) enum Input {
         from: StoreId,
         groups: Vec<GroupId>,
     },
+    /// The followers of these groups on the store `from` will not take over the leadership.
+    TransfersDeclined {
+        from: StoreId,
+        groups: Vec<GroupId>,
+    },
     Checks {
         checks: Vec<ReplicaCheck>,
     },
@@ -369,7 +374,9 @@ impl Shard {
     fn handle(&mut self, now: u64, input: Input) {
         match input {
             Input::Propose { group, id } => {
-                self.on_source_event(now, group, SourceEvent::Local, |host| host.arrived.push(id));
+                if let Some(host) = self.note_source(now, group, SourceEvent::Local) {
+                    host.arrived.push(id);
+                }
             }
             Input::Read { group, reader } => match self.groups.get_mut(&group) {
                 Some(host) => {
@@ -437,6 +444,11 @@ impl Shard {
                     }
                 }
             }
+            Input::TransfersDeclined { from, groups } => {
+                for group in groups {
+                    self.on(group, |host| host.hand_over.note_declined(&mut host.core, group, now, from));
+                }
+            }
             Input::Checks { checks } => self.receive_checks(now, checks),
             Input::SnapshotStarted { group } => self.snapshot_started(now, group),
             Input::SnapshotEnded { group } => self.snapshot_ended(now, group),
@@ -471,13 +483,13 @@ impl Shard {
                     None => Err(ControlError::NoReplica { group }),
                 };
                 let event = if result.is_ok() { SourceEvent::Transfer } else { SourceEvent::Reset };
-                self.on_source_event(now, group, event, |_| ());
+                self.note_source(now, group, event);
                 let _ = answer.send(result);
             }
             Input::TakeLeadership { group, answer } => {
                 let result = self.campaign(now, group);
                 if result.is_ok() {
-                    self.on_source_event(now, group, SourceEvent::Transfer, |_| ());
+                    self.note_source(now, group, SourceEvent::Transfer);
                 }
                 let _ = answer.send(result);
             }
@@ -544,19 +556,12 @@ impl Shard {
         }
     }
 
-    /// Like [`Self::on`], and also passes `event` to the group's record of where its requests come from.
-    fn on_source_event(
-        &mut self,
-        now: u64,
-        group: GroupId,
-        event: SourceEvent,
-        f: impl FnOnce(&mut GroupHost),
-    ) {
-        if let Some(host) = self.groups.get_mut(&group) {
-            self.activity.note_source(group, &mut host.source, event, now);
-            f(host);
-            mark(&mut self.dirty, host);
-        }
+    /// Passes `event` to the group's record of where its requests come from, and marks the group for processing.
+    fn note_source(&mut self, now: u64, group: GroupId, event: SourceEvent) -> Option<&mut GroupHost> {
+        let host = self.groups.get_mut(&group)?;
+        self.activity.note_source(group, &mut host.source, event, now);
+        mark(&mut self.dirty, host);
+        Some(host)
     }
 
     /// Starts an election in a group, even if it has a leader.

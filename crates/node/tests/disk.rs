@@ -61,6 +61,55 @@ async fn a_leader_with_a_full_disk_transfers_to_a_store_with_space() {
     cluster.stop().await;
 }
 
+/// Returns a cluster without timeouts, its leader, and its first choice of a successor, whose disk is full.
+async fn cluster_with_a_full_successor() -> (Cluster, usize, usize) {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    cluster.disable_timeouts(leader).await;
+    until("the followers to have the whole log", || async {
+        let status = cluster.stores[leader].node.group_status(GROUP).await?.core;
+        status.followers.iter().all(|follower| follower.match_index == status.last_index).then_some(())
+    })
+    .await;
+    let full = usize::from(leader == 0);
+    leave(&cluster, full, 50 << 10);
+    space_becomes(&cluster, full, Space::Low).await;
+    (cluster, leader, full)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_to_a_full_store_does_not_stall_commands() {
+    let (cluster, leader, full) = cluster_with_a_full_successor().await;
+    let (node, before) = (&cluster.stores[leader].node, term(&cluster, leader));
+    node.try_transfer_leadership(GROUP, Some(cluster.stores[full].id)).await.expect("the transfer begins");
+    for at in 0..3 {
+        cluster.try_propose(at, "after the transfer").await.expect("the leader has aborted the transfer");
+    }
+    assert_eq!(term(&cluster, leader), before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_leader_passes_over_a_full_store() {
+    let (cluster, leader, full) = cluster_with_a_full_successor().await;
+    until("the store with space to lead", || async {
+        cluster.stores[leader].node.transfer_all_leaderships();
+        leads(&cluster, 3 - leader - full).then_some(())
+    })
+    .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_full_disk_passes_over_a_full_store_without_a_timeout() {
+    let (cluster, leader, full) = cluster_with_a_full_successor().await;
+    leave(&cluster, leader, 50 << 10);
+    space_becomes(&cluster, leader, Space::Low).await;
+    cluster.try_propose(leader, "to the next leader").await.expect("the store with space takes over");
+    assert!(leads(&cluster, 3 - leader - full));
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_all_disks_full_writes_are_rejected_and_reads_continue() {
     let cluster = Cluster::start(3).await;

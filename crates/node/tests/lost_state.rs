@@ -4,7 +4,7 @@ use crate::support;
 
 use bytes::Bytes;
 use pontoon_node::ReadError;
-use support::{Cluster, GROUP, TORN, until};
+use support::{ALWAYS_TORN, Cluster, GROUP, TORN, until};
 
 /// Waits until a store has recovered its lost state, and has applied the command `last`.
 async fn is_back(cluster: &Cluster, at: usize, last: &'static str) {
@@ -69,6 +69,22 @@ async fn a_leader_without_its_state_hands_over() {
         is_back(&cluster, at, "after").await;
         cluster.agreed(at, leader, "after").await;
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_to_a_follower_without_its_state_does_not_stall_commands() {
+    let cluster = Cluster::start(3).await;
+    cluster.propose(0, ALWAYS_TORN).await;
+    let leader = cluster.leader().await;
+    cluster.disable_timeouts(leader).await;
+    let (node, victim) = (&cluster.stores[leader].node, &cluster.stores[(leader + 1) % 3]);
+    victim.node.replace_state(GROUP, "a test").await.expect("there are others");
+    until("the state to be lost", || async { (victim.node.lost_states() == [GROUP]).then_some(()) }).await;
+    let before = node.leadership(GROUP);
+    node.try_transfer_leadership(GROUP, Some(victim.id)).await.expect("the transfer begins");
+    cluster.try_propose(leader, "after the transfer").await.expect("the leader has aborted the transfer");
+    assert_eq!(node.leadership(GROUP), before);
     cluster.stop().await;
 }
 

@@ -10,6 +10,9 @@
 //! which of them have space, but one without space declines. Commands wait meanwhile. If no voter takes over, they
 //! are rejected, reads continue, and the leader tries again periodically.
 //!
+//! A follower that declines a transfer tells the leader, which aborts it and accepts commands again. If that report is
+//! lost, or either store is too old for it, the transfer times out after an election timeout.
+//!
 //! The log store keeps a reserve, 64 MiB by default, and one spare segment. Commands are rejected once the reserve is
 //! touched. With half of it gone, a follower drops appends that need space, as if they were lost (`full_disks.rs`).
 //! Normal operation resumes when there is space for the reserve and a segment again. With no space at all, the next
@@ -189,6 +192,22 @@ impl HandOver {
             core.resign(now);
         } else if let Err(error) = core.transfer_leadership(now, None) {
             tracing::debug!(%group, %error, "the disk hangs, but leadership cannot be transferred now");
+        }
+    }
+
+    /// Aborts the transfer that the follower on `by` has declined. A search for a successor continues at once.
+    pub(crate) fn note_declined(
+        &mut self,
+        core: &mut Group<GroupLog>,
+        group: GroupId,
+        now: u64,
+        by: StoreId,
+    ) {
+        if core.transfer_declined(now, by) {
+            tracing::debug!(%group, %by, "a follower has declined the leadership");
+            if self.asked > 0 {
+                self.next_at = now;
+            }
         }
     }
 

@@ -112,6 +112,10 @@ impl Inbound for Delivery {
         self.spread(groups, |group| *group, |groups| Input::Unobserved { from, groups });
     }
 
+    fn transfers_declined(&self, from: StoreId, groups: Vec<GroupId>) {
+        self.spread(groups, |group| *group, |groups| Input::TransfersDeclined { from, groups });
+    }
+
     fn replica_checks(&self, _from: StoreId, checks: Vec<ReplicaCheck>) {
         self.spread(checks, |check| check.group, |checks| Input::Checks { checks });
     }

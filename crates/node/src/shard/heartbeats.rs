@@ -33,6 +33,9 @@ impl Shard {
             || (asks_to_lead && host.lost.is_some())
         {
             tracing::debug!(%group, message = %message.body, "ignored a message: the disk hangs or is full, or the state is lost");
+            if asks_to_lead && !host.core.is_leader() {
+                self.transport.decline_transfer(message.from.store, group);
+            }
             return;
         }
         if self.failures.is_armed() {

@@ -52,6 +52,8 @@ pub(crate) const FRAGILE: &str = "fragile";
 /// A command that injects a fault: the first snapshot transfer that contains it fails partway, at this
 /// command's chunk. Later transfers succeed.
 pub(crate) const TORN: &str = "torn";
+/// Like [`TORN`], but every snapshot transfer fails.
+pub(crate) const ALWAYS_TORN: &str = "always torn";
 
 /// The commands that a [`Journal`] has applied, shared with the test.
 pub(crate) type Applied = Arc<Mutex<Vec<Bytes>>>;
@@ -101,7 +103,7 @@ struct Staging {
 
 impl SnapshotSink for Staging {
     fn write(&mut self, chunk: Bytes) -> std::io::Result<()> {
-        if chunk == TORN && !self.was_torn.swap(true, Ordering::Relaxed) {
+        if chunk == ALWAYS_TORN || (chunk == TORN && !self.was_torn.swap(true, Ordering::Relaxed)) {
             return Err(std::io::Error::other("injected by the test"));
         }
         self.commands.push(chunk);
@@ -381,6 +383,17 @@ impl Cluster {
             (ends && all == self.applied(other)).then_some(all)
         })
         .await
+    }
+
+    /// Raises the election timeout, and with it the timeout of a leader transfer, beyond the patience of any test.
+    pub(crate) async fn disable_timeouts(&self, leader: usize) {
+        let node = &self.stores[leader].node;
+        let timer = node.group_status(GROUP).await.expect("a replica").core.election_timer_ms;
+        for millis in (1..=10).map(|doublings| timer << doublings) {
+            until("a longer timer", || async { node.try_change_election_timer(GROUP, millis).await.ok() })
+                .await;
+        }
+        self.propose(leader, "the timer has changed").await;
     }
 
     /// Stops all stores.
