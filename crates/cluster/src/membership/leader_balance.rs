@@ -62,11 +62,9 @@ impl LeaderBalancer {
         // Skip slow disks too, unless this store has one: their stores would hand the leaderships back.
         let (mut reached, slow) = (reached(&links), slow_stores(node));
         reached.retain(|store| !slow.contains(store) || slow.contains(&node.store().0));
-        let (own, counts) = (node.store().0, leader_counts(node, &links));
-        let voting = registry.stores.values().filter(|record| !record.learner).map(|record| record.store);
-        let stores = voting.filter(|store| *store == own || is_fit(registry, &reached, *store));
-        let led: BTreeMap<_, _> =
-            stores.map(|store| (store, counts.get(&store).copied().unwrap_or(0))).collect();
+        let own = node.store().0;
+        let led =
+            leader_counts(node, registry, &links, |store| store == own || is_fit(registry, &reached, store));
         if !led.values().any(|theirs| is_uneven(node.groups_led(), *theirs)) {
             self.imbalanced_checks = 0;
             return;
@@ -96,15 +94,18 @@ impl LeaderBalancer {
     }
 }
 
-/// Returns how many groups each store leads: the number that it has reported, or the number among the local replicas if that is
-/// higher. The report may be stale, and the local count misses the groups without a replica here.
-pub(crate) fn leader_counts(node: &Node, links: &[LinkStatus]) -> BTreeMap<u64, usize> {
-    let mut led = leads(links);
-    for (store, known) in node.leaders() {
-        let count = led.entry(store.0).or_default();
-        *count = known.max(*count);
-    }
-    led
+/// Returns how many groups each voting store that `is_included` leads: the number that it has reported, or the number among the
+/// local replicas if that is higher. The report may be stale, and the local count misses the groups without a replica here.
+pub(crate) fn leader_counts(
+    node: &Node,
+    registry: &Registry,
+    links: &[LinkStatus],
+    is_included: impl Fn(u64) -> bool,
+) -> BTreeMap<u64, usize> {
+    let (reported, known) = (leads(links), node.leaders());
+    let count = |store| reported.get(&store).max(known.get(&StoreId(store))).copied().unwrap_or(0);
+    let voting = registry.stores.values().filter(|record| !record.learner).map(|record| record.store);
+    voting.filter(|store| is_included(*store)).map(|store| (store, count(store))).collect()
 }
 
 /// Returns by how many groups another store may trail one that leads `count` groups.

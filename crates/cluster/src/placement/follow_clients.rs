@@ -66,11 +66,9 @@ fn plan(node: &Node, engine: &Engine, registry: &Registry) -> Vec<(GroupId, Stor
     let (own, links, slow) = (node.store().0, node.transport().links(), slow_stores(node));
     let mut reached = reached(&links);
     reached.insert(own);
-    let voting = registry.stores.values().filter(|record| !record.learner).map(|record| record.store);
-    let healthy: BTreeSet<_> =
-        voting.filter(|store| is_fit(registry, &reached, *store) && !slow.contains(store)).collect();
-    let counts = leader_counts(node, &links);
-    let led = healthy.iter().map(|store| (*store, counts.get(store).copied().unwrap_or(0))).collect();
+    let is_healthy = |store| is_fit(registry, &reached, store) && !slow.contains(&store);
+    let led = leader_counts(node, registry, &links, is_healthy);
+    let healthy: BTreeSet<_> = led.keys().copied().collect();
     choose(own, led, forwarded, |group, to| {
         registry.groups.get(&group.0).is_some_and(|record| may_lead(registry, record, &healthy, to.0))
             // Each leader change restarts the TTLs. Clients that keep moving must not keep a lease from expiring.

@@ -90,7 +90,7 @@ impl LeaderPlacement {
     }
 }
 
-/// Returns whether a store may be offered leaderships. One with a full disk would ignore the transfer.
+/// Returns whether a store may be offered leaderships. One with a full disk would decline them.
 pub(crate) fn is_fit(registry: &Registry, reached: &BTreeSet<u64>, store: u64) -> bool {
     reached.contains(&store)
         && registry.sites.accepts(store)
