@@ -399,7 +399,7 @@ impl Cluster {
     }
 
     /// The tenant's keyspace, on which [`Self::put`], [`Self::range`], [`Self::leader`] and the hashes work.
-    fn keyspace(&self) -> &'static str {
+    pub(crate) fn keyspace(&self) -> &'static str {
         self.profile.as_ref().map_or("default", |profile| profile.keyspace)
     }
 

@@ -120,7 +120,7 @@ async fn until_logged(cluster: &Cluster, store: usize, text: &str) {
     .await;
 }
 
-async fn until_repaired(cluster: &Cluster) {
+pub(crate) async fn until_repaired(cluster: &Cluster) {
     retry("the repair", || async {
         problem(cluster, "data-damaged").map_or(Ok(()), |it| Err(it.to_string()))
     })

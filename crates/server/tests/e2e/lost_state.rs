@@ -115,7 +115,7 @@ fn in_other<T>(message: T) -> Request<T> {
 /// The corrupt blocks are not read at startup, so the store detects them only later.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
-    let cluster = Cluster::start(3, &[KEEP_HISTORY, "--scrub-interval=off"]);
+    let mut cluster = Cluster::start(3, &[KEEP_HISTORY, "--scrub-interval=off"]);
     cluster.leader(&[0, 1, 2]).await;
     let (code, out, err) = pontoon(&cluster, &["keyspace", "create", "other"]);
     assert_eq!(code, Some(0), "{out}{err}");
@@ -172,7 +172,27 @@ async fn damage_found_at_run_time_is_repaired_and_other_keyspaces_continue() {
         })
         .await;
     }
+    scrub_and_stop(&mut cluster).await;
     cluster.kill_and_check();
+}
+
+/// Lets the scrub repair the damage that no reader has met: a repair in place leaves the other damaged segments as they are.
+/// Then stops the stores cleanly, so that their last checkpoints include all repairs.
+async fn scrub_and_stop(cluster: &mut Cluster) {
+    *cluster.extra_mut() = [KEEP_HISTORY, "--scrub-interval=1s"].map(str::to_owned).to_vec();
+    for store in 0..3 {
+        cluster.kill(store);
+        cluster.restart(store);
+    }
+    cluster.run_until(0, &["status"], |status| {
+        let stores = status.and_then(|it| it["stores"].as_array());
+        stores.is_some_and(|all| all.iter().all(|it| it["scrub"].is_object()))
+    });
+    cluster.equal_hashes().await;
+    crate::damage::until_repaired(cluster).await;
+    cluster.verify_backup(0, &[cluster.keyspace()]);
+    (0..3).for_each(|store| cluster.signal(store, "TERM"));
+    (0..3).for_each(|store| assert_eq!(cluster.wait_exit(store), Some(0)));
 }
 
 /// The store never discards a damaged state machine if no other replica could restore it. It tells the operator
