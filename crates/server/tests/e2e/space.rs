@@ -155,6 +155,10 @@ impl SmallDisk {
         let free = || rustix::fs::statvfs(&self.0).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
         while free() > left && file.write_all(&[7; 1 << 16]).is_ok() {}
     }
+
+    fn free(&self) {
+        fs::remove_file(self.0.join("filler")).expect("the disk was filled");
+    }
 }
 
 impl Drop for SmallDisk {
@@ -228,13 +232,13 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     run(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
     for (store, disk) in disks.iter().enumerate() {
         until_below(&cluster, store, MIB).await;
-        fs::remove_file(disk.0.join("filler")).expect("removed");
+        disk.free();
     }
     cluster.put(0, "after", "a deletion").await;
     assert!((0..3).all(|store| !cluster.log(store).contains("has hit a fatal error")));
 }
 
-/// A full store ignores a leadership transfer, and the group takes no writes until that transfer times out.
+/// A full store declines a leadership transfer. Each attempt pauses the group's writes, and takes the place of a useful one.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
     /// The balancer begins transfers after three checks, which are 2 s apart.
@@ -251,13 +255,13 @@ async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
 
     disk.fill(48 * MIB);
     let full = format!("{:016x}", cluster.store_id(2).await);
-    retry("the full store to lead no keyspace", || async {
+    let check_leads = async |expected: bool| {
         join_all(names.iter().map(|name| put(&cluster, name, "k".into(), "v"))).await;
         let list = run(&cluster, &["keyspace", "list"]);
         let leads = tenants(&list).any(|keyspace| keyspace["leader"] == full);
-        if leads { Err(list.to_string()) } else { Ok(()) }
-    })
-    .await;
+        if leads == expected { Ok(()) } else { Err(list.to_string()) }
+    };
+    retry("the full store to lead no keyspace", || check_leads(false)).await;
     let ignored = || cluster.log(2).matches("ignored a message").count();
     retry("the transfers to the full store to end", || async {
         let before = ignored();
@@ -265,4 +269,20 @@ async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
         if ignored() == before { Ok(()) } else { Err(format!("it has ignored {} transfers", ignored())) }
     })
     .await;
+
+    let before = ignored();
+    retry("the full store to decline", || async {
+        let (code, out, err) = pontoon(&cluster, &["transfer-leadership", &names[0], &full]);
+        assert_ne!(code, Some(0), "{out}");
+        if format!("{out}{err}").contains("has declined the leadership") { Ok(()) } else { Err(err) }
+    })
+    .await;
+    assert!(ignored() > before, "the log shows each declined transfer");
+    let before = ignored();
+    for name in &names[1..9] {
+        assert_ne!(run(&cluster, &["transfer-leadership", name])["leader"], full);
+    }
+    assert!(ignored() > before, "the full store has the lowest id, so a leader tries it first");
+    disk.free();
+    retry("the store to lead again", || check_leads(true)).await;
 }

@@ -1,0 +1,159 @@
+//! The calls that move a group's leadership.
+
+use std::time::{Duration, Instant};
+
+use pontoon_proto::v1 as api;
+use pontoon_raft_core::types::{GroupId, StoreId, Term};
+use tonic::{Request, Response, Status};
+
+use super::{AdminService, LEADER_TIMEOUT};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+fn not_moved() -> Status {
+    Status::deadline_exceeded("leadership has not moved; is the target up and caught up?")
+}
+
+impl AdminService {
+    pub(super) async fn leadership_transferred(
+        &self,
+        mut request: Request<api::TransferLeadershipRequest>,
+    ) -> Result<Response<api::TransferLeadershipResponse>, Status> {
+        let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
+        let to = match request.get_ref().store.as_str() {
+            "" => None,
+            text => Some(StoreId(self.resolve_store(text)?.store)),
+        };
+        if let Some(mut leader) = self.leader_elsewhere(group, &request).await? {
+            self.relay.pass_on(&mut request).await;
+            return leader.transfer_leadership(request).await;
+        }
+        let own = self.node.store();
+        if to != Some(own) {
+            self.offer_leadership(group, to).await?;
+        }
+        let (leader, term) =
+            self.wait_for_leader(group, |leader, _| to.map_or(leader != own, |to| leader == to)).await?;
+        Ok(Response::new(api::TransferLeadershipResponse { leader, term }))
+    }
+
+    /// Starts a transfer from this store, and fails if `to` declines it. Without `to`, it fails once each other voter has declined.
+    async fn offer_leadership(&self, group: GroupId, to: Option<StoreId>) -> Result<(), Status> {
+        let status = self.node.group_status(group).await;
+        let (term, voters) = status
+            .map_or((Term::ZERO, 0), |status| (status.core.term, status.core.configuration.voters.len()));
+        let attempts = if to.is_some() { 1 } else { voters.saturating_sub(1).max(1) };
+        for _ in 0..attempts {
+            if self.node.transfer_leadership(group, to).await.is_err() {
+                // The leader of a quiesced group (an idle one that sends no heartbeats) does not know which
+                // followers are up again. The failed transfer has woken it, so retry once it has had time to find
+                // out.
+                tokio::time::sleep(self.election_timer(group).await / 2).await;
+                self.node.transfer_leadership(group, to).await.map_err(Status::failed_precondition)?;
+            }
+            if !self.is_declined(group, term).await {
+                return Ok(());
+            }
+        }
+        let who = if to.is_some() { "the target has" } else { "all reachable followers have" };
+        Err(Status::failed_precondition(format!(
+            "{who} declined the leadership. A store declines while its disk is full or hangs, or while it fetches \
+             the group's state; see `pontoon status`"
+        )))
+    }
+
+    /// Returns whether the transfer that has just begun ends well before its timeout, with this store still the leader of `term`.
+    async fn is_declined(&self, group: GroupId, term: Term) -> bool {
+        let (began, window) = (Instant::now(), self.election_timer(group).await / 2);
+        while let Some(status) = self.node.group_status(group).await
+            && status.core.term == term
+            && status.core.leader == Some(status.core.id)
+            && began.elapsed() < window
+        {
+            if status.core.transferring_to.is_none() {
+                return true;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        false
+    }
+
+    pub(super) async fn leadership_taken(
+        &self,
+        request: Request<api::TakeLeadershipRequest>,
+    ) -> Result<Response<api::TakeLeadershipResponse>, Status> {
+        let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
+        let own = self.node.store();
+        let begun = Instant::now();
+        let (leader, term) = loop {
+            if let Some(led) = self.handed_over(group, &request).await {
+                return Ok(Response::new(led));
+            }
+            let before = self.node.leadership(group);
+            if before.and_then(|(_, leader)| leader) != Some(own) {
+                self.node.take_leadership(group).await.map_err(Status::failed_precondition)?;
+            }
+            // This store loses the election if it lacks the latest entries or the vote is split. The winner
+            // can then transfer leadership to this store.
+            let before = before.map_or(0, |(term, _)| term);
+            let elected = self.wait_for_leader(group, |leader, term| leader == own || term > before);
+            match tokio::time::timeout(2 * self.election_timer(group).await, elected).await {
+                Ok(Ok((leader, term))) if leader == own.0 => break (leader, term),
+                _ if begun.elapsed() < LEADER_TIMEOUT => {}
+                _ => return Err(not_moved()),
+            }
+        };
+        Ok(Response::new(api::TakeLeadershipResponse { leader, term }))
+    }
+
+    /// Asks the group's leader to transfer leadership to this store; `None` if that fails, for example because the leader is
+    /// down. A transfer waits until this store has every entry, whereas an election could be lost for lack of the latest ones.
+    async fn handed_over(
+        &self,
+        group: GroupId,
+        request: &Request<api::TakeLeadershipRequest>,
+    ) -> Option<api::TakeLeadershipResponse> {
+        let mut leader = self.leader_elsewhere(group, request).await.ok()??;
+        let own = self.node.store();
+        let transfer = api::TransferLeadershipRequest {
+            group: request.get_ref().group.clone(),
+            store: format!("{:016x}", own.0),
+        };
+        let mut transfer =
+            Request::from_parts(request.metadata().clone(), request.extensions().clone(), transfer);
+        self.relay.pass_on(&mut transfer).await;
+        let moved = async {
+            leader.transfer_leadership(transfer).await?;
+            self.wait_for_leader(group, |leader, _| leader == own).await
+        };
+        let (leader, term) =
+            tokio::time::timeout(2 * self.election_timer(group).await, moved).await.ok()?.ok()?;
+        Some(api::TakeLeadershipResponse { leader, term })
+    }
+
+    /// Returns the group's election timeout, capped so that waits based on it end before the caller times out.
+    async fn election_timer(&self, group: GroupId) -> Duration {
+        let status = self.node.group_status(group).await;
+        let timer = Duration::from_millis(status.map_or(1000, |status| status.core.election_timer_ms));
+        timer.min(LEADER_TIMEOUT / 4)
+    }
+
+    /// Waits until the group has a leader and term for which `fits` holds.
+    async fn wait_for_leader(
+        &self,
+        group: GroupId,
+        fits: impl Fn(StoreId, u64) -> bool,
+    ) -> Result<(u64, u64), Status> {
+        let moved = async {
+            loop {
+                if let Some((term, Some(leader))) = self.node.leadership(group)
+                    && fits(leader, term)
+                {
+                    return (leader.0, term);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(LEADER_TIMEOUT, moved).await.map_err(|_| not_moved())
+    }
+}
