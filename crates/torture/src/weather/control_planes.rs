@@ -249,6 +249,9 @@ struct Usage {
     cpu_seconds: f64,
     /// The CPU time of this process, which runs the clients.
     client_cpu_seconds: f64,
+    /// The time for which the machine's cores were idle, and for which a hypervisor withheld them (steal time).
+    idle_seconds: f64,
+    stolen_seconds: f64,
     memory_bytes: f64,
     written_bytes: f64,
 }
@@ -256,7 +259,8 @@ struct Usage {
 impl Usage {
     fn of(clusters: &[Cluster]) -> anyhow::Result<Self> {
         let client_cpu_seconds = cpu_seconds(&std::fs::read_to_string("/proc/self/stat")?)?;
-        let mut usage = Self { client_cpu_seconds, ..Self::default() };
+        let (idle_seconds, stolen_seconds) = unused_seconds(&std::fs::read_to_string("/proc/stat")?)?;
+        let mut usage = Self { client_cpu_seconds, idle_seconds, stolen_seconds, ..Self::default() };
         for cluster in clusters {
             for store in 0..cluster.stores.len() {
                 let pid = cluster.pid(store).context("a store has ended")?;
@@ -281,6 +285,15 @@ fn cpu_seconds(stat: &str) -> anyhow::Result<f64> {
     // utime and stime are the 12th and 13th fields after the command name.
     let times = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
     Ok(times.map(str::parse::<f64>).sum::<Result<f64, _>>()? / TICKS_PER_SECOND)
+}
+
+/// Returns the machine's idle time and steal time, given `/proc/stat`.
+fn unused_seconds(stat: &str) -> anyhow::Result<(f64, f64)> {
+    let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+    let [_user, _nice, _system, idle, iowait, _irq, _softirq, steal] = ticks[..] else {
+        anyhow::bail!("/proc/stat has too few fields");
+    };
+    Ok(((idle + iowait) / TICKS_PER_SECOND, steal / TICKS_PER_SECOND))
 }
 
 /// Returns the disk space allocated below `path`. Files that vanish during the scan count as empty.
@@ -347,9 +360,11 @@ impl Arguments {
         println!("{planes} control planes, idle: {idle}\n    floor: {floor}");
         let each_us = |seconds: f64| 1e6 * seconds / idle.latencies.len() as f64;
         println!(
-            "CPU time per renewal: {:.0} µs in the servers, {:.0} µs in the clients",
+            "CPU time per renewal: {:.0} µs in the servers, {:.0} µs in the clients, {:.0} µs idle, {:.0} µs stolen",
             each_us(after.cpu_seconds - before.cpu_seconds),
             each_us(after.client_cpu_seconds - before.client_cpu_seconds),
+            each_us(after.idle_seconds - before.idle_seconds),
+            each_us(after.stolen_seconds - before.stolen_seconds),
         );
 
         let clients = self.clients.unwrap_or_else(|| self.flood.clients());
