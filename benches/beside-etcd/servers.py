@@ -215,9 +215,9 @@ def open_pontoon_flags(member: Member, members: Sequence[Member]) -> list[str]:
     return [f"--name={member.name}", f"--data-dir={member.files}/data", f"--initial-cluster={peers}", *listeners]
 
 
-def until_success(servers: Servers, *words: object) -> None:
+def until_success(servers: Servers, *words: object, endpoints: Sequence[str] = ()) -> None:
     """Repeats a command, because a new cluster refuses the admin until it has a registry."""
-    deadline, command = time.monotonic() + START_TIMEOUT_S, servers.command(servers.clients, *words)
+    deadline, command = time.monotonic() + START_TIMEOUT_S, servers.command(endpoints or servers.clients, *words)
     while (result := subprocess.run(command, check=False, capture_output=True, text=True)).returncode:
         if time.monotonic() > deadline:
             raise SystemExit(f"{servers.name}: {result.stderr}")
@@ -273,6 +273,9 @@ def start(
             if backup:
                 until_success(servers, "keyspace", "credentials", "tenant", "--create", f"--out-dir={directory}/tenant")
                 servers.tls = [directory / "tenant" / file for file in ["ca.pem", "client.pem", "client.key"]]
+                # A store refuses the certificate until it has applied that change of the registry.
+                for client in servers.clients:
+                    until_success(servers, "put", "ready", "1", endpoints=[client])
             servers.leader()
         yield servers
 
