@@ -43,6 +43,8 @@ const OBJECTS: usize = 100;
 const OBJECT_BYTES: usize = 1024;
 const LIST_EVERY: Duration = Duration::from_secs(10);
 const COMPACT_EVERY: Duration = Duration::from_secs(300);
+/// The multiples of this number have evenly spread fractional parts.
+const GOLDEN_RATIO: f64 = 1.618_033_988_749_895;
 /// A request without a response for this long has failed.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before each measurement.
@@ -67,6 +69,12 @@ pub(crate) struct Arguments {
     /// Length of each of the three measurements: the control planes alone, with the busy tenant, and that tenant alone.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Also print the latencies of each window of this many seconds, which shows periodic work and stalls.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    window: Option<u64>,
+    /// Skip the measurements with the busy tenant. Use it for long runs, in which that tenant would fill its keyspace.
+    #[arg(long, conflicts_with_all = ["flood", "clients"])]
+    no_flood: bool,
     /// The busy tenant's load.
     #[arg(long, value_enum, default_value = "small-puts")]
     flood: Kind,
@@ -110,13 +118,29 @@ impl Shared {
         }
     }
 
-    /// Returns the figures of the renewals in the next `length`, and those of the floor in `dir`.
-    async fn sample(&self, dir: &Path, length: Duration) -> anyhow::Result<(Figures, Figures)> {
+    /// Returns the figures of the renewals in the next `length`, and those of the floor in `dir`. Prints them after each `window`.
+    async fn sample(
+        &self,
+        dir: &Path,
+        length: Duration,
+        window: Option<Duration>,
+    ) -> anyhow::Result<(Figures, Figures)> {
+        let file = tempfile::tempfile_in(dir).context("creating a file to measure the floor")?;
+        let (mut renewals, mut floors, mut done) = (Vec::new(), Vec::new(), Duration::ZERO);
         *self.figures() = Figures::default();
-        let began = Instant::now();
-        let floor = probe::measure(dir, length).await.context("measuring the floor")?;
-        let (seconds, renewals) = (began.elapsed().as_secs_f64(), std::mem::take(&mut *self.figures()));
-        Ok((Figures::of(vec![Figures { seconds, ..renewals }]), floor))
+        while done < length {
+            let (began, part) = (Instant::now(), window.unwrap_or(length).min(length.saturating_sub(done)));
+            let floor = probe::measure(&file, part).await.context("measuring the floor")?;
+            let (seconds, figures) = (began.elapsed().as_secs_f64(), std::mem::take(&mut *self.figures()));
+            let figures = Figures::of(vec![Figures { seconds, ..figures }]);
+            done += part;
+            if window.is_some() {
+                println!("{:>5} s: floor p99 {:.1} ms; {figures}", done.as_secs(), p99_ms(&floor));
+            }
+            renewals.push(figures);
+            floors.push(floor);
+        }
+        Ok((Figures::of(renewals), Figures::of(floors)))
     }
 
     /// Pauses the control planes, and returns the rate of the busy tenant over `length`.
@@ -137,6 +161,9 @@ struct Plane {
     /// This control plane's offset within the period of each recurring request, from 0 to 1, so that the
     /// control planes do not act in step.
     phase: f64,
+    /// The same for compactions. They follow a list, so with `phase` a thirtieth of the control planes would compact within a
+    /// third of a second.
+    compaction_phase: f64,
     shared: Arc<Shared>,
 }
 
@@ -221,7 +248,7 @@ impl Plane {
     /// Periodically lists the control plane's objects and compacts its keyspace. Runs forever.
     async fn maintain(self, start: Instant) {
         let mut lists = interval_at(start + LIST_EVERY.mul_f64(self.phase), LIST_EVERY);
-        let mut compact_at = start + COMPACT_EVERY.mul_f64(self.phase);
+        let mut compact_at = start + COMPACT_EVERY.mul_f64(self.compaction_phase);
         loop {
             let due = self.shared.tick(&mut lists).await;
             let listed = self.checked::<RangeResponse>(RANGE, &resource(1)).await;
@@ -317,7 +344,9 @@ impl Arguments {
             let addresses = hosting.addresses(n);
             let address = &addresses[n as usize % addresses.len()];
             let client = Client::connect(address, hosting.tls(n), &keyspace(n)).await?;
-            let plane = Plane { client, phase: f64::from(n) / f64::from(planes), shared: Arc::clone(shared) };
+            let (phase, compaction_phase) =
+                (f64::from(n) / f64::from(planes), (f64::from(n) * GOLDEN_RATIO).fract());
+            let plane = Plane { client, phase, compaction_phase, shared: Arc::clone(shared) };
             let only_renewals = self.only_renewals;
             setting_up.spawn(async move {
                 let events = if only_renewals { None } else { Some(plane.set_up().await?) };
@@ -351,10 +380,11 @@ impl Arguments {
         let shared = Arc::default();
         let mut tasks = self.start(&hosting, planes, &shared).await?;
         let (dir, length) = (hosting.clusters[0].dir(), Duration::from_secs(self.seconds));
+        let window = self.window.map(Duration::from_secs);
 
         tokio::time::sleep(SETTLE + SETTLE_PER_PLANE * planes).await;
         let before = Usage::of(&hosting.clusters)?;
-        let (idle, floor) = shared.sample(dir, length).await?;
+        let (idle, floor) = shared.sample(dir, length, window).await?;
         let after = Usage::of(&hosting.clusters)?;
         let disk: u64 = hosting.clusters.iter().map(|cluster| disk_bytes(cluster.dir())).sum();
         println!("{planes} control planes, idle: {idle}\n    floor: {floor}");
@@ -367,6 +397,19 @@ impl Arguments {
             each_us(after.stolen_seconds - before.stolen_seconds),
         );
 
+        let row = format!(
+            "| {planes} | {:.0} % | {:.0} MiB | {:.0} MiB | {:.1} kB | {:.1} ms |",
+            100.0 * (after.cpu_seconds - before.cpu_seconds) / idle.seconds,
+            after.memory_bytes / MIB,
+            disk as f64 / MIB,
+            (after.written_bytes - before.written_bytes) / 1e3 / idle.latencies.len() as f64,
+            p99_ms(&idle),
+        );
+        if self.no_flood {
+            tasks.shutdown().await;
+            return Ok((format!("{row} | | |"), idle));
+        }
+
         let clients = self.clients.unwrap_or_else(|| self.flood.clients());
         let (addresses, tls) = (hosting.addresses(planes), hosting.tls(planes));
         let mut flood = Flood::start_as(self.flood, clients, &addresses, &keyspace(planes), tls).await?;
@@ -374,7 +417,7 @@ impl Arguments {
         let alone_before = shared.rate_alone(&mut flood, length / 2).await;
         tokio::time::sleep(SETTLE).await;
         flood.take();
-        let (busy, floor) = shared.sample(dir, length).await?;
+        let (busy, floor) = shared.sample(dir, length, window).await?;
         let (rate, rejected) = flood.take();
         println!("{planes} control planes, with the busy tenant ({rejected} of its requests failed): {busy}");
         println!("    floor: {floor}");
@@ -384,16 +427,8 @@ impl Arguments {
         tasks.shutdown().await;
         flood.end().await;
 
-        let row = format!(
-            "| {planes} | {:.0} % | {:.0} MiB | {:.0} MiB | {:.1} kB | {:.1} ms | {:.1} ms | {rate:.0}/s | {:.0} % |",
-            100.0 * (after.cpu_seconds - before.cpu_seconds) / idle.seconds,
-            after.memory_bytes / MIB,
-            disk as f64 / MIB,
-            (after.written_bytes - before.written_bytes) / 1e3 / idle.latencies.len() as f64,
-            p99_ms(&idle),
-            p99_ms(&busy),
-            100.0 * rate / rate_alone,
-        );
+        let row =
+            format!("{row} {:.1} ms | {rate:.0}/s | {:.0} % |", p99_ms(&busy), 100.0 * rate / rate_alone);
         Ok((row, Figures { failed: idle.failed + busy.failed, ..idle }))
     }
 }

@@ -5,7 +5,6 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::super::load::Figures;
@@ -13,9 +12,9 @@ use super::super::load::Figures;
 const PERIOD: Duration = Duration::from_millis(10);
 const BLOCK: [u8; 4096] = [1; 4096];
 
-/// Overwrites a block of a temporary file in `dir` once a period, for `length`. Latency counts from the time at which a write was due.
-pub(super) async fn measure(dir: &Path, length: Duration) -> io::Result<Figures> {
-    let file = tempfile::tempfile_in(dir)?;
+/// Overwrites the first block of `file` once a period, for `length`. Latency counts from the time at which a write was due.
+pub(super) async fn measure(file: &File, length: Duration) -> io::Result<Figures> {
+    let file = file.try_clone()?;
     tokio::task::spawn_blocking(move || sync_periodically(&file, length)).await?
 }
 
