@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -17,7 +18,7 @@ use crate::continuous::pruning;
 use crate::format::batch::Builder;
 use crate::format::envelope::Header;
 use crate::format::envelope::tests::bucket;
-use crate::format::segment::{self, Method, Segment};
+use crate::format::segment::{self, Method, Segment, Summary};
 use crate::format::timeline::Sample;
 use crate::{Catalogue, Download, Inventory, Kind, Piece, SavedGroup, Until, assemble, verify_batches};
 
@@ -126,7 +127,7 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
         if second % 30 != 29 || second < KEEP + 10 {
             continue;
         }
-        let bucket_view = BucketView::load(&bucket, u64::MAX, Method::CheckedIndex).await.expect("loaded");
+        let bucket_view = BucketView::check(&bucket, u64::MAX, Duration::ZERO).await.expect("loaded");
         pruning::prune(&bucket, &registry, &bucket_view, 1000 * (second - KEEP)).await.expect("pruned");
         counts.push(segment::list(&bucket).await.expect("listed").len());
         let inventory = Inventory::load(&bucket).await.expect("loaded");
@@ -172,7 +173,58 @@ async fn a_missing_batch_is_a_gap_although_the_index_names_it() {
     assert!(restored(&bucket, 1, Until::Now).await.is_err_and(|error| error.contains("are missing")));
     assert_eq!(restored(&bucket, 1, Until::Time(2000)).await, Ok(log_file(1, 0, 2)));
     assert!(!crate::survey(&bucket, 1).await.expect("listed").is_latest_restorable);
-    assert_eq!(BucketView::load(&bucket, u64::MAX, Method::CheckedIndex).await.expect("loaded").tip(1), None);
+    assert_eq!(BucketView::check(&bucket, u64::MAX, Duration::ZERO).await.expect("loaded").tip(1), None);
+}
+
+/// Returns a segment with four batches of one log, and the summary of the first `recorded` of them.
+async fn segment_with_uploads(bucket: &Bucket, recorded: u64) -> (Segment, Summary) {
+    let (segment, mut uploaded) = (Segment { start_ms: 1000, writer: 1, is_cold: false }, Summary::default());
+    for number in 0..4 {
+        if number == recorded {
+            uploaded = segment.summary(bucket, Method::CheckedIndex).await.expect("read");
+        }
+        let mut batch = Builder::default();
+        add(&mut batch, 1, (Some(number).filter(|after| *after > 0), number + 1), number + 1);
+        put(bucket, segment, number, batch).await;
+    }
+    if recorded == 4 {
+        uploaded = segment.summary(bucket, Method::CheckedIndex).await.expect("read");
+    }
+    (segment, uploaded)
+}
+
+#[tokio::test]
+async fn an_index_covers_the_stored_batches_whatever_their_writer_remembers() {
+    // The cases: a restart, a failed upload that was stored, no fault, and a deleted batch.
+    for (recorded, deleted, last) in [(0, None, 4), (3, None, 4), (4, None, 4), (4, Some(3), 3)] {
+        let bucket = bucket();
+        let (segment, uploaded) = segment_with_uploads(&bucket, recorded).await;
+        bucket
+            .delete(deleted.map(|number| segment.batch(number)).into_iter().collect())
+            .await
+            .expect("deleted");
+        segment.write_index_of(&bucket, uploaded).await.expect("indexed");
+        let index = bucket.get(&segment.index()).await.expect("read");
+        let tip = BucketView::load(&bucket, u64::MAX).await.expect("loaded").tip(1);
+        assert_eq!(tip.map(|tip| tip.at.index), Some(last), "{recorded} recorded");
+        segment.write_index(&bucket).await.expect("indexed");
+        assert_eq!(index, bucket.get(&segment.index()).await.expect("read"), "{recorded} recorded");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_check_pauses_before_each_batch_without_an_index() {
+    const PAUSE: Duration = Duration::from_secs(1);
+    let bucket = bucket();
+    let (segment, uploaded) = segment_with_uploads(&bucket, 4).await;
+    let check = async || {
+        let began = tokio::time::Instant::now();
+        let tip = BucketView::check(&bucket, u64::MAX, PAUSE).await.expect("checked").tip(1);
+        (tip.map(|tip| tip.at.index), began.elapsed())
+    };
+    assert_eq!(check().await, (Some(4), 4 * PAUSE));
+    segment.write_index_of(&bucket, uploaded).await.expect("indexed");
+    assert_eq!(check().await, (Some(4), Duration::ZERO));
 }
 
 async fn load(bucket: &Bucket, directory: &Path) {
@@ -210,7 +262,7 @@ async fn read_all(history: &Bucket) -> (Option<Vec<Vec<u8>>>, bool) {
         };
         states = restore.await;
     }
-    if let Ok(bucket_view) = BucketView::load(history, u64::MAX, Method::Index).await {
+    if let Ok(bucket_view) = BucketView::load(history, u64::MAX).await {
         ids.iter().for_each(|id| _ = crate::continuous::source::Progress::find(&bucket_view, *id, 1));
     }
     let verified = async {

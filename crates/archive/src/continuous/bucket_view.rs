@@ -7,6 +7,7 @@
 //! full copies) or to `copies/`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
@@ -71,17 +72,33 @@ impl BucketView {
     /// Builds the summary of the bucket from its segments (runs of batches). A segment with incremental
     /// changes is skipped if it was created more than `window_ms` before the newest segment. Segments with
     /// only full copies are always read.
-    pub(crate) async fn load(bucket: &Bucket, window_ms: u64, method: Method) -> Result<Self, BucketError> {
-        let bucket_view = Self { legacy: piece::legacy_groups(bucket).await?, ..Self::default() };
-        bucket_view.refresh(bucket, window_ms, method).await
+    pub(crate) async fn load(bucket: &Bucket, window_ms: u64) -> Result<Self, BucketError> {
+        Self::empty(bucket).await?.refresh(bucket, window_ms).await
+    }
+
+    /// Like [`Self::load`], but checks each index against a listing of its batches. Within a segment that has no index, it
+    /// waits for `pause` before each batch.
+    pub(crate) async fn check(bucket: &Bucket, window_ms: u64, pause: Duration) -> Result<Self, BucketError> {
+        let (bucket_view, paced) = (Self::empty(bucket).await?, |_| Method::PacedHeaders(pause));
+        bucket_view.read(bucket, window_ms, Method::CheckedIndex, paced).await
+    }
+
+    async fn empty(bucket: &Bucket) -> Result<Self, BucketError> {
+        Ok(Self { legacy: piece::legacy_groups(bucket).await?, ..Self::default() })
     }
 
     /// Updates this summary of the bucket with the objects that were uploaded since the last call.
-    pub(crate) async fn refresh(
+    pub(crate) async fn refresh(self, bucket: &Bucket, window_ms: u64) -> Result<Self, BucketError> {
+        self.read(bucket, window_ms, Method::Index, Method::Headers).await
+    }
+
+    /// Adds the new objects. `unindexed` returns the method for a segment without an index, given its batches that were read.
+    async fn read(
         mut self,
         bucket: &Bucket,
         window_ms: u64,
-        method: Method,
+        indexed: Method,
+        unindexed: impl Fn(Batches) -> Method,
     ) -> Result<Self, BucketError> {
         let mut copies = piece::copies(bucket);
         while let Some((group, piece, bytes)) = copies.try_next().await? {
@@ -94,7 +111,7 @@ impl BucketView {
         segments.retain(|segment, _| !self.indexed.contains(segment));
         let plan = |(segment, has_index): (&Segment, &bool)| {
             let read = self.unindexed.get(segment).copied().unwrap_or_default();
-            (*segment, if *has_index { method } else { Method::Headers(read) })
+            (*segment, if *has_index { indexed } else { unindexed(read) })
         };
         let mut summaries = segment::summaries(bucket, segments.iter().map(plan).collect());
         while let Some((segment, summary)) = summaries.try_next().await? {

@@ -1,5 +1,6 @@
 //! Reads one group's pieces (its full and incremental backups), and tracks the progress of its backup.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,8 +18,9 @@ use crate::now_ms;
 /// added to the backup's size to estimate when a new full copy pays off.
 const PIECE_COST_BYTES: u64 = 4096;
 /// The size of a group's incremental backups triggers a new full copy only once restoring them costs more
-/// than this many bytes, however small the group is.
-const FULL_COPY_COST_BYTES_MIN: u64 = 4 << 20;
+/// than a number of bytes from this range, however small the group is. The number differs by group. Otherwise all groups that
+/// write at the same rate, such as idle control planes, would be copied in the same seconds.
+const FULL_COPY_COST_BYTES_MIN: Range<u64> = 3 << 20..5 << 20;
 /// A recovery from quorum loss raises a group's Raft term by this amount. If the term is this far ahead of
 /// the group's last backup, that backup may hold entries that the recovery lost, so the next one must be a
 /// full copy.
@@ -264,8 +266,11 @@ impl Progress {
     }
 
     /// Whether a full copy would be cheaper to restore than the incremental pieces since the last one.
-    pub(crate) fn wants_full_copy(&self) -> bool {
-        self.cost_bytes > self.full_copy.1.max(FULL_COPY_COST_BYTES_MIN)
+    pub(crate) fn wants_full_copy(&self, group: u64) -> bool {
+        let Range { start, end } = FULL_COPY_COST_BYTES_MIN;
+        // Fibonacci hashing spreads consecutive ids evenly.
+        let offset = (u128::from(group.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(end - start)) >> 64;
+        self.cost_bytes > self.full_copy.1.max(start + offset as u64)
     }
 
     /// Updates the group's progress after a successful upload of `piece`, a full or incremental backup.
@@ -288,5 +293,28 @@ impl Progress {
         if let Some(last) = &mut self.last {
             last.side = None;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_that_write_at_the_same_rate_get_their_full_copies_at_different_times() {
+        const UPLOAD_COST_BYTES: u64 = PIECE_COST_BYTES + 2048;
+        let wants = |uploads: u64, group| {
+            Progress { cost_bytes: uploads * UPLOAD_COST_BYTES, ..Progress::default() }.wants_full_copy(group)
+        };
+        let due = |uploads| (1..=1000).filter(|group| wants(uploads, *group)).count();
+        assert_eq!((due(500), due(860)), (0, 1000));
+        assert!((500..860).all(|uploads| due(uploads + 1) - due(uploads) <= 6));
+    }
+
+    #[test]
+    fn a_large_group_gets_a_full_copy_when_its_changes_outweigh_the_last_one() {
+        let full_copy = (Moment::default(), 100 << 20);
+        let wants = |cost_bytes| Progress { full_copy, cost_bytes, ..Progress::default() }.wants_full_copy(7);
+        assert_eq!([100 << 20, (100 << 20) + 1].map(wants), [false, true]);
     }
 }

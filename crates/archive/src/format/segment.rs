@@ -1,13 +1,13 @@
 //! A segment: up to 256 consecutive batches (uploaded objects) of one store, and an index that summarises
 //! them.
 //!
-//! The index is only a cache of the batches' headers. When the segment is complete, the store reads the
-//! headers back from the bucket and writes the index. Readers use the headers if an index is missing, damaged
-//! or outdated.
+//! The index is only a cache of the batches' headers. The store writes it when the segment is complete.
+//! Readers use the headers if an index is missing, damaged or outdated.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
@@ -146,6 +146,19 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
+    /// Adds a piece of `group` that the batch `number` of `segment` holds.
+    pub(crate) fn add(&mut self, (segment, number): (Segment, u8), group: u64, piece: Piece, bytes: u64) {
+        let mut span = Span::new(piece, bytes, Some(segment));
+        span.batches.insert(number);
+        self.batches.insert(number);
+        Span::append(self.groups.entry(group).or_default(), span);
+    }
+
+    /// Whether the summary covers exactly the batches of a listing.
+    fn covers(&self, stored: &BTreeMap<u8, u64>) -> bool {
+        self.batches.iter().eq(stored.keys().copied())
+    }
+
     pub(crate) fn spans(&self) -> impl Iterator<Item = (u64, Span)> {
         self.groups.iter().flat_map(|(group, spans)| spans.iter().map(|span| (*group, *span)))
     }
@@ -163,6 +176,8 @@ pub(crate) enum Method {
     /// Read the headers of the segment's batches instead of its index. Skip the batches in this set, which
     /// the caller has already read.
     Headers(Batches),
+    /// Read the headers of all batches one at a time, and pause for this long before each.
+    PacedHeaders(Duration),
 }
 
 impl Method {
@@ -231,7 +246,10 @@ impl Segment {
             Method::Headers(skipped) => {
                 let mut stored = self.stored(bucket).await?;
                 stored.retain(|number, _| !skipped.contains(*number));
-                return self.read_headers(bucket, stored).await;
+                return self.read_headers(bucket, stored, None).await;
+            }
+            Method::PacedHeaders(pause) => {
+                return self.read_headers(bucket, self.stored(bucket).await?, Some(pause)).await;
             }
             _ => match self.read_index(bucket).await {
                 Ok(Some(summary)) if method == Method::Index => return Ok(summary),
@@ -241,9 +259,9 @@ impl Segment {
             },
         };
         let stored = self.stored(bucket).await?;
-        match indexed.filter(|summary| summary.batches.iter().eq(stored.keys().copied())) {
+        match indexed.filter(|summary| summary.covers(&stored)) {
             Some(summary) => Ok(summary),
-            None => Ok(Summary { damaged_index, ..self.read_headers(bucket, stored).await? }),
+            None => Ok(Summary { damaged_index, ..self.read_headers(bucket, stored, None).await? }),
         }
     }
 
@@ -270,24 +288,30 @@ impl Segment {
         Ok(Some(summary))
     }
 
-    async fn read_headers(self, bucket: &Bucket, stored: BTreeMap<u8, u64>) -> Result<Summary, BucketError> {
+    async fn read_headers(
+        self,
+        bucket: &Bucket,
+        stored: BTreeMap<u8, u64>,
+        pause: Option<Duration>,
+    ) -> Result<Summary, BucketError> {
         let read = |(number, length): (u8, u64)| {
             let bucket = bucket.clone();
             async move {
+                if let Some(pause) = pause {
+                    tokio::time::sleep(pause).await;
+                }
                 let reader = BatchReader::open(&bucket, &self.batch(number)).await;
                 (number, length, reader.map(|reader| reader.entries().to_vec()))
             }
         };
+        let concurrency = if pause.is_some() { 1 } else { CONCURRENT_HEADERS };
         let (mut summary, mut headers) =
-            (Summary::default(), stream::iter(stored).map(read).buffered(CONCURRENT_HEADERS));
+            (Summary::default(), stream::iter(stored).map(read).buffered(concurrency));
         while let Some((number, length, entries)) = headers.next().await {
             match entries {
                 Ok(entries) => {
-                    summary.batches.insert(number);
                     for entry in entries {
-                        let mut span = Span::new(entry.piece, entry.bytes.unwrap_or(length), Some(self));
-                        span.batches.insert(number);
-                        Span::append(summary.groups.entry(entry.group).or_default(), span);
+                        summary.add((self, number), entry.group, entry.piece, entry.bytes.unwrap_or(length));
                     }
                 }
                 // The batch was pruned after the listing.
@@ -302,7 +326,18 @@ impl Segment {
     /// Writes the segment's index, which summarises the headers of its batches. No upload into the segment
     /// may be in flight.
     pub(crate) async fn write_index(self, bucket: &Bucket) -> Result<(), BucketError> {
-        let mut summary = self.summary(bucket, Method::Headers(Batches::default())).await?;
+        self.put_index(bucket, self.summary(bucket, Method::Headers(Batches::default())).await?).await
+    }
+
+    /// Like [`Self::write_index`], but downloads no batch if the bucket lists exactly those in `uploaded`, the writer's record of
+    /// its successful uploads. The two differ after a restart, a deletion, or a failed upload that the bucket has stored.
+    pub(crate) async fn write_index_of(self, bucket: &Bucket, uploaded: Summary) -> Result<(), BucketError> {
+        let is_complete = uploaded.covers(&self.stored(bucket).await?);
+        let summary = if is_complete { uploaded } else { self.summary(bucket, Method::CheckedIndex).await? };
+        self.put_index(bucket, summary).await
+    }
+
+    async fn put_index(self, bucket: &Bucket, mut summary: Summary) -> Result<(), BucketError> {
         if let Some(error) = summary.damaged_batches.pop() {
             return Err(error);
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use pontoon_platform::time::Instant;
 
-use crate::format::segment::Segment;
+use crate::format::piece::Piece;
+use crate::format::segment::{Segment, Summary};
 use crate::now_ms;
 
 /// The segment that this store's next backup uploads (batches) are added to. A segment is a sequence of
@@ -30,6 +31,8 @@ pub(super) struct Segments {
     in_flight: BTreeMap<Segment, usize>,
     /// The segments (runs of uploaded batches) that take no more batches, and whose index is not written yet.
     closed: BTreeSet<Segment>,
+    /// The pieces that were uploaded into each segment whose index is not written yet.
+    uploaded: BTreeMap<Segment, Summary>,
 }
 
 impl Segments {
@@ -41,6 +44,7 @@ impl Segments {
             last_start_ms: 0,
             in_flight: BTreeMap::new(),
             closed: BTreeSet::new(),
+            uploaded: BTreeMap::new(),
         }
     }
 
@@ -73,6 +77,14 @@ impl Segments {
         (segment, number)
     }
 
+    /// Records a piece of a batch that was uploaded successfully, for the segment's index.
+    pub(super) fn record(&mut self, batch: (Segment, u8), group: u64, piece: Piece, bytes: u64) {
+        // The pruner may rewrite the only batch of a cold segment, so its index is made from the stored header.
+        if !batch.0.is_cold {
+            self.uploaded.entry(batch.0).or_default().add(batch, group, piece, bytes);
+        }
+    }
+
     pub(super) fn end_upload(&mut self, segment: Segment) {
         self.in_flight.entry(segment).and_modify(|count| *count -= 1);
         self.in_flight.retain(|_, count| *count > 0);
@@ -94,11 +106,12 @@ impl Segments {
     }
 
     /// Removes and returns a segment (a run of batches) whose index can be written: it is closed, and has no
-    /// uploads in flight.
-    pub(super) fn take_complete(&mut self) -> Option<Segment> {
+    /// uploads in flight. Also returns the record of its uploads.
+    pub(super) fn take_complete(&mut self) -> Option<(Segment, Summary)> {
         self.close_if_old();
         let segment = *self.closed.iter().find(|segment| !self.in_flight.contains_key(segment))?;
-        self.closed.take(&segment)
+        self.closed.remove(&segment);
+        Some((segment, self.uploaded.remove(&segment).unwrap_or_default()))
     }
 }
 
@@ -115,11 +128,12 @@ mod tests {
         assert!(first < second);
         places[1..].iter().for_each(|(segment, _)| segments.end_upload(*segment));
         segments.add_unindexed(Segment { writer: 8, ..first });
-        assert_eq!(segments.take_complete(), None);
+        assert!(segments.take_complete().is_none());
         segments.end_upload(first);
         let (cold, _) = segments.start_upload(true);
         segments.end_upload(cold);
-        assert_eq!([(); 3].map(|()| segments.take_complete()), [Some(first), Some(cold), None]);
+        let complete = [(); 3].map(|()| segments.take_complete().map(|(segment, _)| segment));
+        assert_eq!(complete, [Some(first), Some(cold), None]);
         assert_eq!(segments.start_upload(false), (second, 1));
     }
 }

@@ -70,11 +70,11 @@ struct Group {
 }
 
 /// The kind of object that an upload writes: a batch with the backups of many groups, a batch with one large
-/// incremental backup, or one large full copy in `copies/`.
+/// incremental backup, or one large full copy in `copies/`. A batch has a segment and a number in it.
 #[derive(Clone, Copy, Debug)]
 enum Target {
-    Shared(Segment),
-    Streamed(Segment),
+    Shared(Segment, u8),
+    Streamed(Segment, u8),
     Copy,
 }
 
@@ -266,7 +266,7 @@ impl<'a> Uploader<'a> {
             let rebase = match group.is_aged {
                 _ if group.is_copying => None,
                 true => Some(Rebase::Age).filter(|_| !self.is_cold_in_flight),
-                false => Some(Rebase::Cost).filter(|_| progress.wants_full_copy()),
+                false => Some(Rebase::Cost).filter(|_| progress.wants_full_copy(id.0)),
             };
             let timeline = group.timeline.samples().to_vec();
             let header = Header { timeline, is_first: progress.is_new, ..Header::default() };
@@ -342,7 +342,12 @@ impl<'a> Uploader<'a> {
             self.jobs.spawn(async move {
                 let name = segment.batch(number);
                 let stored = bucket.put(&name, batch.finish(&name)).await;
-                Done::Uploaded(began, Target::Shared(segment), receipts, stored.map_err(UploadError::from))
+                Done::Uploaded(
+                    began,
+                    Target::Shared(segment, number),
+                    receipts,
+                    stored.map_err(UploadError::from),
+                )
             });
         }
         for large in large {
@@ -352,7 +357,7 @@ impl<'a> Uploader<'a> {
                 (Target::Copy, piece.copy(leadership.group.0))
             } else {
                 let (segment, number) = self.segments.start_upload(false);
-                (Target::Streamed(segment), segment.batch(number))
+                (Target::Streamed(segment, number), segment.batch(number))
             };
             self.jobs.spawn(async move {
                 let (receipt, result) = large.upload(&bucket, &name).await;
@@ -369,13 +374,21 @@ impl<'a> Uploader<'a> {
         result: &Result<(), UploadError>,
     ) {
         match target {
-            Target::Shared(segment) if segment.is_cold => self.is_cold_in_flight = false,
-            Target::Shared(_) => self.batch_since = None,
-            Target::Streamed(_) => self.slots.changes += 1,
+            Target::Shared(segment, _) if segment.is_cold => self.is_cold_in_flight = false,
+            Target::Shared(..) => self.batch_since = None,
+            Target::Streamed(..) => self.slots.changes += 1,
             Target::Copy => self.slots.full_copies += 1,
         }
         let mut is_hot = false;
-        if let Target::Shared(segment) | Target::Streamed(segment) = target {
+        if let Target::Shared(segment, number) | Target::Streamed(segment, number) = target {
+            for receipt in receipts.iter().filter(|_| result.is_ok()) {
+                self.segments.record(
+                    (segment, number),
+                    receipt.leadership.group.0,
+                    receipt.piece,
+                    receipt.bytes,
+                );
+            }
             self.segments.end_upload(segment);
             is_hot = !segment.is_cold;
         }

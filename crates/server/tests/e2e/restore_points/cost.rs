@@ -92,3 +92,32 @@ async fn requests_follow_time_and_not_the_number_of_keyspaces() {
     let restored = cli.done(&["restore", &stage.server.url("b"), "--keyspace=t0", "--rename=copy"]);
     assert_eq!(restored["groups"][0]["revision"], 7);
 }
+
+/// Downloading the 256 batches of a segment delays the clients of a busy store, and doubles the traffic to the bucket.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_indexes_its_batches_without_downloading_them() {
+    let Some(stage) = Stage::new() else { return };
+    let proxy = stage.server.proxy().await;
+    let mut cluster = stage.cluster(1, &["--backup-to", &proxy.url("b"), "--backup-interval=100ms"]);
+    cluster.restart_all();
+    let (cli, names) = (Cli::at(&cluster, 0), ["t".to_owned()]);
+    cli.done(&["keyspace", "create", "t"]);
+    catalogued(&stage, "t").await;
+    let root = stage.bucket("b");
+    let bucket = root.below(&histories(&root).await.expect("a history")[0].name);
+
+    let (begun, _, mut revision) = (Instant::now(), proxy.take_requests(), 1);
+    while bucket.list("index", None).next().await.is_none() {
+        assert!(begun.elapsed() < Duration::from_secs(300), "no index");
+        for _ in 0..10 {
+            write_all(&cluster, &names).await;
+            revision += 1;
+            tokio::time::sleep(Duration::from_millis(80)).await;
+        }
+    }
+    // The store also polls for a standby's fence and for its history, less than once a second.
+    let (requests, seconds) = (proxy.take_requests(), begun.elapsed().as_secs() as usize);
+    assert!(requests.puts > 200 && requests.gets <= seconds, "{requests:?} in {seconds} s");
+    until_all_at(&stage, revision).await;
+    cli.done(&["backup", "verify", &stage.server.url("b")]);
+}

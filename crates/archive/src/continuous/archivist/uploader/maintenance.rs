@@ -16,7 +16,6 @@ use crate::continuous::bucket_view::BucketView;
 use crate::continuous::packing::Leadership;
 use crate::continuous::pruning;
 use crate::continuous::source::Progress;
-use crate::format::segment::Method;
 
 /// The most revisions that a group's new leader may upload a second time because its cached summary of the
 /// bucket is stale. If the group is further ahead of that summary, the leader refreshes the summary first.
@@ -25,6 +24,9 @@ const OVERLAP_REVISIONS_MAX: i64 = 64;
 /// bucket, and from a failed check to the next one. It is short because pruning runs only after a check, and
 /// a store that restarts often must still prune.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(600);
+/// The check downloads the batches that have no index yet. It spreads the 256 of a segment over this time, or over an eighth of
+/// its period if that is less, because all stores check at about the same time and a burst would delay their clients.
+const CHECK_DURATION_MAX: Duration = Duration::from_secs(120);
 /// The maximum number of dormant (unloaded) groups that the uploader opens for backup in one iteration of its
 /// loop.
 const WOKEN_PER_TICK: usize = 200;
@@ -115,31 +117,26 @@ impl Uploader<'_> {
             let bucket = self.bucket.clone();
             self.spawn(async move {
                 let loaded = match bucket_view {
-                    Some(bucket_view) => {
-                        BucketView::clone(&bucket_view).refresh(&bucket, window_ms, Method::Index).await
-                    }
-                    None => BucketView::load(&bucket, window_ms, Method::Index).await,
+                    Some(bucket_view) => BucketView::clone(&bucket_view).refresh(&bucket, window_ms).await,
+                    None => BucketView::load(&bucket, window_ms).await,
                 };
                 Done::Refreshed(now, loaded)
             });
         }
         if checks {
             let (bucket, confirmed) = (self.bucket.clone(), self.confirmed());
+            let pause = (self.archivist.check_period() / 8).min(CHECK_DURATION_MAX) / 256;
             self.spawn(async move {
-                Done::Checked(
-                    now,
-                    confirmed,
-                    BucketView::load(&bucket, window_ms, Method::CheckedIndex).await,
-                )
+                Done::Checked(now, confirmed, BucketView::check(&bucket, window_ms, pause).await)
             });
         }
         if !self.maintenance.is_indexing
-            && let Some(segment) = self.segments.take_complete()
+            && let Some((segment, uploaded)) = self.segments.take_complete()
         {
             self.maintenance.is_indexing = true;
             let bucket = self.bucket.clone();
             self.spawn(async move {
-                if let Err(error) = segment.write_index(&bucket).await {
+                if let Err(error) = segment.write_index_of(&bucket, uploaded).await {
                     tracing::warn!(
                         "cannot write an index of the backup; the next check tries again: {error}"
                     );
