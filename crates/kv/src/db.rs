@@ -26,7 +26,7 @@
 //! | `worker.rs` | the thread that schedules those three |
 //! | `survey.rs`, `isolation.rs`, `holes.rs`, `recount.rs` | finding damaged pages, and keeping other keys available |
 //! | `stopped.rs` | reading the files of a stopped store |
-//! | `steps.rs` | backpressure for bulk work |
+//! | `write_buffer.rs`, `steps.rs` | backpressure for commits, and for bulk work |
 //! | `shared.rs`, `health.rs` | the state that callers share with that thread; failures |
 
 mod batch;
@@ -55,6 +55,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod worker;
+mod write_buffer;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -83,6 +84,7 @@ pub(crate) use self::stopped::read_stopped;
 pub(crate) use self::survey::Survey;
 pub(crate) use self::table::Table;
 use self::worker::Worker;
+use self::write_buffer::WriteBuffer;
 use crate::engine::creation::sync;
 use crate::error::StoreError;
 
@@ -90,7 +92,8 @@ use crate::error::StoreError;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) cache_bytes: u64,
-    /// Dirty pages are checkpointed before they reach this size. Commits wait at three times as much.
+    /// Dirty pages are checkpointed before they reach this size. Commits wait at three times as much. Both limits grow with the
+    /// number of groups (`write_buffer.rs`).
     pub(crate) write_buffer_bytes: u64,
     pub(crate) open_files_max: usize,
     pub(crate) layout: Layout,
@@ -154,7 +157,8 @@ impl Database {
         }
         let pins = Arc::new(manifest.segments.keys().map(|segment| (*segment, Arc::default())).collect());
         let state = State::new(manifest.roots, manifest.holes, pins, segments, options.layout);
-        let shared = Arc::new(Shared::new(dir, state, options.write_buffer_bytes.max(1 << 20)));
+        let write_buffer = WriteBuffer::new(options.write_buffer_bytes.max(1 << 20), options.cache_bytes);
+        let shared = Arc::new(Shared::new(dir, state, write_buffer));
         let worker = Worker::new(Arc::clone(&shared), manifest.segments);
         let thread = thread::Builder::new().name("kv-checkpoint".into()).spawn(move || worker.run())?;
         Ok(Self { shared, thread: Some(thread) })

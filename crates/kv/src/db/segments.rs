@@ -144,6 +144,10 @@ impl Segments {
         self.pages.weight()
     }
 
+    pub(super) fn resize_cache(&self, bytes: u64) {
+        self.pages.set_capacity(bytes);
+    }
+
     pub(super) fn page(&self, address: Address, caching: Caching) -> Result<Arc<Page>, StoreError> {
         let key = (address.segment, address.offset);
         if let Some(page) = self.pages.get(&key) {

@@ -18,11 +18,8 @@ use super::snapshot::State;
 use super::space::DiskUsage;
 use super::steps::StepBudget;
 use super::table::Table;
+use super::write_buffer::WriteBuffer;
 use crate::error::StoreError;
-
-/// Commits wait while the dirty pages fill this many write buffers. More than one is needed, because a
-/// checkpoint writes one while commits fill the next.
-const WRITE_BUFFERS_MAX: u64 = 3;
 
 /// A commit that waits for a checkpoint checks at this interval whether the database has failed.
 const FAILURE_POLL: Duration = Duration::from_millis(100);
@@ -45,7 +42,7 @@ pub(super) struct Requests {
 
 pub(super) struct Shared {
     pub(super) dir: PathBuf,
-    pub(super) write_buffer_bytes: u64,
+    pub(super) write_buffer: WriteBuffer,
     pub(super) health: Health,
     /// Held while damaged pages are isolated.
     pub(super) isolating: Mutex<()>,
@@ -60,8 +57,6 @@ pub(super) struct Shared {
     pub(super) lazy_commit: AtomicU64,
     /// Signalled before and after each attempt at a checkpoint. Used with the mutex `requests`.
     pub(super) checkpointed: Condvar,
-    /// The next checkpoint starts at this many dirty bytes.
-    pub(super) checkpoint_bytes: AtomicU64,
     /// Whether the checkpoint thread is parked for a long time, so that the next commit has to wake it.
     pub(super) is_worker_idle: AtomicBool,
     /// The last checkpoint failed because the disk is full.
@@ -80,10 +75,9 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    pub(super) fn new(dir: &Path, state: State, write_buffer_bytes: u64) -> Self {
+    pub(super) fn new(dir: &Path, state: State, write_buffer: WriteBuffer) -> Self {
         Self {
             dir: dir.to_owned(),
-            write_buffer_bytes,
             health: Health::default(),
             isolating: Mutex::default(),
             latest: RwLock::new(Arc::new(state)),
@@ -92,11 +86,11 @@ impl Shared {
             durable: AtomicU64::default(),
             lazy_commit: AtomicU64::default(),
             checkpointed: Condvar::default(),
-            checkpoint_bytes: AtomicU64::new(write_buffer_bytes),
             is_worker_idle: AtomicBool::default(),
             is_out_of_space: AtomicBool::default(),
             is_low_on_space: AtomicBool::default(),
-            steps: StepBudget::new(write_buffer_bytes),
+            steps: StepBudget::new(write_buffer.base_bytes),
+            write_buffer,
             obsolete_bytes: Arc::default(),
             usage: Mutex::default(),
         }
@@ -151,7 +145,7 @@ impl Shared {
             draft.merge_into(state, released)?;
             Ok((state.commit, state.dirty_bytes()))
         })?;
-        let is_due = dirty >= self.checkpoint_bytes.load(Ordering::Relaxed);
+        let is_due = self.write_buffer.is_checkpoint_due(dirty);
         Ok((commit, is_due || self.is_worker_idle.load(Ordering::SeqCst)))
     }
 
@@ -191,7 +185,7 @@ impl Shared {
     }
 
     fn are_write_buffers_full(&self) -> bool {
-        self.latest().dirty_bytes() >= WRITE_BUFFERS_MAX * self.write_buffer_bytes
+        self.write_buffer.is_full(self.latest().dirty_bytes())
     }
 
     /// Lets bulk work dirty more pages.

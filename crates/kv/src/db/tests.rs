@@ -269,6 +269,51 @@ fn a_pause_after_a_lazy_commit_causes_a_checkpoint_only_once_it_is_long() {
     });
 }
 
+/// Commits one record of the table `meta` for each of `groups`, and 8 MB of other records, of which each has its own page.
+fn database_of_groups(groups: u64, cache_bytes: u64) -> Database {
+    let dir = Path::new("/kv");
+    pontoon_platform::fs::create_dir(dir).unwrap();
+    let (db, mut batch) =
+        (Database::create(dir, Options { cache_bytes, ..SMALL }).unwrap(), Batch::default());
+    (0..groups).for_each(|n| batch.insert(Table::Meta, n.to_be_bytes(), []));
+    (0..4_000_u64).for_each(|n| batch.insert(Table::Current, n.to_be_bytes(), [0; 2_000]));
+    db.commit(&batch).unwrap();
+    db.persist().unwrap();
+    db
+}
+
+#[test]
+fn small_writes_to_many_groups_do_not_cause_one_checkpoint_after_another() {
+    let checkpoints_in_three_seconds = |groups| {
+        simulated_disk::Disk::run(move |_| {
+            let db = database_of_groups(groups, 256 << 20);
+            let mut durable = std::collections::BTreeSet::from([db.durable_commit()]);
+            for round in 0..12 {
+                let mut batch = Batch::default();
+                (0..1_000_u64).for_each(|n| batch.insert(Table::Current, n.to_be_bytes(), [round; 2_000]));
+                db.commit(&batch).unwrap();
+                pontoon_platform::thread::sleep(std::time::Duration::from_millis(250));
+                durable.insert(db.durable_commit());
+            }
+            durable.len() - 1
+        })
+    };
+    assert_eq!([1, 1_000].map(checkpoints_in_three_seconds), [12, 0]);
+}
+
+#[test]
+fn the_page_cache_makes_room_for_a_larger_write_buffer() {
+    let cached_bytes = |groups| {
+        simulated_disk::Disk::run(move |_| {
+            let db = database_of_groups(groups, 8 << 20);
+            (0..4_000_u64).for_each(|n| drop(db.snapshot().get(Table::Current, n.to_be_bytes()).unwrap()));
+            db.cached_bytes()
+        })
+    };
+    let [few, many] = [1, 1_000].map(cached_bytes);
+    assert!(few > 6 << 20 && many <= 4 << 20, "{few} and {many} bytes");
+}
+
 #[test]
 fn many_small_checkpoints_do_not_leave_many_files() {
     let dir = tempfile::tempdir().unwrap();

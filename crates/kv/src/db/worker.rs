@@ -1,14 +1,12 @@
 //! The thread that writes checkpoints, cleans segments and deletes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::BuildHasher as _;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pontoon_platform::hash::RandomState;
 use pontoon_platform::time::Instant;
 use pontoon_platform::{fs, thread};
 use pontoon_storage::Space;
@@ -106,7 +104,7 @@ impl Worker {
     pub(super) fn new(shared: Arc<Shared>, segments: BTreeMap<u64, Usage>) -> Self {
         let now = Instant::now();
         let mut worker = Self {
-            space: FreeSpace::new(&shared.dir, shared.write_buffer_bytes),
+            space: FreeSpace::new(&shared.dir, shared.write_buffer.base_bytes),
             shared,
             segments,
             full: BTreeSet::new(),
@@ -185,7 +183,7 @@ impl Worker {
             // If garbage piles up in the segment files, run more cleaning steps before the next checkpoint.
             // The delayed checkpoint applies backpressure to writers.
             let steps =
-                if self.is_behind() { self.shared.write_buffer_bytes / cleaner::STEP_BYTES } else { 0 };
+                if self.is_behind() { self.shared.write_buffer.base_bytes / cleaner::STEP_BYTES } else { 0 };
             (0..steps).for_each(|_| self.clean());
             self.checkpoint()?;
         }
@@ -247,7 +245,7 @@ impl Worker {
             || (has_syncs && since_last >= SYNC_INTERVAL)
             || changed.elapsed() >= CHECKPOINT_AGE_MAX
             || self.latest.1.elapsed() >= if is_lazy { LAZY_CHECKPOINT_DELAY } else { IDLE_CHECKPOINT_DELAY }
-            || self.shared.latest().dirty_bytes() >= self.shared.checkpoint_bytes.load(Ordering::Relaxed)
+            || self.shared.write_buffer.is_checkpoint_due(self.shared.latest().dirty_bytes())
             || self.shared.write_lock().bytes >= RELEASED_BYTES_MAX
     }
 
@@ -284,7 +282,7 @@ impl Worker {
         let emptied = self.segments.iter().filter(|(segment, _)| !segments.contains_key(segment));
         self.retired.extend(emptied.map(|(segment, usage)| (*segment, usage.len, pin(segment))));
         let new = checkpoint.memory_bytes.iter();
-        let full = new.filter(|(_, bytes)| cleaner::is_full(**bytes, shared.write_buffer_bytes));
+        let full = new.filter(|(_, bytes)| cleaner::is_full(**bytes, shared.write_buffer.base_bytes));
         self.full.extend(full.map(|(segment, _)| segment));
         self.full.retain(|segment| segments.contains_key(segment));
         self.segments = segments;
@@ -293,10 +291,7 @@ impl Worker {
         checkpoint.install(&mut latest, &mut write_lock);
         shared.publish(latest, write_lock);
 
-        // Randomize the size that triggers the next checkpoint. The replicas of a keyspace write the same
-        // data, and would otherwise all checkpoint at once.
-        let half = shared.write_buffer_bytes / 2;
-        shared.checkpoint_bytes.store(half + RandomState::new().hash_one(0) % half, Ordering::Relaxed);
+        shared.write_buffer.randomize();
         shared.is_out_of_space.store(false, Ordering::Release);
         (self.changed, self.wants_checkpoint, self.may_plan) = (None, false, true);
         self.measure();
@@ -337,6 +332,7 @@ impl Worker {
         self.space.check(self.shared.is_out_of_space.load(Ordering::Acquire), report.as_ref());
         self.shared.is_low_on_space.store(self.space.level != Space::Enough, Ordering::Relaxed);
         self.shared.steps.fit_into(self.space.free_bytes);
+        self.extend_write_buffer();
         let (live, garbage) = cleaner::sums(&self.segments);
         let garbage = garbage + self.retired.iter().map(|(_, len, _)| len).sum::<u64>();
         let mut usage = lock(&self.shared.usage);
@@ -344,6 +340,15 @@ impl Worker {
         (usage.live_bytes, usage.reclaimable_bytes) = (live, garbage);
         (usage.free_bytes, usage.capacity_bytes) = (self.space.free_bytes, self.space.capacity_bytes);
         usage.reserve_bytes = self.space.reserve_bytes;
+    }
+
+    fn extend_write_buffer(&self) {
+        let latest = self.shared.latest();
+        let spare_bytes = self.space.free_bytes.saturating_sub(self.space.reserve_bytes);
+        let meta_records = latest.roots[Table::Meta as usize].totals.records;
+        if let Some(cache_bytes) = self.shared.write_buffer.extend(meta_records, spare_bytes) {
+            latest.segments.resize_cache(cache_bytes);
+        }
     }
 
     fn begin_thorough(&mut self) {

@@ -29,7 +29,8 @@ pub struct EngineOptions {
     /// The size of the page cache in bytes. Default 8 MiB. If it is too small, reads go to the file system more often.
     pub cache_bytes: u64,
     /// Changed pages are written to disk before they take this much memory, and writes wait at three times as much.
-    /// Default 16 MiB, at least 1 MiB. If it is too small, the same pages are written more often.
+    /// Default 16 MiB, at least 1 MiB. If it is too small, the same pages are written more often. A store with many groups
+    /// raises both limits by up to a quarter of `cache_bytes`, and shrinks the cache to make room.
     pub write_buffer_bytes: u64,
     /// Deprecated and ignored: the database has no journal of its own.
     pub journal_bytes: u64,
