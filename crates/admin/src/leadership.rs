@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pontoon_proto::v1 as api;
-use pontoon_raft_core::types::{GroupId, StoreId, Term};
+use pontoon_raft_core::types::{GroupId, StoreId};
 use tonic::{Request, Response, Status};
 
 use super::{AdminService, LEADER_TIMEOUT};
@@ -28,31 +28,35 @@ impl AdminService {
             self.relay.pass_on(&mut request).await;
             return leader.transfer_leadership(request).await;
         }
-        let own = self.node.store();
-        if to != Some(own) {
-            self.offer_leadership(group, to).await?;
-        }
-        let (leader, term) =
-            self.wait_for_leader(group, |leader, _| to.map_or(leader != own, |to| leader == to)).await?;
+        let (leader, term) = self.transfer_from_here(group, to).await?;
         Ok(Response::new(api::TransferLeadershipResponse { leader, term }))
     }
 
-    /// Starts a transfer from this store, and fails if `to` declines it. Without `to`, it fails once each other voter has declined.
-    async fn offer_leadership(&self, group: GroupId, to: Option<StoreId>) -> Result<(), Status> {
-        let status = self.node.group_status(group).await;
-        let (term, voters) = status
-            .map_or((Term::ZERO, 0), |status| (status.core.term, status.core.configuration.voters.len()));
+    /// Transfers this store's leadership, and returns the new leader and term. Fails if `to` declines, or without `to`, once
+    /// each other voter has declined.
+    async fn transfer_from_here(&self, group: GroupId, to: Option<StoreId>) -> Result<(u64, u64), Status> {
+        let own = self.node.store();
+        let moved = || self.wait_for_leader(group, |leader, _| to.map_or(leader != own, |to| leader == to));
+        if to == Some(own) {
+            return moved().await;
+        }
+        let voters =
+            self.node.group_status(group).await.map_or(0, |status| status.core.configuration.voters.len());
         let attempts = if to.is_some() { 1 } else { voters.saturating_sub(1).max(1) };
         for _ in 0..attempts {
-            if self.node.transfer_leadership(group, to).await.is_err() {
+            let mut begun = self.node.begin_transfer(group, to).await;
+            if begun.is_err() {
                 // The leader of a quiesced group (an idle one that sends no heartbeats) does not know which
                 // followers are up again. The failed transfer has woken it, so retry once it has had time to find
                 // out.
                 tokio::time::sleep(self.election_timer(group).await / 2).await;
-                self.node.transfer_leadership(group, to).await.map_err(Status::failed_precondition)?;
+                begun = self.node.begin_transfer(group, to).await;
             }
-            if !self.is_declined(group, term).await {
-                return Ok(());
+            let declined = begun.map_err(|error| Status::failed_precondition(error.to_string()))?;
+            tokio::select! {
+                biased;
+                moved = moved() => return moved,
+                () = declined => {}
             }
         }
         let who = if to.is_some() { "the target has" } else { "all reachable followers have" };
@@ -60,22 +64,6 @@ impl AdminService {
             "{who} declined the leadership. A store declines while its disk is full or hangs, or while it fetches \
              the group's state; see `pontoon status`"
         )))
-    }
-
-    /// Returns whether the transfer that has just begun ends well before its timeout, with this store still the leader of `term`.
-    async fn is_declined(&self, group: GroupId, term: Term) -> bool {
-        let (began, window) = (Instant::now(), self.election_timer(group).await / 2);
-        while let Some(status) = self.node.group_status(group).await
-            && status.core.term == term
-            && status.core.leader == Some(status.core.id)
-            && began.elapsed() < window
-        {
-            if status.core.transferring_to.is_none() {
-                return true;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        false
     }
 
     pub(super) async fn leadership_taken(

@@ -253,13 +253,17 @@ impl Consensus for NodeConsensus {
     }
 
     async fn move_leader(&self, group: GroupId, to: StoreId) -> Result<(), MoveLeaderError> {
-        self.node.transfer_leadership(group, Some(to)).await.map_err(|_| MoveLeaderError::BadTarget)?;
+        let declined =
+            self.node.begin_transfer(group, Some(to)).await.map_err(|_| MoveLeaderError::BadTarget)?;
         let moved = async {
             while self.node.leadership(group).and_then(|(_, leader)| leader) != Some(to) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TRANSFER_TIMEOUT, moved).await.map_err(|_| MoveLeaderError::TimedOut)
+        pontoon_platform::select! {
+            moved = tokio::time::timeout(TRANSFER_TIMEOUT, moved) => moved.map_err(|_| MoveLeaderError::TimedOut),
+            () = declined => Err(MoveLeaderError::BadTarget),
+        }
     }
 
     fn election_timeout(&self) -> Duration {

@@ -52,8 +52,8 @@ pub struct MemberInfo {
 /// The reason why a leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MoveLeaderError {
-    /// The target is not a voter of the group.
-    #[error("the target is not a voter of the group")]
+    /// The target is not a reachable, up-to-date voter of the group, or it has declined the leadership.
+    #[error("the target is not a voter of the group, or cannot lead it now")]
     BadTarget,
     /// The leader changed, or the target did not take over in time.
     #[error("the leadership was not transferred in time")]

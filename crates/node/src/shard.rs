@@ -200,6 +200,8 @@ pub(crate) enum Input {
         /// Set if the leader transfer only serves load balancing. The transfer is then refused if its target
         /// stepped down earlier because it could not reach all voters.
         offered: bool,
+        /// Gets a message if the target declines the leadership.
+        declined: Option<oneshot::Sender<()>>,
         answer: oneshot::Sender<Result<(), ControlError>>,
     },
     TakeLeadership {
@@ -474,12 +476,14 @@ impl Shard {
                 let _ = answer.send(status);
             }
             Input::Lags { answer } => drop(answer.send(lags::of_shard(&self.groups))),
-            Input::Transfer { group, to, offered, answer } => {
+            Input::Transfer { group, to, offered, declined, answer } => {
                 let result = match self.groups.get_mut(&group) {
                     Some(host) if offered && host.core.stands_in_for().map(|before| before.store) == to => {
                         Err(ControlError::PartlyPartitioned { group })
                     }
-                    Some(host) => transfer(host, now, to),
+                    Some(host) => {
+                        transfer(host, now, to).map(|()| host.hand_over.watch(&host.core, declined))
+                    }
                     None => Err(ControlError::NoReplica { group }),
                 };
                 let event = if result.is_ok() { SourceEvent::Transfer } else { SourceEvent::Reset };

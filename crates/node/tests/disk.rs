@@ -81,12 +81,30 @@ async fn cluster_with_a_full_successor() -> (Cluster, usize, usize) {
 async fn a_transfer_to_a_full_store_does_not_stall_commands() {
     let (cluster, leader, full) = cluster_with_a_full_successor().await;
     let (node, before) = (&cluster.stores[leader].node, term(&cluster, leader));
-    node.try_transfer_leadership(GROUP, Some(cluster.stores[full].id)).await.expect("the transfer begins");
+    let declined =
+        node.begin_transfer(GROUP, Some(cluster.stores[full].id)).await.expect("the transfer begins");
     for at in 0..3 {
         cluster.try_propose(at, "after the transfer").await.expect("the leader has aborted the transfer");
     }
     assert_eq!(term(&cluster, leader), before);
+    assert!(is_ready(declined).await, "the caller learns of the decline");
     cluster.stop().await;
+}
+
+async fn is_ready(future: impl Future) -> bool {
+    tokio::time::timeout(Duration::ZERO, future).await.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_that_succeeds_is_not_reported_as_declined() {
+    let (cluster, leader, full) = cluster_with_a_full_successor().await;
+    let successor = 3 - leader - full;
+    let declined =
+        cluster.stores[leader].node.begin_transfer(GROUP, Some(cluster.stores[successor].id)).await;
+    let declined = declined.expect("the transfer begins");
+    until("the store with space to lead", || async { leads(&cluster, successor).then_some(()) }).await;
+    cluster.stop().await;
+    assert!(!is_ready(declined).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

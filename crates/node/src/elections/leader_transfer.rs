@@ -26,6 +26,7 @@ use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{Body, Entries};
 use pontoon_raft_core::types::{Entry, GroupId, Payload, ReplicaId, StoreId};
 use pontoon_storage::{GroupLog, LogStore, Space};
+use tokio::sync::oneshot;
 
 use super::full_disks::FullDisks;
 use crate::monitoring::log_digest::LogDigest;
@@ -157,6 +158,8 @@ pub(crate) struct HandOver {
     pub(crate) postponed_until: Option<u64>,
     /// Whether the current disk stall has been logged.
     hang_logged: bool,
+    /// The callers that want to know if the target of their transfer declines it, each with that target.
+    watchers: Vec<(StoreId, oneshot::Sender<()>)>,
 }
 
 impl HandOver {
@@ -195,6 +198,13 @@ impl HandOver {
         }
     }
 
+    /// Notifies `watcher`, if there is one, when the target of the transfer in progress declines.
+    pub(crate) fn watch(&mut self, core: &Group<GroupLog>, watcher: Option<oneshot::Sender<()>>) {
+        self.watchers.retain(|(_, watcher)| !watcher.is_closed());
+        self.watchers
+            .extend(watcher.and_then(|watcher| Some((core.status().transferring_to?.store, watcher))));
+    }
+
     /// Aborts the transfer that the follower on `by` has declined. A search for a successor continues at once.
     pub(crate) fn note_declined(
         &mut self,
@@ -205,6 +215,9 @@ impl HandOver {
     ) {
         if core.transfer_declined(now, by) {
             tracing::debug!(%group, %by, "a follower has declined the leadership");
+            for (_, watcher) in self.watchers.extract_if(.., |(target, _)| *target == by) {
+                let _ = watcher.send(());
+            }
             if self.asked > 0 {
                 self.next_at = now;
             }

@@ -20,7 +20,29 @@ impl Node {
         group: GroupId,
         to: Option<StoreId>,
     ) -> Result<(), ControlError> {
-        self.control(group, |answer| Input::Transfer { group, to, offered: false, answer }).await
+        self.control(group, |answer| Input::Transfer { group, to, offered: false, declined: None, answer })
+            .await
+    }
+
+    /// Like [`Node::try_transfer_leadership`], and returns a future that completes if the target declines the leadership. It
+    /// stays pending if the transfer succeeds or times out.
+    ///
+    /// # Errors
+    /// As [`Node::try_transfer_leadership`].
+    #[doc(hidden)]
+    pub async fn begin_transfer(
+        &self,
+        group: GroupId,
+        to: Option<StoreId>,
+    ) -> Result<impl Future<Output = ()> + use<>, ControlError> {
+        let (declined, has_declined) = oneshot::channel();
+        let input = |answer| Input::Transfer { group, to, offered: false, declined: Some(declined), answer };
+        self.control(group, input).await?;
+        Ok(async {
+            if has_declined.await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        })
     }
 
     /// Like [`Node::try_transfer_leadership`], for load balancing: does not transfer back to a store that gave up
@@ -30,7 +52,14 @@ impl Node {
     /// As [`Node::try_transfer_leadership`], and [`ControlError::PartlyPartitioned`].
     #[doc(hidden)]
     pub async fn try_offer_leadership(&self, group: GroupId, to: StoreId) -> Result<(), ControlError> {
-        self.control(group, |answer| Input::Transfer { group, to: Some(to), offered: true, answer }).await
+        self.control(group, |answer| Input::Transfer {
+            group,
+            to: Some(to),
+            offered: true,
+            declined: None,
+            answer,
+        })
+        .await
     }
 
     /// Makes this store's replica campaign, even if the group has a leader.

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest};
+use pontoon_proto::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, MoveLeaderRequest, PutRequest,
+};
 use serde_json::Value;
 use tonic::{Code, Request, Status};
 
@@ -278,6 +280,14 @@ async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
     })
     .await;
     assert!(ignored() > before, "the log shows each declined transfer");
+    let (target_id, mut errors) = (cluster.store_id(2).await, Vec::new());
+    for store in 0..2 {
+        let mut maintenance = MaintenanceClient::new(cluster.channel(store).await);
+        let moved = maintenance.move_leader(to(&names[0], MoveLeaderRequest { target_id })).await;
+        errors.push(moved.expect_err("the target cannot lead").message().to_owned());
+    }
+    errors.sort();
+    assert_eq!(errors, ["etcdserver: bad leader transferee", "etcdserver: not leader"]);
     let before = ignored();
     for name in &names[1..9] {
         assert_ne!(run(&cluster, &["transfer-leadership", name])["leader"], full);
