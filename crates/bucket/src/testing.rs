@@ -171,6 +171,8 @@ pub struct Requests {
     pub lists: usize,
     /// The number of download requests.
     pub gets: usize,
+    /// The number of uploads that a fault has kept from the server. No other field counts them.
+    pub blocked_puts: usize,
     /// The bytes of all requests.
     pub bytes: usize,
 }
@@ -225,6 +227,9 @@ impl Proxy {
                 n = client.read(&mut up) => {
                     let request = &up[..n?];
                     let fault = *self.fault.lock().unwrap_or_else(PoisonError::into_inner);
+                    if !matches!(fault, Fault::None | Fault::LostResponse) && request.starts_with(b"PUT ") {
+                        self.requests.lock().unwrap_or_else(PoisonError::into_inner).blocked_puts += 1;
+                    }
                     match fault {
                         _ if request.is_empty() => return Ok(()),
                         Fault::None => {}

@@ -252,6 +252,12 @@ async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
     }
     let compact = of("tenant", CompactionRequest { revision, physical: true });
     scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
+    // A batch that was read before the compaction may still be on its way. Only one is in flight at a time.
+    let _ = scene.proxy.take_requests();
+    retry("a refused upload", || async {
+        (scene.proxy.take_requests().blocked_puts > 0).then_some(()).ok_or_else(|| "none yet".to_owned())
+    })
+    .await;
     scene.proxy.set(Fault::None);
     scene.until_uploaded("tenant", revision).await;
     let listed = scene.cli.done(&["backup", "list", &scene.url]);
