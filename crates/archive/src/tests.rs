@@ -162,12 +162,8 @@ async fn pruning_levels_off_and_keeps_every_point_of_the_retention() {
 
 #[tokio::test]
 async fn a_missing_batch_is_a_gap_although_the_index_names_it() {
-    let (bucket, segment) = (bucket(), Segment { start_ms: 1000, writer: 1, is_cold: false });
-    for number in 0..4 {
-        let mut batch = Builder::default();
-        add(&mut batch, 1, (Some(number).filter(|after| *after > 0), number + 1), number + 1);
-        put(&bucket, segment, number, batch).await;
-    }
+    let bucket = bucket();
+    let (segment, _) = segment_with_uploads(&bucket, 0).await;
     segment.write_index(&bucket).await.expect("indexed");
     bucket.delete(vec![segment.batch(2)]).await.expect("deleted");
     assert!(restored(&bucket, 1, Until::Now).await.is_err_and(|error| error.contains("are missing")));
@@ -209,6 +205,26 @@ async fn an_index_covers_the_stored_batches_whatever_their_writer_remembers() {
         assert_eq!(tip.map(|tip| tip.at.index), Some(last), "{recorded} recorded");
         segment.write_index(&bucket).await.expect("indexed");
         assert_eq!(index, bucket.get(&segment.index()).await.expect("read"), "{recorded} recorded");
+    }
+}
+
+#[tokio::test]
+async fn a_header_of_any_size_is_read_and_a_damaged_one_is_reported() {
+    let segment = Segment { start_ms: 1000, writer: 1, is_cold: false };
+    // The larger header does not fit in the first, ranged download.
+    for groups in [500, 5000] {
+        let (bucket, mut batch) = (bucket(), Builder::default());
+        (1..=groups).for_each(|group| add(&mut batch, group, (None, 50), 1));
+        put(&bucket, segment, 0, batch).await;
+        let read = async || segment.summary(&bucket, Method::CheckedIndex).await.expect("read");
+        assert!(read().await.groups.into_keys().eq(1..=groups));
+        let intact = bucket.get(&segment.batch(0)).await.expect("read").expect("a batch");
+        let mut changed = intact.to_vec();
+        changed[1000] ^= 1;
+        for damaged in [Bytes::new(), intact.slice(..1000), changed.into()] {
+            bucket.put(&segment.batch(0), damaged).await.expect("stored");
+            assert_eq!(read().await.damaged_batches.len(), 1);
+        }
     }
 }
 

@@ -7,7 +7,9 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt as _, PutPayload, WriteMultipart};
+use object_store::{
+    Error as StoreError, GetOptions, ObjectStore, ObjectStoreExt as _, PutPayload, WriteMultipart,
+};
 
 use crate::compress::{Compressor, Damaged, Decompressor};
 use crate::directory::Directory;
@@ -215,14 +217,26 @@ impl Bucket {
     pub async fn read(&self, name: &str) -> Result<Reading, BucketError> {
         let found = self.client.get(&self.path(name)).await;
         let found = found.map_err(|error| self.error(name, &error))?;
-        Ok(Reading {
-            stream: found.into_stream().fuse().boxed(),
-            bucket: self.clone(),
-            name: name.to_owned(),
-            head: Some(BytesMut::new()),
-            opener: None,
-            decompressor: Decompressor::default(),
-        })
+        Ok(Reading::new(self, name, found.into_stream().fuse().boxed()))
+    }
+
+    /// Like [`Self::read`], but downloads only the first `stored_bytes` of the object. If the object is longer, the reading ends
+    /// early without an error, after the last block that it can decrypt and decompress. A local directory ignores the limit.
+    ///
+    /// This is cheaper than dropping an unfinished [`Reading`], which closes its connection after the server has filled it.
+    ///
+    /// # Errors
+    /// The object does not exist, or the service rejects the request. Some services reject a limit beyond the object's end.
+    pub async fn read_start(&self, name: &str, stored_bytes: u64) -> Result<Reading, BucketError> {
+        if self.is_directory() {
+            return self.read(name).await;
+        }
+        let options = GetOptions { range: Some((0..stored_bytes).into()), ..GetOptions::default() };
+        let found = self.client.get_opts(&self.path(name), options).await;
+        let found = found.map_err(|error| self.error(name, &error))?;
+        let is_partial = found.range.end < found.meta.size;
+        let start = found.bytes().await.map_err(|error| self.error(name, &error))?;
+        Ok(Reading { is_partial, ..Reading::new(self, name, stream::iter([Ok(start)]).boxed()) })
     }
 
     /// Lists a directory's objects recursively, fetching pages on demand. With `after`, lists only the names that sort after it.
@@ -377,6 +391,8 @@ pub struct Reading {
     bucket: Bucket,
     name: String,
     stream: BoxStream<'static, object_store::Result<Bytes>>,
+    /// Whether `stream` ends before the object does.
+    is_partial: bool,
     /// The first bytes, buffered until they show whether the object is encrypted.
     head: Option<BytesMut>,
     opener: Option<Opener>,
@@ -390,6 +406,18 @@ impl std::fmt::Debug for Reading {
 }
 
 impl Reading {
+    fn new(bucket: &Bucket, name: &str, stream: BoxStream<'static, object_store::Result<Bytes>>) -> Self {
+        Self {
+            bucket: bucket.clone(),
+            name: name.to_owned(),
+            stream,
+            is_partial: false,
+            head: Some(BytesMut::new()),
+            opener: None,
+            decompressor: Decompressor::default(),
+        }
+    }
+
     /// Returns the next bytes, or `None` at the end. After a broken connection, the download resumes at the same offset.
     ///
     /// # Errors
@@ -398,6 +426,9 @@ impl Reading {
         loop {
             let decrypted = self.next_decrypted().await?;
             let is_end = decrypted.is_none();
+            if is_end && self.is_partial {
+                return Ok(None);
+            }
             let plain = self.decompressor.push(decrypted).map_err(|Damaged| {
                 self.bucket.unusable(format!("{} is damaged: it cannot be decompressed", self.name))
             })?;
@@ -411,7 +442,7 @@ impl Reading {
         loop {
             let stored = self.stream.next().await.transpose();
             let stored = stored.map_err(|error| self.bucket.error(&self.name, &error))?;
-            if stored.is_none() && self.head.is_none() && self.opener.is_none() {
+            if stored.is_none() && (self.is_partial || (self.head.is_none() && self.opener.is_none())) {
                 return Ok(None);
             }
             let plain = self.open(stored);

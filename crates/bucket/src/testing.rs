@@ -175,6 +175,8 @@ pub struct Requests {
     pub blocked_puts: usize,
     /// The bytes of all requests.
     pub bytes: usize,
+    /// The bytes of all responses.
+    pub response_bytes: usize,
 }
 
 impl Requests {
@@ -244,7 +246,10 @@ impl Proxy {
                 n = server.read(&mut down) => match &down[..n?] {
                     [] => return Ok(()),
                     _ if loses_response => break error_response("400 Bad Request", "Injected"),
-                    response => client.write_all(response).await?,
+                    response => {
+                        self.requests.lock().unwrap_or_else(PoisonError::into_inner).response_bytes += response.len();
+                        client.write_all(response).await?;
+                    }
                 }
             }
         };

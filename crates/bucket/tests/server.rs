@@ -54,6 +54,35 @@ async fn objects_of_every_size_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_start_of_an_object_is_read_alone() {
+    const LIMIT: usize = 100_000;
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some(server) = Server::start(dir.path()) else { return };
+    let key_file = dir.path().join("key");
+    std::fs::write(&key_file, "ab".repeat(32)).expect("written");
+    let key = Key::load(&key_file).expect("a key");
+    let whole = some(64 << 20);
+    // Encryption works on 64 KiB, and compression on 256 KiB.
+    for (key, compresses, block) in [
+        (None, false, LIMIT),
+        (Some(key.clone()), false, 64 << 10),
+        (None, true, 256 << 10),
+        (Some(key), true, 256 << 10),
+    ] {
+        let bucket = open(&server, &server.url("starts"), key).compressed(compresses);
+        bucket.put("object", whole.clone()).await.expect("writes");
+        let mut reading = bucket.read_start("object", LIMIT as u64).await.expect("responds");
+        let mut start = Vec::new();
+        while let Some(bytes) = reading.next().await.expect("is intact") {
+            start.extend_from_slice(&bytes);
+        }
+        assert!(whole.starts_with(&start) && start.len() % block == 0, "{} bytes", start.len());
+        assert!((block..=if compresses { whole.len() - block } else { block }).contains(&start.len()));
+        assert!(bucket.read_start("none", 1).await.is_err_and(|error| error.is_missing()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_list_has_more_than_one_page() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(server) = Server::start(dir.path()) else { return };

@@ -13,6 +13,9 @@ use crate::format::envelope::{self, Header, PieceReader, damaged};
 use crate::format::piece::Piece;
 use crate::format::records::EntryRecord;
 
+/// The bytes that [`read_entries`] downloads first: two encrypted chunks, which hold the header of several hundred pieces.
+const START_BYTES: u64 = 130 << 10;
+
 /// The description of one group's backup in the header of a batch: a validated [`EntryRecord`].
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
@@ -63,6 +66,26 @@ impl Builder {
     }
 }
 
+/// Returns the entries in the header of the batch `name`, whose listed length is `stored_bytes`. Unless the header is large, this
+/// downloads only the batch's start.
+pub(crate) async fn read_entries(
+    bucket: &Bucket,
+    name: &str,
+    stored_bytes: u64,
+) -> Result<Vec<Entry>, BucketError> {
+    let from_start = async {
+        let start = bucket.read_start(name, START_BYTES).await?;
+        BatchReader::new(bucket, name, PieceReader::new(bucket, name.to_owned(), start).await?)
+    };
+    if stored_bytes > START_BYTES
+        && let Ok(reader) = from_start.await
+    {
+        return Ok(reader.entries.collect());
+    }
+    // Only a download without a range tells a long header from a damaged one.
+    Ok(BatchReader::open(bucket, name).await?.entries.collect())
+}
+
 /// Reads a batch (one object with the backups of many groups). Its checksum is at the end, so the payloads
 /// are verified only once [`Self::next_entry`] has returned `None`.
 pub(crate) struct BatchReader {
@@ -76,7 +99,10 @@ pub(crate) struct BatchReader {
 impl BatchReader {
     /// Opens the batch object `name`, and reads and checks its header.
     pub(crate) async fn open(bucket: &Bucket, name: &str) -> Result<Self, BucketError> {
-        let mut reader = PieceReader::open(bucket, name.to_owned()).await?;
+        Self::new(bucket, name, PieceReader::open(bucket, name.to_owned()).await?)
+    }
+
+    fn new(bucket: &Bucket, name: &str, mut reader: PieceReader) -> Result<Self, BucketError> {
         let records = reader.header.take().unwrap_or_default().entries;
         let is_alone = records.len() == 1;
         let check = |EntryRecord { group, piece, header, bytes }: EntryRecord| {
@@ -86,11 +112,6 @@ impl BatchReader {
         let entries = entries.filter(|entries| !entries.is_empty());
         let entries = entries.ok_or_else(|| damaged(bucket, name, "it is not a batch"))?.into_iter();
         Ok(Self { reader, entries, left: Some(0), buffer: Bytes::new() })
-    }
-
-    /// The entries that [`Self::next_entry`] has not returned yet.
-    pub(crate) fn entries(&self) -> &[Entry] {
-        self.entries.as_slice()
     }
 
     /// Skips the rest of the current payload, and returns the next entry.

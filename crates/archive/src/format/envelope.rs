@@ -134,6 +134,11 @@ pub(crate) fn damaged(bucket: &Bucket, name: &str, why: impl std::fmt::Display) 
 impl PieceReader {
     pub(crate) async fn open(bucket: &Bucket, name: String) -> Result<Self, BucketError> {
         let reading = bucket.read(&name).await?;
+        Self::new(bucket, name, reading).await
+    }
+
+    /// Reads and checks the header from a download of the object `name`.
+    pub(crate) async fn new(bucket: &Bucket, name: String, reading: Reading) -> Result<Self, BucketError> {
         let (bucket, buffer) = (bucket.clone(), BytesMut::new());
         let mut reader = Self { bucket, name, reading, buffer, header: None, sum: None };
         if reader.fill(PREFIX_BYTES).await? && reader.buffer.starts_with(MAGIC) {

@@ -13,7 +13,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
 use prost::Message;
 
-use crate::format::batch::BatchReader;
+use crate::format::batch::read_entries;
 use crate::format::envelope::{damaged, get_message, put_message};
 use crate::format::piece::{Kind, Piece};
 use crate::format::records::PieceRecord;
@@ -300,8 +300,7 @@ impl Segment {
                 if let Some(pause) = pause {
                     tokio::time::sleep(pause).await;
                 }
-                let reader = BatchReader::open(&bucket, &self.batch(number)).await;
-                (number, length, reader.map(|reader| reader.entries().to_vec()))
+                (number, length, read_entries(&bucket, &self.batch(number), length).await)
             }
         };
         let concurrency = if pause.is_some() { 1 } else { CONCURRENT_HEADERS };
@@ -332,9 +331,15 @@ impl Segment {
     /// Like [`Self::write_index`], but downloads no batch if the bucket lists exactly those in `uploaded`, the writer's record of
     /// its successful uploads. The two differ after a restart, a deletion, or a failed upload that the bucket has stored.
     pub(crate) async fn write_index_of(self, bucket: &Bucket, uploaded: Summary) -> Result<(), BucketError> {
-        let is_complete = uploaded.covers(&self.stored(bucket).await?);
-        let summary = if is_complete { uploaded } else { self.summary(bucket, Method::CheckedIndex).await? };
-        self.put_index(bucket, summary).await
+        let stored = self.stored(bucket).await?;
+        if uploaded.covers(&stored) {
+            return self.put_index(bucket, uploaded).await;
+        }
+        // A check that listed the segment before its index was written queues it again.
+        if self.read_index(bucket).await.is_ok_and(|index| index.is_some_and(|index| index.covers(&stored))) {
+            return Ok(());
+        }
+        self.put_index(bucket, self.read_headers(bucket, stored, None).await?).await
     }
 
     async fn put_index(self, bucket: &Bucket, mut summary: Summary) -> Result<(), BucketError> {

@@ -94,6 +94,17 @@ impl Scene {
         shipped(&self.stage, &self.cluster, ("keyspace", keyspace), revision).await;
     }
 
+    /// Ends an outage of the bucket, so that the next batch is read after this call began. An earlier batch may still be on its
+    /// way, and only one is in flight at a time, so this first waits for a refused upload.
+    async fn end_outage(&self) {
+        let _ = self.proxy.take_requests();
+        retry("a refused upload", || async {
+            (self.proxy.take_requests().blocked_puts > 0).then_some(()).ok_or_else(|| "none yet".to_owned())
+        })
+        .await;
+        self.proxy.set(Fault::None);
+    }
+
     /// Restores `tenant` under a new name, and returns the revision of the copy.
     fn restore_as(&self, name: &str, flags: &[&str]) -> Option<i64> {
         self.cli.done(&[&["restore", &self.url, "--keyspace", "tenant", "--rename", name], flags].concat());
@@ -203,7 +214,7 @@ async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares
     scene.proxy.set(Fault::Refused);
     let idle = scene.write("idle", "idle value").await;
     let old = scene.write("tenant", "old value").await;
-    scene.proxy.set(Fault::None);
+    scene.end_outage().await;
     scene.until_uploaded("tenant", old).await;
     // A compaction that removes changes before they are uploaded forces a full backup.
     scene.proxy.set(Fault::Refused);
@@ -211,7 +222,7 @@ async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares
     let revision = scene.write("tenant", "new value").await;
     let compact = of("tenant", CompactionRequest { revision, physical: true });
     scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
-    scene.proxy.set(Fault::None);
+    scene.end_outage().await;
     scene.until_uploaded("tenant", revision).await;
     scene.until_pruned("old value").await;
     assert!(!scene.objects_with("new value").is_empty());
@@ -252,13 +263,7 @@ async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
     }
     let compact = of("tenant", CompactionRequest { revision, physical: true });
     scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
-    // A batch that was read before the compaction may still be on its way. Only one is in flight at a time.
-    let _ = scene.proxy.take_requests();
-    retry("a refused upload", || async {
-        (scene.proxy.take_requests().blocked_puts > 0).then_some(()).ok_or_else(|| "none yet".to_owned())
-    })
-    .await;
-    scene.proxy.set(Fault::None);
+    scene.end_outage().await;
     scene.until_uploaded("tenant", revision).await;
     let listed = scene.cli.done(&["backup", "list", &scene.url]);
     let ranges = &listed["groups"][1]["ranges"];
@@ -322,6 +327,29 @@ async fn a_new_lease_does_not_upload_the_others_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_store_downloads_only_the_start_of_each_batch() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let Some(mut scene) = Scene::new(&[]).await else { return };
+    for n in 0..2 {
+        let revision = scene.write("tenant", &n.to_string().repeat(VALUE_BYTES)).await;
+        scene.until_uploaded("tenant", revision).await;
+    }
+    scene.cluster.kill(0);
+    let _ = scene.proxy.take_requests();
+    scene.cluster.restart_all();
+    scene.put_and_wait(2).await;
+    retry("an index", || async {
+        let indexes = files(&scene.stage.server.objects().join("b"), "/index/");
+        if indexes.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    // The store reads both headers twice: to continue the backup, and to index their segment.
+    let requests = scene.proxy.take_requests();
+    assert!(requests.response_bytes < VALUE_BYTES, "{requests:?}");
+    scene.until_verified().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pieces_that_are_too_large_for_a_batch_are_streamed() {
     let Some(scene) = Scene::new(&[]).await else { return };
     scene.proxy.set(Fault::Refused);
@@ -329,7 +357,7 @@ async fn pieces_that_are_too_large_for_a_batch_are_streamed() {
     for n in 0..5 {
         revision = scene.write("tenant", &n.to_string().repeat(1 << 20)).await;
     }
-    scene.proxy.set(Fault::None);
+    scene.end_outage().await;
     scene.until_uploaded("tenant", revision).await;
     // The incremental changes are now larger than the first full backup, so the next upload adds another full
     // backup.
