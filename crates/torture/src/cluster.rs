@@ -250,6 +250,10 @@ impl Cluster {
         status.with_context(|| format!("{} did not exit within {START_TIMEOUT:?}", self.stores[index].name))
     }
 
+    pub(crate) fn is_pontoon(&self) -> bool {
+        matches!(self.software, Software::Pontoon(_))
+    }
+
     /// Sets the binary for stores that are started from now on.
     pub(crate) fn set_program(&mut self, program: &Path) {
         self.software = Software::Pontoon(program.to_owned());

@@ -130,12 +130,15 @@ impl Shared {
         *self.figures() = Figures::default();
         while done < length {
             let (began, part) = (Instant::now(), window.unwrap_or(length).min(length.saturating_sub(done)));
+            let cpu_before = client_cpu_seconds()?;
             let floor = probe::measure(&file, part).await.context("measuring the floor")?;
             let (seconds, figures) = (began.elapsed().as_secs_f64(), std::mem::take(&mut *self.figures()));
             let figures = Figures::of(vec![Figures { seconds, ..figures }]);
             done += part;
             if window.is_some() {
-                println!("{:>5} s: floor p99 {:.1} ms; {figures}", done.as_secs(), p99_ms(&floor));
+                let (at, floor) = (done.as_secs(), p99_ms(&floor));
+                let clients = 100.0 * (client_cpu_seconds()? - cpu_before) / seconds;
+                println!("{at:>5} s: floor p99 {floor:.1} ms; clients {clients:.0} % of a core; {figures}");
             }
             renewals.push(figures);
             floors.push(floor);
@@ -285,7 +288,7 @@ struct Usage {
 
 impl Usage {
     fn of(clusters: &[Cluster]) -> anyhow::Result<Self> {
-        let client_cpu_seconds = cpu_seconds(&std::fs::read_to_string("/proc/self/stat")?)?;
+        let client_cpu_seconds = client_cpu_seconds()?;
         let (idle_seconds, stolen_seconds) = unused_seconds(&std::fs::read_to_string("/proc/stat")?)?;
         let mut usage = Self { client_cpu_seconds, idle_seconds, stolen_seconds, ..Self::default() };
         for cluster in clusters {
@@ -305,6 +308,11 @@ impl Usage {
         }
         Ok(usage)
     }
+}
+
+/// Returns the CPU time of this process, which runs the clients. Their work is constant, so it shows the machine's speed.
+fn client_cpu_seconds() -> anyhow::Result<f64> {
+    cpu_seconds(&std::fs::read_to_string("/proc/self/stat")?)
 }
 
 /// Returns the CPU time of a process, given its `/proc/PID/stat`.
@@ -407,6 +415,7 @@ impl Arguments {
         );
         if self.no_flood {
             tasks.shutdown().await;
+            hosting.stop().await?;
             return Ok((format!("{row} | | |"), idle));
         }
 
@@ -426,6 +435,7 @@ impl Arguments {
         let rate_alone = f64::midpoint(alone_before, alone_after);
         tasks.shutdown().await;
         flood.end().await;
+        hosting.stop().await?;
 
         let row =
             format!("{row} {:.1} ms | {rate:.0}/s | {:.0} % |", p99_ms(&busy), 100.0 * rate / rate_alone);

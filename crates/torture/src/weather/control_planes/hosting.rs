@@ -100,6 +100,16 @@ impl Hosting {
         Ok(Self { clusters, certificates, _bucket: bucket, _files: files })
     }
 
+    /// Shuts Pontoon's stores down, and kills etcd's. An instrumented build writes its profile only if it exits by itself.
+    pub(super) async fn stop(mut self) -> anyhow::Result<()> {
+        for cluster in self.clusters.iter_mut().filter(|cluster| cluster.is_pontoon()) {
+            for store in 0..cluster.stores.len() {
+                cluster.terminate(store).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// The client addresses of the servers that hold a tenant's data.
     pub(super) fn addresses(&self, tenant: u32) -> Vec<String> {
         self.clusters[tenant as usize % self.clusters.len()].clients()
