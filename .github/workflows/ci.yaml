@@ -39,6 +39,8 @@ jobs:
       - name: Check that the tag names the workspace's version
         run: grep -xF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: rustup toolchain install
+      # `deploy/optimized-binary` needs them to record and merge its profile.
+      - run: rustup component add llvm-tools && python3 -m pip install --break-system-packages nanio
       - run: deploy/release --out "$RUNNER_TEMP/release"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file CHANGELOG.md "$RUNNER_TEMP"/release/*
         env:

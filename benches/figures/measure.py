@@ -4,16 +4,18 @@
     ./measure.py                   # all figures; about an hour on two cores
     ./measure.py throughput floor  # only these
 
-It builds the server, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and ETCD set. It needs
-root, etcd 3.5, strace, perf, binutils and the Python package nanio, and an otherwise idle machine. The text of the pages and the
-README's figures are not rewritten: compare them with the new tables.
+It builds the server as for a release, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and
+ETCD set. It needs root, etcd 3.5, strace, perf, binutils, the tools of deploy/optimized-binary, and an otherwise idle machine. The
+text of the pages and the README's figures are not rewritten: compare them with the new tables.
 """
 
 import argparse
 import os
+import platform
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import charts
 import page
@@ -36,22 +38,35 @@ def measure(name: str, command: str, variables: dict[str, str]) -> bool:
     return True
 
 
+def binaries(profile: str, builds: bool) -> Path:
+    """Returns the directory with pontoon and pontoon-torture. Builds both first if `builds` is set."""
+    target = page.ROOT / "target"
+    if profile != "pgo":
+        if builds:
+            packages = ["--package=pontoon-server", "--package=pontoon-torture"]
+            subprocess.run(["cargo", "build", "--locked", f"--profile={profile}", *packages], cwd=page.ROOT, check=True)
+        return target / profile
+    if builds:
+        subprocess.run([page.ROOT / "deploy/optimized-binary"], check=True)
+    built = target / "pgo" / f"{platform.machine()}-unknown-linux-gnu" / "dist"
+    # pontoon-torture runs the server that is in its own directory.
+    shutil.copy(target / "release/pontoon-torture", built)
+    return built
+
+
 def main() -> int:
     figures = page.figures()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="FIGURE", help=f"of {', '.join(figures)} (default: all)")
     parser.add_argument("--etcd", default=shutil.which("etcd"), help="the binary of etcd (default: the one on the PATH)")
-    parser.add_argument("--profile", choices=["release", "dist"], default="dist", help="the build of Pontoon (default: dist)")
+    parser.add_argument("--profile", choices=["release", "dist", "pgo"], default="pgo", help="the build of Pontoon (default: pgo)")
     parser.add_argument("--no-build", action="store_true", help="use the binaries that are in target/")
     arguments = parser.parse_args()
     for name in set(arguments.names) - set(figures):
         parser.error(f"there is no figure {name!r}; there are {', '.join(figures)}")
     if not arguments.etcd:
         parser.error("etcd is not on the PATH; install it, or name its binary with --etcd")
-    if not arguments.no_build:
-        packages = ["--package=pontoon-server", "--package=pontoon-torture"]
-        subprocess.run(["cargo", "build", "--locked", f"--profile={arguments.profile}", *packages], cwd=page.ROOT, check=True)
-    built = page.ROOT / "target" / arguments.profile
+    built = binaries(arguments.profile, not arguments.no_build)
     variables = {"PONTOON": f"{built}/pontoon", "TORTURE": f"{built}/pontoon-torture", "ETCD": os.path.abspath(arguments.etcd)}
     failed = [name for name in arguments.names or figures if not measure(name, figures[name].command, variables)]
     if failed:

@@ -174,3 +174,23 @@ async fn torture(arguments: Arguments) -> anyhow::Result<bool> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Only a release runs the script, because it compiles the server twice.
+    #[test]
+    fn the_training_commands_of_a_release_are_valid() {
+        let lines = || include_str!("../../../deploy/optimized-binary").lines().map(str::trim);
+        let floods = lines().find_map(|line| line.strip_prefix("for flood in ")?.strip_suffix("; do"));
+        let commands: Vec<_> = lines().filter_map(|line| line.strip_prefix("train ")).collect();
+        assert!(!commands.is_empty());
+        for flood in floods.expect("a loop over the floods").split(' ') {
+            for command in &commands {
+                let line = format!("pontoon-torture {} --pontoon P", command.replace("$flood", flood));
+                assert_eq!(Arguments::try_parse_from(line.split(' ')).err().map(|e| e.to_string()), None);
+            }
+        }
+    }
+}
