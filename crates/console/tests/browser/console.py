@@ -101,6 +101,8 @@ def a_hundred_thousand_keyspaces_cost_the_page_fifty_rows(browser, _):
             page.get_by_role("searchbox").fill("vault-00")
             expect(rows.first).to_contain_text("vault-00")
             page.get_by_role("searchbox").fill("")
+            # The search applies after a delay, and then returns to the first page.
+            expect(page.locator(".pager").first).to_contain_text(f"1–50 of {keyspaces:,}")
             page.get_by_role("button", name="Size").click()
             expect(page.locator("th[aria-sort=descending]")).to_contain_text("Size")
             page.get_by_role("button", name="Next").first.click()
