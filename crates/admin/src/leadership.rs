@@ -42,14 +42,8 @@ impl AdminService {
         }
         let voters =
             self.node.group_status(group).await.map_or(0, |status| status.core.configuration.voters.len());
-        let followers = voters.saturating_sub(1).max(1);
-        let attempts = if to.is_some() { 1 } else { 2 * followers };
-        for attempt in 0..attempts {
-            if attempt == followers {
-                // The first attempt may have woken a quiesced group. Its leader then chooses among the followers that have
-                // responded since, so one that declines quickly can take all attempts. Give the others time to respond.
-                tokio::time::sleep(self.election_timer(group).await / 2).await;
-            }
+        let attempts = if to.is_some() { 1 } else { voters.saturating_sub(1).max(1) };
+        for _ in 0..attempts {
             let mut begun = self.node.begin_transfer(group, to).await;
             if begun.is_err() {
                 // The leader of a quiesced group (an idle one that sends no heartbeats) does not know which

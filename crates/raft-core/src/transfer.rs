@@ -39,13 +39,15 @@ impl Raft {
                 return Err(TransferError::Silent(to));
             }
             Some(to) => to,
-            None => match self.best_successor() {
-                Some(successor) => successor,
-                None => {
-                    self.wake();
-                    return Err(TransferError::Nobody);
+            None => {
+                match self.best_successor().filter(|best| !self.expects_better_successor(leader, *best)) {
+                    Some(successor) => successor,
+                    None => {
+                        self.wake();
+                        return Err(TransferError::Nobody);
+                    }
                 }
-            },
+            }
         };
         match leader.transfer {
             Some(running) if running.to == to => return Ok(()),
@@ -84,6 +86,14 @@ impl Raft {
             progress.map_or(0, |p| leader.heard(p))
         };
         heard.saturating_add(self.election_timer_ms) <= self.last_awake()
+    }
+
+    /// Whether `best` has declined a transfer, and a voter that has not may still respond because this leader has just woken.
+    fn expects_better_successor(&self, leader: &Leader, best: ReplicaId) -> bool {
+        let has_declined = |id| leader.followers.get(&id).is_some_and(|p| p.declines_until > self.now);
+        has_declined(best)
+            && self.now < leader.since.saturating_add(self.election_timer_ms / 2)
+            && self.best_successor_at(leader.silent_at).is_some_and(|other| !has_declined(other))
     }
 
     /// The best successor to this leader: the voter with the highest match index among those that responded
