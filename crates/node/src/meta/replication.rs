@@ -14,11 +14,17 @@ impl Registry {
     /// Counts the groups for which `applies` holds, except soft-deleted ones, and collects a few of their
     /// names. `applies` may depend only on a group's replica placement.
     fn sample(&self, applies: impl Fn(&GroupRecord) -> bool) -> GroupSample {
+        self.sample_with_deleted(|group| group.retired.is_none() && applies(group))
+    }
+
+    /// Like [`Self::sample`], but includes soft-deleted groups, and marks their names.
+    fn sample_with_deleted(&self, applies: impl Fn(&GroupRecord) -> bool) -> GroupSample {
         let mut sample = GroupSample::default();
-        for (_, alike) in self.groups.sorts().filter(|(first, _)| first.retired.is_none() && applies(first)) {
+        for (first, alike) in self.groups.sorts().filter(|(first, _)| applies(first)) {
             sample.count += alike.count() as u64;
             let room = NAMES_MAX - sample.names.len();
-            sample.names.extend(alike.each().take(room).map(|group| group.name.clone()));
+            let mark = if first.retired.is_some() { " (deleted)" } else { "" };
+            sample.names.extend(alike.each().take(room).map(|group| format!("{}{mark}", group.name)));
         }
         sample.names.sort_unstable();
         sample
@@ -65,10 +71,12 @@ impl Registry {
 
     /// Counts the groups, including the one for the cluster's metadata, that would lose their quorum if
     /// `store` stopped. Only voters on the stores in `fit` count towards a quorum.
+    ///
+    /// Soft-deleted groups count too, because they may be undeleted while the store is down.
     #[must_use]
     pub fn stopped_with(&self, store: u64, fit: &BTreeSet<u64>) -> GroupSample {
         let stops = |group: &GroupRecord| group.needs(store, |other| fit.contains(&other));
-        let mut sample = self.sample(stops);
+        let mut sample = self.sample_with_deleted(stops);
         if let Some(meta) = self.meta.as_ref().filter(|meta| stops(meta)) {
             sample.count += 1;
             sample.names.insert(0, meta.name.clone());

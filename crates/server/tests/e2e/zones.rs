@@ -155,6 +155,10 @@ async fn a_store_is_drained_and_settings_move_replicas_and_leaders() {
     let (code, out, _) = pontoon(&cluster, &["store", "can-stop", "n4"]);
     assert!(code == Some(1) && out.contains("t0"), "{out}");
     assert_eq!(pontoon(&cluster, &["get", "k", "--keyspace", "t0"]).1.trim(), "v");
+
+    json(&cluster, &["keyspace", "delete", "t0", "--yes", "--grace", "1h"]);
+    let (code, out, _) = pontoon(&cluster, &["store", "can-stop", "n4"]);
+    assert!(code == Some(1) && out.contains("t0 (deleted)"), "it could not be undeleted: {out}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
