@@ -1,6 +1,8 @@
 //! `Health`: collects the health reports of this store and its peers. `pontoon_cluster::diagnosis` evaluates them.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod merge;
+
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -12,7 +14,7 @@ use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
-use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole, Registry, StoreRecord, StoreState};
+use pontoon_node::meta::{GroupRecord, OperatorRole, Registry, StoreRecord, StoreState};
 use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{self as api};
@@ -22,7 +24,8 @@ use pontoon_storage::Space;
 use pontoon_tls::ConnectionLimit;
 use tonic::{Code, Extensions, Status};
 
-use super::{AdminService, owners, status};
+use self::merge::merged;
+use super::{AdminService, owners};
 
 /// The timeout for another store's report. It is short because the caller is usually interactive.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,9 +33,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEBUG_TIMEOUT: Duration = Duration::from_secs(3);
 const DEBUG_BYTES_MAX: usize = 64 << 20;
 const DEBUG_REPLICAS_MAX: usize = 10_000;
-/// The maximum numbers of unhealthy replicas, unhealthy groups and busiest keyspaces that `Health` lists.
+/// The maximum numbers of unhealthy replicas and busiest keyspaces that `Health` lists.
 const REPLICAS_MAX: usize = 1000;
-const GROUPS_MAX: usize = 100;
 const BUSIEST_MAX: usize = 20;
 /// How long the health report mentions a connection that this store's listener refused. That gives the
 /// client's user time to look up why.
@@ -441,78 +443,6 @@ impl AdminService {
         };
         replica.followers = core.followers.iter().map(follower).collect();
         Some(replica)
-    }
-}
-
-/// Merges the stores' reports into per-group health.
-fn merged(
-    registry: &Registry,
-    mut reports: Vec<api::StoreHealth>,
-    named: Option<GroupId>,
-) -> api::HealthResponse {
-    let mut replicas: BTreeMap<u64, Vec<api::ReplicaHealth>> = BTreeMap::new();
-    let (mut total, mut leaderless) = (0, BTreeMap::new());
-    for report in &mut reports {
-        total = total.max(report.unwell_total);
-        leaderless.insert(report.store, std::mem::take(&mut report.without_leader));
-        for replica in std::mem::take(&mut report.unwell) {
-            replicas.entry(replica.group_id).or_default().push(replica);
-        }
-        // The detailed report on the requested group's replica replaces that replica's entry in the unhealthy
-        // list.
-        if let Some(whole) = report.replica.take() {
-            let others = replicas.entry(whole.group_id).or_default();
-            others.retain(|replica| replica.store != whole.store);
-            others.push(whole);
-        }
-    }
-    // A group is leaderless if none of its responding stores knows a leader.
-    let has_none = |group: &GroupRecord| {
-        let mut answered = group.replicas.iter().filter_map(|replica| leaderless.get(&replica.store));
-        answered.all(|known| known.binary_search(&group.group).is_ok())
-    };
-    let mut unwell = Vec::new();
-    let (mut groups, mut without_leader, mut logs) = (0, 0, 0);
-    let mut asked_for = None;
-    for record in registry.all_groups().filter(|group| group.retired.is_none()) {
-        groups += 1;
-        logs += u64::from(record.kind() == GroupKind::Log);
-        let none = has_none(record);
-        without_leader += u64::from(none);
-        let reported = replicas.remove(&record.group);
-        let is_named = named == Some(record.id());
-        if !none && reported.is_none() && !is_named {
-            continue;
-        }
-        let mut replicas = reported.unwrap_or_default();
-        replicas.sort_by_key(|replica| replica.store);
-        let newest = replicas.iter().filter(|r| r.leader.is_some()).max_by_key(|r| r.term);
-        let group = api::GroupHealth {
-            group: record.name.clone(),
-            group_id: record.group,
-            kind: status::group_kind(record.kind()).into(),
-            stores: record.replicas.iter().map(|replica| replica.store).collect(),
-            leader: newest.and_then(|replica| replica.leader).filter(|_| !none),
-            replicas,
-        };
-        if is_named {
-            asked_for = Some(group.clone());
-        }
-        unwell.push((!none, group));
-    }
-    unwell.sort_by_key(|(led, group)| (*led, group.group_id));
-    let found = unwell.len() as u64;
-    api::HealthResponse {
-        reports,
-        groups,
-        // Exclude the meta group, which replicates the registry and is not a keyspace.
-        keyspaces: (groups - logs).saturating_sub(1),
-        logs,
-        groups_without_leader: without_leader,
-        unwell: unwell.into_iter().take(GROUPS_MAX).map(|(_, group)| group).collect(),
-        unwell_total: total.max(found),
-        group: asked_for,
-        ..Default::default()
     }
 }
 

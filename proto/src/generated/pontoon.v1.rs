@@ -2190,6 +2190,9 @@ pub struct GroupHealth {
     /// The responding stores' reports on their replicas, sorted by store.
     #[prost(message, repeated, tag = "6")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaHealth>,
+    /// The `stores` that do not count towards its quorum: their replicas are learners, or are being added or removed.
+    #[prost(fixed64, repeated, tag = "7")]
+    pub non_voters: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReplicaHealth {

@@ -10,8 +10,8 @@ use pontoon_proto::v1::{
 };
 use serde::Serialize;
 
-use super::facts::{Facts, counted, entries, listed, time, titled};
-use super::quorum::{hung_disks_advice, silence, stuck_stores};
+use super::facts::{Facts, counted, entries, listed, time, titled, voters};
+use super::quorum::{hung_disks_advice, lost_stores, silence, stuck_stores};
 use super::stores::{hangs, latency, pending};
 use super::{Problem, Severity, groups, problems, traffic};
 
@@ -136,20 +136,20 @@ fn restored(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
 }
 
 fn no_majority(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let missing = facts.missing();
-    let lost: Vec<_> = group.stores.iter().copied().filter(|id| missing.contains(id)).collect();
-    if lost.is_empty() || lost.len() * 2 < group.stores.len() {
+    let (lost, voters) = (lost_stores(group, &facts.missing()), voters(group).len());
+    // A new replica gets its vote before the registry records that, so it may already complete the leader's majority.
+    if lost.is_empty() || (group.leader.is_some() && !group.non_voters.is_empty()) {
         return None;
     }
     let names = facts.names(lost.iter().copied());
-    let replicas = counted(group.stores.len() as u64, "replica");
+    let replicas = counted(voters as u64, if group.non_voters.is_empty() { "replica" } else { "voter" });
     let what = format!(
         "{} has no majority: {} of its {replicas} are on stores that do not answer ({})",
         titled(group),
         lost.len(),
         listed(&names)
     );
-    let needed = (group.stores.len() / 2 + 1).saturating_sub(group.stores.len() - lost.len()).max(1);
+    let needed = (voters / 2 + 1).saturating_sub(voters - lost.len()).max(1);
     let next = match needed < lost.len() {
         true => format!(
             "start {needed} of them; if they are permanently lost, `pontoon recover plan` shows what can be recovered"
@@ -262,11 +262,12 @@ fn leader_cannot_write(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
     }
     if hangs(disk) {
         let stuck = |id: &u64| disk_of(facts, *id).is_some_and(hangs);
-        let all: Vec<_> = group.stores.iter().copied().filter(stuck).collect();
+        let voters = voters(group);
+        let all: Vec<_> = voters.iter().copied().filter(stuck).collect();
         let names = facts.names(all.iter().copied());
         let what = format!("{} is led by {name}, whose disk hangs", titled(group));
         // If the disks of too many of the group's stores hang, no other store could take over the leadership.
-        let next = match all.len() * 2 >= group.stores.len() && all.len() > 1 {
+        let next = match all.len() * 2 >= voters.len() && all.len() > 1 {
             true => {
                 format!("check the disks of {}: writes resume when a majority of them works", listed(&names))
             }
@@ -377,8 +378,9 @@ fn unapplied(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
 fn slow_disks(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     let leader = group.leader?;
     let slow = |id: &u64| facts.report(*id).is_some_and(super::stores::is_slow);
-    let all: Vec<_> = group.stores.iter().copied().filter(slow).collect();
-    if !all.contains(&leader) && (group.stores.len() - all.len()) * 2 > group.stores.len() {
+    let voters = voters(group);
+    let all: Vec<_> = voters.iter().copied().filter(slow).collect();
+    if !all.contains(&leader) && (voters.len() - all.len()) * 2 > voters.len() {
         return None;
     }
     let names = facts.names(all.iter().copied());

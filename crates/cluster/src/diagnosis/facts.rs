@@ -123,6 +123,11 @@ pub(super) fn time(ms: u64) -> String {
     format!("{ms} ms")
 }
 
+/// Returns the stores that count towards the group's quorum.
+pub(super) fn voters(group: &GroupHealth) -> Vec<u64> {
+    group.stores.iter().copied().filter(|id| !group.non_voters.contains(id)).collect()
+}
+
 /// Formats a group's kind and name for a message, such as "the keyspace orders".
 pub(super) fn titled(group: &GroupHealth) -> String {
     match group.kind() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pontoon_proto::v1::{GroupHealth, MemberStatus, StoreState};
 
-use super::facts::{Facts, counted, listed, titled};
+use super::facts::{Facts, counted, listed, titled, voters};
 use super::stores::pending;
 use super::{Problem, Severity};
 
@@ -147,20 +147,21 @@ fn without_leader(facts: &Facts<'_>, missing: &[u64]) -> Problem {
     problem.because(doubtful).of(names)
 }
 
-/// Returns the group's unresponsive stores if the group has no majority without them, and otherwise an empty
+/// Returns the group's unresponsive voters if the group has no majority without them, and otherwise an empty
 /// list.
-fn lost_stores(group: &GroupHealth, missing: &[u64]) -> Vec<u64> {
-    let lost: Vec<_> = group.stores.iter().copied().filter(|id| missing.contains(id)).collect();
-    if lost.len() * 2 >= group.stores.len() { lost } else { Vec::new() }
+pub(super) fn lost_stores(group: &GroupHealth, missing: &[u64]) -> Vec<u64> {
+    let voters = voters(group);
+    let lost: Vec<_> = voters.iter().copied().filter(|id| missing.contains(id)).collect();
+    if lost.len() * 2 >= voters.len() { lost } else { Vec::new() }
 }
 
 /// Returns the group's stores whose disks hang, if the group has no majority without them and its
 /// unresponsive stores. Otherwise returns an empty list.
 pub(super) fn stuck_stores(facts: &Facts<'_>, group: &GroupHealth) -> Vec<u64> {
-    let missing = facts.missing();
-    let stuck: Vec<_> = group.stores.iter().copied().filter(|id| pending(facts, *id).is_some()).collect();
-    let gone = group.stores.iter().filter(|id| missing.contains(id)).count();
-    if (stuck.len() + gone) * 2 >= group.stores.len() { stuck } else { Vec::new() }
+    let (missing, voters) = (facts.missing(), voters(group));
+    let stuck: Vec<_> = voters.iter().copied().filter(|id| pending(facts, *id).is_some()).collect();
+    let gone = voters.iter().filter(|id| missing.contains(id)).count();
+    if (stuck.len() + gone) * 2 >= voters.len() { stuck } else { Vec::new() }
 }
 
 /// Returns the recommended action when the disks of these stores prevent an election.

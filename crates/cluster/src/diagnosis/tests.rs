@@ -60,7 +60,7 @@ pub(super) fn keyspace(name: &str, id: u64, leader: Option<u64>, stores: &[u64])
         kind: GroupKind::Kv.into(),
         stores: stores.to_vec(),
         leader,
-        replicas: Vec::new(),
+        ..GroupHealth::default()
     }
 }
 

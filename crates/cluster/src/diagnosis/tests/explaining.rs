@@ -58,6 +58,18 @@ fn nothing_is_wrong() {
 }
 
 #[test]
+fn a_replica_that_is_being_rebuilt_does_not_count_towards_the_majority() {
+    let mut health = orders(5);
+    kill(&mut health, &[2]);
+    group(&mut health).leader = None;
+    group(&mut health).replicas.truncate(1);
+    group(&mut health).non_voters = vec![3];
+    caused(&health, "no-quorum", Severity::Down, &["1 of its 2 voters", "start n2"]);
+    (health.unwell, health.groups_without_leader) = (vec![group(&mut health).clone()], 1);
+    assert!(problems(&health)[0].next.starts_with("start n2:"), "{:#?}", problems(&health));
+}
+
+#[test]
 fn a_majority_of_its_stores_is_gone() {
     let mut health = orders(5);
     kill(&mut health, &[2, 3]);
