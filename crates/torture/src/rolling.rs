@@ -24,7 +24,7 @@ const READY_MAX: Duration = Duration::from_secs(60);
 pub(crate) async fn run(arguments: &RollingArguments) -> anyhow::Result<bool> {
     let stores = usize::from(arguments.stores);
     let mut cluster = Cluster::prepare_of(&arguments.cluster, stores)?;
-    if cluster.software() == "pontoon" {
+    if cluster.is_pontoon() {
         for (index, store) in cluster.stores.iter_mut().enumerate() {
             store.flags.push(format!("--zone=zone-{}", index % 3));
         }

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
+use super::cli::items;
 use super::context::{Context, shuffled};
 use super::procedures::Procedure;
 use super::recorder::{Check, lock, retry};
@@ -134,9 +135,21 @@ pub(super) async fn expect_progress(context: &Context) -> anyhow::Result<()> {
         }
         Ok(())
     });
-    progress.await.context(Check::Progress)?;
+    if let Err(error) = progress.await {
+        return Err(error.context(describe_problems(context).await).context(Check::Progress));
+    }
     context.recorder.count(Check::Progress);
     Ok(())
+}
+
+/// Summarizes `status --problems` in one line, because CI keeps a failed run's output but not its logs.
+async fn describe_problems(context: &Context) -> String {
+    let describe = |it: &Value| format!("{} of {} on {}", it["name"], it["groups"], it["stores"]);
+    let problems = match context.cli.run("status --problems").await {
+        Ok(status) => items(&status["problems"]).iter().map(describe).collect::<Vec<_>>().join(", "),
+        Err(error) => format!("{error:#}"),
+    };
+    format!("`status` reports [{problems}]")
 }
 
 /// Keeps a fault of one store in place until `pontoon status` reports it and all tenants have made progress,

@@ -272,7 +272,7 @@ async fn start(arguments: &ClusterArguments) -> anyhow::Result<Cluster> {
 pub(crate) async fn run(arguments: &NeighbourArguments) -> anyhow::Result<bool> {
     let (cases, keyspaces) = arguments.cases();
     let cluster = start(&arguments.cluster).await?;
-    if cluster.software() == "pontoon" {
+    if cluster.is_pontoon() {
         make_keyspaces(&cluster.clients()[0], keyspaces, 3).await?;
         let mut limits = LimitsClient::new(connect(&cluster.clients()[0]).await?);
         let tenants = cases.iter().flat_map(|case| case.busy.iter().zip(&arguments.busy));

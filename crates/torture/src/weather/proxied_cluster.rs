@@ -59,7 +59,7 @@ pub(crate) async fn admin(address: &str) -> anyhow::Result<AdminClient<Channel>>
 impl ProxiedCluster {
     /// Starts the stores of a prepared cluster.
     pub(crate) async fn start(mut cluster: Cluster) -> anyhow::Result<Self> {
-        if cluster.software() != "pontoon" {
+        if !cluster.is_pontoon() {
             bail!("only Pontoon's stores can dial each other through proxies; leave --etcd out");
         }
         let mut proxies = Vec::new();
