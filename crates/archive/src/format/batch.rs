@@ -77,10 +77,11 @@ pub(crate) async fn read_entries(
         let start = bucket.read_start(name, START_BYTES).await?;
         BatchReader::new(bucket, name, PieceReader::new(bucket, name.to_owned(), start).await?)
     };
-    if stored_bytes > START_BYTES
-        && let Ok(reader) = from_start.await
-    {
-        return Ok(reader.entries.collect());
+    if stored_bytes > START_BYTES {
+        match from_start.await {
+            Ok(reader) => return Ok(reader.entries.collect()),
+            Err(error) => tracing::debug!(name, %error, "reading a batch's header again, without a range"),
+        }
     }
     // Only a download without a range tells a long header from a damaged one.
     Ok(BatchReader::open(bucket, name).await?.entries.collect())
