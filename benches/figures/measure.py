@@ -40,14 +40,14 @@ def measure(name: str, command: str, variables: dict[str, str]) -> bool:
 
 def binaries(profile: str, builds: bool) -> Path:
     """Returns the directory with pontoon and pontoon-torture. Builds both first if `builds` is set."""
-    target = page.ROOT / "target"
+    target = page.ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
     if profile != "pgo":
         if builds:
             packages = ["--package=pontoon-server", "--package=pontoon-torture"]
             subprocess.run(["cargo", "build", "--locked", f"--profile={profile}", *packages], cwd=page.ROOT, check=True)
         return target / profile
     if builds:
-        subprocess.run([page.ROOT / "deploy/optimized-binary"], check=True)
+        subprocess.run([page.ROOT / "deploy/optimized-binary"], env={**os.environ, "PROFILE": "dist"}, check=True)
     built = target / "pgo" / f"{platform.machine()}-unknown-linux-gnu" / "dist"
     # pontoon-torture runs the server that is in its own directory.
     shutil.copy(target / "release/pontoon-torture", built)
