@@ -457,6 +457,14 @@ async fn stores_join_leave_and_are_kicked_with_mutual_tls_everywhere() {
     let listed = run(&cluster, 4, &["store", "list", "--output", "json"]);
     assert_eq!(listed.matches("\"member\"").count(), 5, "{listed}");
 
+    // Some commands below need the new store's replica of `default`, which it gets after it has joined.
+    retry("five voters of `default`", || async {
+        let described = run(&cluster, 4, &["keyspace", "describe", "default", "--output", "json"]);
+        let found: serde_json::Value = serde_json::from_str(&described).expect("JSON");
+        if found["replicas_live"] == 5 { Ok(()) } else { Err(described) }
+    })
+    .await;
+
     // Run operator commands against a store that joined over TLS, with and without a client certificate.
     let commands: &[&[&str]] = &[
         &["status"],
