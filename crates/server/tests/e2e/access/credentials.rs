@@ -88,15 +88,36 @@ impl World {
     }
 }
 
+type Call = JoinHandle<(bool, Result<(), Status>)>;
+
 /// Starts a call and waits until its headers are sent. The request message follows once `go` is true. With
 /// `stays_open`, the request stream stays open after that message. The task returns whether any response
 /// arrived, and the status that ended the call.
 async fn start(
     caller: &Caller,
     method: &MethodDescriptor,
+    go: watch::Receiver<bool>,
+    stays_open: bool,
+) -> Call {
+    // If a connection closes just as the client queues a request on it, the request may be neither sent nor failed.
+    const ATTEMPTS: u32 = 6;
+    for _ in 0..ATTEMPTS {
+        let (task, has_begun) = spawn_call(caller, method, go.clone(), stays_open);
+        if tokio::time::timeout(PATIENCE / ATTEMPTS, has_begun).await.is_ok() {
+            return task;
+        }
+        task.abort();
+    }
+    panic!("{}: the client does not send {}", caller.title, path(method));
+}
+
+/// Spawns the task of [`start`]. The receiver completes once the call's headers are sent, or the call has failed.
+fn spawn_call(
+    caller: &Caller,
+    method: &MethodDescriptor,
     mut go: watch::Receiver<bool>,
     stays_open: bool,
-) -> JoinHandle<(bool, Result<(), Status>)> {
+) -> (Call, oneshot::Receiver<()>) {
     let (message, (begun, has_begun)) = (request(method), oneshot::channel());
     // The request body is first polled after the headers were queued, so that poll signals that the call has
     // begun.
@@ -125,11 +146,10 @@ async fn start(
         let ended = call.await;
         (has_responded, ended)
     });
-    let _ = has_begun.await;
-    task
+    (task, has_begun)
 }
 
-async fn outcome(task: JoinHandle<(bool, Result<(), Status>)>, what: &str) -> (bool, Result<(), Status>) {
+async fn outcome(task: Call, what: &str) -> (bool, Result<(), Status>) {
     tokio::time::timeout(PATIENCE, task)
         .await
         .unwrap_or_else(|_| panic!("{what} does not end"))
