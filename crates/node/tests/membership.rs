@@ -104,6 +104,30 @@ async fn a_learner_receives_the_log_and_has_no_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_learner_notices_that_its_leader_has_lost_the_quorum() {
+    let mut cluster = Cluster::start(2).await;
+    let at = cluster.add_store().await;
+    let id = replica(3, 2);
+    try_join(&cluster.stores[at], id).await.expect("opens");
+    until("a learner", || async {
+        cluster.stores[cluster.leader().await].node.add_learner(GROUP, id).await.ok()
+    })
+    .await;
+    has_all(&cluster, at, 1).await;
+    // The leader's store stays connected, so only its silence tells the learner.
+    let leader = cluster.leader().await;
+    let disk = cluster.kill(1 - leader).await;
+    let learner = cluster.stores[at].node.clone();
+    let write = cluster.try_propose(leader, "without a quorum").await;
+    assert!(write.is_err(), "{write:?}");
+    until("no leader", || async { learner.lacks_leader(GROUP).then_some(()) }).await;
+    cluster.restart(1 - leader, disk).await;
+    until("a command", || async { cluster.try_propose(at, "after").await.ok() }).await;
+    assert!(!learner.lacks_leader(GROUP));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_follower_or_a_store_without_a_replica_rejects_membership_changes() {
     let mut cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;

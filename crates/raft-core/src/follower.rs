@@ -291,9 +291,24 @@ impl Raft {
             return;
         }
         self.campaign_after_leader_loss();
-        let RoleState::Follower(follower) = &mut self.role else { return };
-        follower.leader = None;
-        self.state_changed = true;
-        follower.asked.fail(&mut self.reads);
+        self.forget_leader();
+    }
+
+    /// Whether this replica, which does not campaign, must forget its leader after an election timeout without a message. That
+    /// applies to a learner and to a new replica. A removed replica keeps its leader, whose host can then tell it of its removal.
+    pub(crate) fn forgets_silent_leader(&self) -> bool {
+        let configuration = self.log.configuration();
+        self.leader().is_some()
+            && (configuration.voters.is_empty() || configuration.learners.contains(&self.id()))
+    }
+
+    /// Makes a follower leaderless, and fails the reads that wait for its leader.
+    pub(crate) fn forget_leader(&mut self) {
+        if let RoleState::Follower(follower) = &mut self.role
+            && follower.leader.take().is_some()
+        {
+            self.state_changed = true;
+            follower.asked.fail(&mut self.reads);
+        }
     }
 }

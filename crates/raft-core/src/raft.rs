@@ -288,12 +288,22 @@ impl Raft {
             RoleState::Follower(_) | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
                 self.tick_asked_reads();
                 self.report_partition();
-                if self.may_campaign() && self.now >= self.election_deadline {
-                    self.start_election(Cause::Timeout);
-                } else if self.seeks_leader() && self.now >= self.election_deadline {
-                    self.seek_leader();
+                if self.now >= self.election_deadline {
+                    self.election_timed_out();
                 }
             }
+        }
+    }
+
+    fn election_timed_out(&mut self) {
+        if self.may_campaign() {
+            return self.start_election(Cause::Timeout);
+        }
+        if self.forgets_silent_leader() {
+            self.forget_leader();
+        }
+        if self.seeks_leader() {
+            self.seek_leader();
         }
     }
 
@@ -304,11 +314,15 @@ impl Raft {
         match &self.role {
             RoleState::Leader(leader) => self.leader_deadline(leader),
             RoleState::Follower(follower) => {
-                let election = (self.may_campaign() || self.seeks_leader()).then_some(self.election_deadline);
-                [election, follower.asked.deadline(), self.partition_report_deadline()]
-                    .into_iter()
-                    .flatten()
-                    .min()
+                let has_timer = self.may_campaign() || self.forgets_silent_leader() || self.seeks_leader();
+                [
+                    has_timer.then_some(self.election_deadline),
+                    follower.asked.deadline(),
+                    self.partition_report_deadline(),
+                ]
+                .into_iter()
+                .flatten()
+                .min()
             }
             RoleState::PreCandidate(_) | RoleState::Candidate(_) => Some(self.election_deadline),
         }
