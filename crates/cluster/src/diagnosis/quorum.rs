@@ -197,7 +197,9 @@ fn down(facts: &Facts<'_>, id: u64, members: usize) -> Problem {
     // Check whether a majority of the stores would remain if one more failed.
     let left = members - facts.missing().len();
     let spare = (left.saturating_sub(1)) * 2 > members;
-    let safety = if spare {
+    let safety = if facts.health.groups_without_leader > 0 {
+        "the others serve only the groups that have a leader"
+    } else if spare {
         "the others keep serving"
     } else {
         "the others keep serving, but cannot tolerate another failure"

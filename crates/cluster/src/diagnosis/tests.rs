@@ -120,6 +120,7 @@ fn a_keyspace_can_lose_its_quorum_alone() {
     assert_eq!(found[0].what, "the keyspace orders has no leader, so it takes no writes");
     assert!(found[0].next.contains("start n4 and n5"), "{found:#?}");
     assert_eq!((found[0].groups.as_slice(), found.len()), (&["orders".to_owned()][..], 3));
+    assert_eq!(found[1].what, "n4 does not answer; the others serve only the groups that have a leader");
 }
 
 #[test]

@@ -70,6 +70,26 @@ fn a_replica_that_is_being_rebuilt_does_not_count_towards_the_majority() {
 }
 
 #[test]
+fn a_leader_shows_that_the_new_replica_already_votes() {
+    let mut health = orders(5);
+    kill(&mut health, &[2]);
+    group(&mut health).non_voters = vec![3];
+    caused_nothing(&health, "n1 and n3 are a majority");
+}
+
+#[test]
+fn a_new_replica_does_not_make_up_for_the_disk_of_a_voter() {
+    let mut health = orders(3);
+    group(&mut health).non_voters = vec![3];
+    let slow = Latency { what: "sync".into(), window_count: 200, p99_us: 450_000, ..Latency::default() };
+    health.reports[1].latencies.push(slow);
+    caused(&health, "disk-slow", Severity::Risk, &["the p99 sync latency on n2 is 450 ms"]);
+    disk(&mut health, 2).sync_pending_ms = 3000;
+    group(&mut health).leader = None;
+    caused(&health, "disk-hangs", Severity::Down, &["the disk of n2 hangs"]);
+}
+
+#[test]
 fn a_majority_of_its_stores_is_gone() {
     let mut health = orders(5);
     kill(&mut health, &[2, 3]);
