@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_node::meta::{GroupKind, GroupRecord, Registry, ReplicaRecord, ReplicaState};
+use pontoon_node::meta::{GroupKind, GroupRecord, Registry};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
 
@@ -11,19 +11,20 @@ use crate::status;
 /// The most unhealthy groups that `Health` lists.
 const GROUPS_MAX: usize = 100;
 
-fn votes(replica: &ReplicaRecord) -> bool {
-    replica.state() == ReplicaState::Voter
+fn non_voters(group: &GroupRecord) -> impl Iterator<Item = u64> {
+    let stores = group.replicas.iter().map(|replica| replica.store);
+    stores.filter(|store| group.voters().all(|voter| voter.store != *store))
 }
 
 /// Returns whether none of the group's responding voters knows a leader. `leaderless` has the sorted groups for which each
 /// responding store knows none.
 ///
-/// The other replicas count only if no voter responds. They have no election timer, so they remember a leader that has stepped down.
+/// The other replicas count only if no voter responds. A removed replica remembers a leader that has stepped down, and so does a
+/// learner of an earlier release.
 fn is_leaderless(group: &GroupRecord, leaderless: &BTreeMap<u64, Vec<u64>>) -> bool {
-    let has_voter = group.voters().any(|voter| leaderless.contains_key(&voter.store));
-    let witnesses = group.replicas.iter().filter(|replica| votes(replica) || !has_voter);
-    let mut reports = witnesses.filter_map(|replica| leaderless.get(&replica.store));
-    reports.all(|groups| groups.binary_search(&group.group).is_ok())
+    let lacks_leader = |store: u64| Some(leaderless.get(&store)?.binary_search(&group.group).is_ok());
+    let of_voters = group.voters().filter_map(|voter| lacks_leader(voter.store)).min();
+    of_voters.or_else(|| non_voters(group).filter_map(lacks_leader).min()).unwrap_or(true)
 }
 
 /// Merges the stores' reports. The response describes the group `named` even if it is healthy.
@@ -69,7 +70,7 @@ pub(super) fn merged(
             group_id: record.group,
             kind: status::group_kind(record.kind()).into(),
             stores: record.replicas.iter().map(|replica| replica.store).collect(),
-            non_voters: record.replicas.iter().filter(|it| !votes(it)).map(|it| it.store).collect(),
+            non_voters: non_voters(record).collect(),
             leader: newest.and_then(|replica| replica.leader).filter(|_| !none),
             replicas,
         };
@@ -96,7 +97,7 @@ pub(super) fn merged(
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{META_GROUP, StoreRecord};
+    use pontoon_node::meta::{META_GROUP, ReplicaState, StoreRecord};
 
     use super::*;
 
