@@ -99,7 +99,7 @@ async fn start(
     go: watch::Receiver<bool>,
     stays_open: bool,
 ) -> Call {
-    // If a connection closes just as the client queues a request on it, the request may be neither sent nor failed.
+    // While the store refuses its handshakes, the client may neither send a request nor fail it.
     const ATTEMPTS: u32 = 6;
     for _ in 0..ATTEMPTS {
         let (task, has_begun) = spawn_call(caller, method, go.clone(), stays_open);
