@@ -17,6 +17,7 @@
 //! | `placement/` | zones, drains, lost stores and their replacement |
 //! | `diagnosis/` | derives problems from health reports |
 //! | `recovery/` | recovery from quorum loss, on the directories of stopped stores |
+//! | `upgrade.rs` | finalizes an upgrade |
 //! | `consensus.rs` | adapts the node to the consensus interface of the etcd services |
 //! | `registry.rs` | proposes registry changes to the meta group |
 //! | `operator_token.rs` | operators' login tokens |
@@ -44,6 +45,8 @@ mod replicas;
 pub mod runtime;
 mod startup;
 mod supervision;
+#[doc(hidden)]
+pub mod upgrade;
 
 pub use build_info::BuildInfo;
 pub use consensus::{NodeConsensus, Schemes};

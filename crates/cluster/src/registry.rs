@@ -1,8 +1,8 @@
 //! Proposes registry changes to the meta group.
 
-use pontoon_node::meta::{META_GROUP, MetaReply, RestoreCommand};
+use pontoon_node::meta::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
 pub use pontoon_node::mover::change_registry;
-use pontoon_node::{Node, ProposeError};
+use pontoon_node::{Bytes, Node, ProposeError};
 use prost::Message as _;
 
 /// Proposes a change to the registry's records of disaster recovery, and returns its reply.
@@ -10,11 +10,18 @@ use prost::Message as _;
 /// # Errors
 /// As for [`change_registry`].
 pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<MetaReply, ProposeError> {
+    propose(node, command.to_bytes()).await
+}
+
+/// Proposes a change to the cluster version or the maintenance permits, and returns its reply.
+pub(crate) async fn change_control(node: &Node, command: &ControlCommand) -> Result<MetaReply, ProposeError> {
+    propose(node, command.to_bytes()).await
+}
+
+async fn propose(node: &Node, command: Bytes) -> Result<MetaReply, ProposeError> {
     // Decoding should not fail, because the reply comes from this process's own registry state machine.
-    Ok(MetaReply::decode(node.propose(META_GROUP, command.to_bytes()).await?).unwrap_or_else(|error| {
-        MetaReply {
-            error: format!("the registry's reply cannot be decoded: {error}"),
-            ..MetaReply::default()
-        }
+    Ok(MetaReply::decode(node.propose(META_GROUP, command).await?).unwrap_or_else(|error| MetaReply {
+        error: format!("the registry's reply cannot be decoded: {error}"),
+        ..MetaReply::default()
     }))
 }

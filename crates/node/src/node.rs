@@ -147,6 +147,15 @@ impl Node {
         self.inner.config.store
     }
 
+    /// Checks that the cluster may use the formats and commands of `version`. This is the one gate for all of them.
+    ///
+    /// # Errors
+    /// The upgrade to that version is not finalized.
+    #[doc(hidden)]
+    pub fn require(&self, registry: &Registry, version: crate::meta::ClusterVersion) -> Result<(), Lacking> {
+        self.inner.features.require(self.store(), registry, version)
+    }
+
     /// Checks that every store in the registry supports all of these [features](pontoon_transport::FEATURES).
     ///
     /// # Errors

@@ -236,6 +236,13 @@ impl Store {
         if let Some(listener) = console {
             serve(listener, tls.clients.clone(), page.routes(ListenerExposure::AsClients));
         }
+        if let Some(delay) = config.placement.finalize_after.0 {
+            runtime.background(pontoon_cluster::upgrade::finalize_after(
+                node.clone(),
+                runtime.registry.clone(),
+                delay,
+            ));
+        }
         runtime.background(tls.watch());
         runtime.background(self.exposure.clone().log_token_expiry());
         runtime.background(server.run_distributed_limits());

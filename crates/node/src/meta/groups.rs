@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut, Index};
 use std::sync::Arc;
 
+use super::control::Control;
 use super::group_record::{GroupRecord, ReplicaState};
 use super::pages::Pages;
 use super::restores::Restores;
@@ -46,11 +47,13 @@ pub struct Groups {
     aliases: Pages<String, u64>,
     /// The records of restored keyspaces and of standby copies.
     pub(super) restores: Restores,
+    /// The cluster version and the maintenance permits. `Registry` cannot hold them, because programs may construct it.
+    pub(super) control: Control,
 }
 
 impl PartialEq for Groups {
     fn eq(&self, other: &Self) -> bool {
-        self.records == other.records && self.restores == other.restores
+        self.records == other.records && self.restores == other.restores && self.control == other.control
     }
 }
 

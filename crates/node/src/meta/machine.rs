@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use super::operators::Operators;
 use super::records::Registry;
+use super::version::ClusterVersion;
 use crate::state_machine::{
     CheckpointFiles, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink,
     StateMachine,
@@ -40,6 +41,9 @@ const WITH_SETTINGS: u8 = 3;
 /// The format version once a voter of the registry's own Raft group has been demoted to a learner. A build
 /// that does not know that command would skip it in the log, and diverge.
 const WITH_DEMOTIONS: u8 = 4;
+/// The format version once the [cluster version](ClusterVersion) is 0.3. Earlier releases must not start then, because the
+/// store's other files and logs may hold what they cannot read.
+const FINALIZED_0_3: u8 = 5;
 /// The checkpoint and its copy.
 const FILES: [&str; 2] = ["registry", "registry.copy"];
 /// The size of a checkpoint's header: the magic with the format version, the checksum and the applied index.
@@ -163,6 +167,7 @@ impl StateMachine for RegistryMachine {
             if (&before.operators, &before.closed) != (&self.registry.operators, &self.registry.closed)
                 || before.sites.in_use != self.registry.sites.in_use
                 || before.sites.demotes != self.registry.sites.demotes
+                || before.version() != self.registry.version()
                 || before.credentials != self.registry.credentials
             {
                 self.sync()?;
@@ -301,7 +306,9 @@ fn restore_files(directory: &Path, applied: LogIndex, registry: &Registry) {
 fn encode(applied: LogIndex, registry: &Registry) -> Bytes {
     let mut out = Vec::with_capacity(HEADER_BYTES);
     out.put_slice(MAGIC);
-    out.put_u8(if registry.sites.demotes {
+    out.put_u8(if registry.version() >= ClusterVersion::V0_3 {
+        FINALIZED_0_3
+    } else if registry.sites.demotes {
         WITH_DEMOTIONS
     } else if registry.needs_format_3() {
         WITH_SETTINGS
@@ -347,7 +354,7 @@ fn verify(bytes: &[u8]) -> Result<LogIndex, Invalid> {
         return Err(Invalid::Damaged("not a registry checkpoint"));
     }
     let version = bytes[MAGIC.len()];
-    if !(PLAIN..=WITH_DEMOTIONS).contains(&version) {
+    if !(PLAIN..=FINALIZED_0_3).contains(&version) {
         return Err(Invalid::Version(version));
     }
     let mut header = &bytes[8..HEADER_BYTES];
@@ -377,7 +384,7 @@ fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
         Invalid::Damaged(what) => damaged(what),
         Invalid::Version(version) => {
             let what =
-                format!("format version {version} is not known (this build knows up to {WITH_DEMOTIONS})");
+                format!("format version {version} is not known (this build knows up to {FINALIZED_0_3})");
             let newer = io::Error::new(io::ErrorKind::Unsupported, what);
             MachineError::with_source(format!("{}: start a newer build", path.display()), newer)
         }

@@ -1,6 +1,7 @@
 //! The meta group (group 0): the registry of stores and groups, replicated like everything else.
 
 mod commands;
+mod control;
 mod credential_changes;
 mod credentials;
 mod group_record;
@@ -10,6 +11,7 @@ mod machine;
 mod operator_changes;
 mod operators;
 mod pages;
+mod permits;
 mod planner;
 mod quorum;
 mod records;
@@ -23,10 +25,13 @@ mod settings;
 mod site_changes;
 mod sites;
 mod stores;
+mod version;
 mod voter_count;
 mod wire;
 
 pub use commands::{MetaCommand, MetaReply, meta_command};
+#[doc(hidden)]
+pub use control::{ControlCommand, Permit};
 pub use credential_changes::{KEYSPACE_CERTIFICATES_MAX, PutCertificates, UseJoinToken};
 pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord};
 pub use group_record::{GroupKind, GroupRecord, ReplicaRecord, ReplicaState, Retirement, VOTERS_MAX};
@@ -47,6 +52,7 @@ pub use settings::{
     KeyspaceChange, canonical_host, check_definition, initial_settings, missing_settings, stored_definition,
 };
 pub use sites::{Site, Sites, check_zone};
+pub use version::ClusterVersion;
 
 use pontoon_raft_core::types::GroupId;
 

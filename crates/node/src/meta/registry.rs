@@ -5,6 +5,7 @@ use pontoon_raft_core::types::GroupId;
 use prost::Message as _;
 
 use super::commands::{MetaCommand, MetaReply, meta_command};
+use super::control::{ControlCommand, Step};
 use super::records::{
     GroupKind, GroupRecord, RECOVERIES_MAX, RecoveryRecord, Registry, StoreRecord, VOUCH_SECRET_BYTES,
     VOUCH_SECRETS_MAX, VouchSecret,
@@ -44,6 +45,7 @@ impl Registry {
         for store in stores {
             registry.stores.insert(store.store, store);
         }
+        registry.groups.control.is_new = true;
         registry.founders = registry.stores.values().cloned().collect();
         registry.meta = Some(Self::meta_of(registry.stores.keys().copied()));
         let all = registry.least_loaded(usize::MAX);
@@ -80,9 +82,12 @@ impl Registry {
         use meta_command::Change;
         match MetaCommand::decode(command) {
             Err(error) => MetaReply::refused(format!("not a registry command: {error}")),
-            Ok(MetaCommand { change: None }) => self.apply_restore_command(command).unwrap_or_else(|| {
-                MetaReply::refused("a registry command of a newer version; upgrade this store")
-            }),
+            Ok(MetaCommand { change: None }) => self
+                .apply_restore_command(command)
+                .or_else(|| self.apply_control_command(command))
+                .unwrap_or_else(|| {
+                    MetaReply::refused("a registry command of a newer version; upgrade this store")
+                }),
             Ok(MetaCommand { change: Some(change) }) => match change {
                 Change::AnnounceStore(store) => self.announce(store),
                 Change::CreateGroup(create) => self.create(&create),
@@ -115,6 +120,15 @@ impl Registry {
                 Change::CreatePlaced(placed) => self.create_placed(&placed),
             },
         }
+    }
+
+    /// Returns `None` if the bytes are not a [`ControlCommand`].
+    fn apply_control_command(&mut self, command: &[u8]) -> Option<MetaReply> {
+        Some(match ControlCommand::decode(command).ok()?.step? {
+            Step::Finalize(minor) => self.finalize(minor),
+            Step::Grant(grant) => self.grant(grant),
+            Step::Release(id) => self.release(id),
+        })
     }
 
     fn record_recovery(&mut self, recovery: RecoveryRecord) -> MetaReply {

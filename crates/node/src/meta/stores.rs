@@ -4,6 +4,7 @@ use super::commands::{MetaReply, meta_command};
 use super::records::{
     Registry, RemovedStore, ReplicaRecord, ReplicaState, StoreRecord, StoreState, VOTERS_MAX,
 };
+use super::version::ClusterVersion;
 
 /// The longest store name or address.
 const TEXT_BYTES_MAX: usize = 256;
@@ -39,7 +40,9 @@ impl Registry {
         // A store's announcement cannot change its lifecycle state or make it a voter, so keep the recorded
         // values.
         (store.state, store.learner) = (known.state, known.learner);
+        self.groups.control.is_new &= ClusterVersion::LATEST.is_supported_by(store.features);
         self.stores.insert(id, store);
+        self.end_used_permits();
         MetaReply::default()
     }
 
@@ -183,6 +186,7 @@ impl Registry {
         if let Some(known) = self.stores.get_mut(&store) {
             known.state = state as i32;
         }
+        self.end_used_permits();
         done
     }
 

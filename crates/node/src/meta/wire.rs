@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use prost::{DecodeError, Message as _};
 
+use super::control::Control;
 use super::credentials::{Credentials, StoredCredentials};
 use super::operators::Operators;
 use super::records::{GroupRecord, RecoveryRecord, Registry, RemovedStore, StoreRecord, VouchSecret};
@@ -42,6 +43,8 @@ struct Rest {
     sites: Option<Sites>,
     #[prost(message, optional, tag = "70")]
     restores: Option<StoredRestores>,
+    #[prost(message, required, tag = "100")]
+    control: Control,
 }
 
 /// The protobuf entries of the registry's two large maps: the groups by id, and the group ids by name.
@@ -119,6 +122,7 @@ impl Registry {
             closed: closed.clone(),
             sites: sites.in_use.then(|| sites.clone()),
             restores: groups.restores.to_stored(),
+            control: groups.control.clone(),
         };
         out.reserve(rest.encoded_len() + GROUP_BYTES * groups.len());
         write(&rest, out);
@@ -153,6 +157,7 @@ impl Registry {
             closed,
             sites,
             restores,
+            control,
         } = Rest::decode(bytes)?;
         let mut registry = Self {
             stores,
@@ -170,6 +175,7 @@ impl Registry {
             ..Self::default()
         };
         registry.groups.restores = Restores::from_stored(restores);
+        registry.groups.control = control;
         let entries = Entries::decode(bytes)?;
         for GroupEntry { group, record } in entries.groups {
             registry.groups.insert(GroupRecord { group, ..record });
@@ -218,8 +224,10 @@ mod tests {
         assert!(released.groups.iter().eq(registry.groups.iter()) && released.groups.len() == 501);
         assert!(released.names.iter().eq(registry.names.iter()));
         assert_eq!((&released.stores, &released.meta), (&registry.stores, &registry.meta));
-        assert_eq!(Registry::decode(&released.encode_to_vec()), Ok(registry.clone()));
-        assert_eq!(Registry::decode(&registry.encode_to_vec()), Ok(registry));
+        assert_eq!(Registry::decode(&registry.encode_to_vec()), Ok(registry.clone()));
+        // A registry that an earlier release has written is that of an upgraded cluster.
+        registry.groups.control.is_new = false;
+        assert_eq!(Registry::decode(&released.encode_to_vec()), Ok(registry));
         assert!(Registry::decode(b"\x12\x05\x08").is_err(), "cut short");
     }
 }

@@ -27,6 +27,11 @@ pub(crate) struct PlacementArgs {
     #[arg(value_parser = BoolishValueParser::new())]
     pub(crate) leaders_follow_clients: bool,
 
+    /// Finalize an upgrade once all stores have run this release for this long, and at once in a new cluster. It cannot be rolled
+    /// back afterwards. `off` waits for `pontoon upgrade finalize`. Use the same value on all stores
+    #[arg(long, value_name = "D|off", default_value = "7d", value_parser = duration_or_off)]
+    pub(crate) finalize_after: DurationOrOff,
+
     /// How often the store reads all its data from disk, to find and repair damage
     #[arg(long, value_name = "D|off", default_value = "24h", value_parser = duration_or_off)]
     pub(crate) scrub_interval: DurationOrOff,

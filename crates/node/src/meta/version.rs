@@ -1,0 +1,171 @@
+//! The cluster version: the one gate for all formats and commands that an earlier release cannot read.
+//!
+//! Stores run a new release with the previous release's formats, so the upgrade can be rolled back. Finalizing it raises the
+//! version for good. It also raises the registry's format, so the previous release refuses the data directories from then on.
+
+use std::fmt;
+
+use pontoon_transport::{
+    FEATURE_AUTHORS, FEATURE_CREDENTIALS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
+    FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_RECOVERY,
+    FEATURE_RETIRED_GROUPS, FEATURE_VERSION_0_3, FEATURE_VOTER_SWAPS,
+};
+
+use super::commands::MetaReply;
+use super::control::{ControlCommand, Step};
+use super::records::{Registry, StoreRecord, StoreState};
+
+/// The feature bits by which a store of release 0.2 is recognized. That release has no bit of its own.
+const FEATURES_0_2: u64 = FEATURE_AUTHORS
+    | FEATURE_CREDENTIALS
+    | FEATURE_DEEP_TXNS
+    | FEATURE_DEMOTION
+    | FEATURE_FOLLOWS
+    | FEATURE_LIMITS
+    | FEATURE_MOVES
+    | FEATURE_OPERATORS
+    | FEATURE_PLACEMENT
+    | FEATURE_RECOVERY
+    | FEATURE_RETIRED_GROUPS
+    | FEATURE_VOTER_SWAPS;
+
+/// The release whose formats and commands a cluster may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum ClusterVersion {
+    /// The version of every cluster that has not finalized an upgrade.
+    V0_2 = 2,
+    /// Release 0.3.
+    V0_3 = 3,
+}
+
+impl ClusterVersion {
+    /// The version of this build.
+    pub const LATEST: Self = Self::V0_3;
+
+    /// Returns the [feature bits](pontoon_transport::FEATURES) of a store that supports the version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn features(self) -> u64 {
+        match self {
+            Self::V0_2 => FEATURES_0_2,
+            Self::V0_3 => FEATURES_0_2 | FEATURE_VERSION_0_3,
+        }
+    }
+
+    /// Returns whether a store with these feature bits supports the version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_supported_by(self, features: u64) -> bool {
+        features & self.features() == self.features()
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "0.{}", *self as u32)
+    }
+}
+
+impl Registry {
+    /// Returns the cluster version.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        if self.groups.control.version == 0 { ClusterVersion::V0_2 } else { ClusterVersion::V0_3 }
+    }
+
+    /// Returns whether the stores have only ever run this release, so that there is no upgrade to roll back.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.groups.control.is_new
+    }
+
+    /// Returns a store that has not announced support for `version`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn store_without(&self, version: ClusterVersion) -> Option<&StoreRecord> {
+        let mut started = self.stores.values().filter(|store| store.state() != StoreState::Reserved);
+        started.find(|store| !version.is_supported_by(store.features))
+    }
+
+    pub(super) fn finalize(&mut self, minor: u32) -> MetaReply {
+        let version = ClusterVersion::LATEST;
+        if minor != version as u32 {
+            return MetaReply::refused(format!("this store does not know the cluster version 0.{minor}"));
+        }
+        // The proposer has checked this too, but a store may have joined or been rolled back since.
+        if let Some(store) = self.store_without(version).filter(|_| self.version() < version) {
+            return MetaReply::refused(format!(
+                "the store {} has not announced that it runs release {version}; upgrade it, and retry",
+                store.name
+            ));
+        }
+        self.groups.control.version = minor;
+        MetaReply::default()
+    }
+}
+
+impl ControlCommand {
+    /// Finalizes the upgrade to [`ClusterVersion::LATEST`].
+    #[must_use]
+    pub fn finalize() -> Self {
+        Self { step: Some(Step::Finalize(ClusterVersion::LATEST as u32)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_transport::FEATURES;
+
+    use super::super::commands::{MetaCommand, meta_command::Change};
+    use super::*;
+
+    const OLD: u64 = FEATURES & !FEATURE_VERSION_0_3;
+
+    fn store(store: u64, features: u64) -> StoreRecord {
+        let (name, peer_address) = (format!("n{store}"), format!("n{store}:1"));
+        StoreRecord { store, name, peer_address, lineage: store, features, ..StoreRecord::default() }
+    }
+
+    fn apply(registry: &mut Registry, change: Change) {
+        assert_eq!(registry.apply(&MetaCommand { change: Some(change) }.to_bytes()).error, "");
+    }
+
+    fn cluster(features: [u64; 3]) -> Registry {
+        let mut registry = Registry::bootstrap((1..=3).map(|id| store(id, 0)));
+        for (id, features) in (1..).zip(features) {
+            apply(&mut registry, Change::AnnounceStore(store(id, features)));
+        }
+        registry
+    }
+
+    fn finalize(registry: &mut Registry) -> String {
+        registry.apply(&ControlCommand::finalize().to_bytes()).error
+    }
+
+    #[test]
+    fn the_version_rises_only_by_a_command_once_every_store_supports_it() {
+        let mut registry = cluster([FEATURES, OLD, FEATURES]);
+        assert!(finalize(&mut registry).contains("the store n2 has not announced"));
+        apply(&mut registry, Change::AnnounceStore(store(2, FEATURES)));
+        assert_eq!(registry.version(), ClusterVersion::V0_2);
+        apply(&mut registry, Change::AddStore(store(4, 0)));
+        assert!(finalize(&mut registry).contains("n4"), "the release of a joining store is unknown");
+        apply(&mut registry, Change::AnnounceStore(store(4, FEATURES)));
+        assert_eq!(finalize(&mut registry), "");
+        assert_eq!(registry.version(), ClusterVersion::V0_3);
+        apply(&mut registry, Change::AddStore(store(5, 0)));
+        assert_eq!(finalize(&mut registry), "", "a retry succeeds");
+        assert_eq!(Registry::decode(&registry.encode_to_vec()), Ok(registry));
+    }
+
+    #[test]
+    fn a_cluster_is_new_until_a_store_runs_an_earlier_release() {
+        let new = cluster([FEATURES; 3]);
+        assert!(Registry::decode(&new.encode_to_vec()).expect("decodes").is_new());
+        let mut upgraded = cluster([FEATURES, OLD, FEATURES]);
+        apply(&mut upgraded, Change::AnnounceStore(store(2, FEATURES)));
+        assert!(!upgraded.is_new());
+    }
+}
