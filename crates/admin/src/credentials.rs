@@ -3,11 +3,12 @@
 use pontoon_cluster::now_ms;
 use pontoon_gateway::Caller;
 use pontoon_node::meta::meta_command::{AddToken, Change};
-use pontoon_node::meta::{CertificateRecord, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates};
+use pontoon_node::meta::{
+    CertificateRecord, ClusterVersion, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates,
+};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::credentials_server::Credentials;
 use pontoon_tls::Summary;
-use pontoon_transport::FEATURE_CREDENTIALS;
 use tonic::{Request, Response, Status};
 
 use super::AdminService;
@@ -27,7 +28,7 @@ impl AdminService {
             )));
         }
         if !certificates.is_empty() {
-            self.require_features(FEATURE_CREDENTIALS)?;
+            self.require(ClusterVersion::V0_2)?;
         }
         certificates.iter().map(|certificate| self.certificate_record(certificate.clone())).collect()
     }
@@ -135,7 +136,7 @@ impl Credentials for AdminService {
         let operator = request.extensions().get::<Caller>().map(|it| it.name.to_string()).unwrap_or_default();
         let api::NewToken { id, sha256, ends_ms } =
             request.into_inner().token.ok_or_else(|| Status::invalid_argument("the request has no token"))?;
-        self.require_features(FEATURE_CREDENTIALS)?;
+        self.require(ClusterVersion::V0_2)?;
         let token = AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: now_ms() };
         self.change_operators(Change::AddJoinToken(token)).await?;
         Ok(Response::new(api::AddJoinTokenResponse {}))

@@ -9,18 +9,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
-use pontoon_cluster::{dormant, fatal_errors, reached, restart};
+use pontoon_cluster::{dormant, maintenance, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
-use pontoon_node::meta::{GroupRecord, OperatorRole, Registry, StoreRecord, StoreState};
+use pontoon_node::meta::{
+    ClusterVersion, GroupRecord, OperatorRole, Permit, Registry, StoreRecord, StoreState,
+};
 use pontoon_proto::etcdserverpb::AlarmType;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
-use pontoon_storage::Space;
 use pontoon_tls::ConnectionLimit;
 use tonic::{Code, Extensions, Status};
 
@@ -29,8 +30,11 @@ use super::{AdminService, owners};
 
 /// The timeout for another store's report. It is short because the caller is usually interactive.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout and the size limit of a report with the data of a debug bundle, and the most replicas that it lists.
-const DEBUG_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout of a report with the store's readiness or the data of a debug bundle.
+const SLOW_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A store that takes longer for its readiness probe reports that it is not ready.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The size limit of a report with the data of a debug bundle, and the most replicas that it lists.
 const DEBUG_BYTES_MAX: usize = 64 << 20;
 const DEBUG_REPLICAS_MAX: usize = 10_000;
 /// The maximum numbers of unhealthy replicas and busiest keyspaces that `Health` lists.
@@ -120,21 +124,37 @@ impl AdminService {
             // If the request names a group that this store does not know, the health report describes no
             // replica of it.
             let named = self.registry().group_named(&request.group).map(GroupRecord::id);
-            let reports = vec![self.own_health(named, debug).await];
+            let reports = vec![self.own_health(named, request).await];
             return Ok(api::HealthResponse { cluster, store, reports, ..Default::default() });
         }
         let named = match request.group.as_str() {
             "" => None,
             name => Some(self.group_named(caller, name).await?.0),
         };
-        let registry = self.registry();
+        let answer = self.collect_health(named, request).await;
+        let answer = if is_owner { owners::health(answer) } else { answer };
+        Ok(api::HealthResponse { diagnosis: diagnosis(&answer), ..answer })
+    }
+
+    /// Collects the reports from which [`maintenance::check_stop`] decides.
+    pub(super) async fn health_before_stop(&self) -> api::HealthResponse {
+        self.collect_health(None, &api::HealthRequest { readiness: true, ..Default::default() }).await
+    }
+
+    /// Collects and merges the reports of all stores.
+    async fn collect_health(
+        &self,
+        named: Option<GroupId>,
+        request: &api::HealthRequest,
+    ) -> api::HealthResponse {
+        let (cluster, store, registry) = (self.header.cluster, self.header.store.0, self.registry());
         let counts = |other: &&StoreRecord| {
             other.store != store && matches!(other.state(), StoreState::Member | StoreState::Leaving)
         };
         let others = registry.stores.values().filter(counts);
-        let query = api::HealthRequest { alone: true, group: request.group.clone(), debug };
+        let query = api::HealthRequest { alone: true, ..request.clone() };
         let asked = join_all(others.map(|other| self.ask_health(other, &query)));
-        let (own, answers) = tokio::join!(self.own_health(named, debug), asked);
+        let (own, answers) = tokio::join!(self.own_health(named, request), asked);
         let (mut reports, mut silent) = (vec![own], Vec::new());
         for answer in answers {
             match answer {
@@ -150,8 +170,13 @@ impl AdminService {
         answer.stores = self.cluster_status().stores;
         let alive = answer.stores.iter().filter(|store| store.alive).map(|store| store.store).collect();
         answer.replication = Some(registry.replication(&alive));
-        let answer = if is_owner { owners::health(answer) } else { answer };
-        Ok(api::HealthResponse { diagnosis: diagnosis(&answer), ..answer })
+        answer.permits = registry.permits().map(described_permit).collect();
+        let (current, latest) = (registry.version(), ClusterVersion::LATEST);
+        answer.cluster_version = current.to_string();
+        if current < latest && !registry.is_new() && registry.store_without(latest).is_none() {
+            answer.upgraded_to = latest.to_string();
+        }
+        answer
     }
 
     async fn ask_health(
@@ -166,7 +191,7 @@ impl AdminService {
         let channel = self.dialer.channel(&other.client_address);
         let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
         let mut client = client.max_decoding_message_size(DEBUG_BYTES_MAX);
-        let timeout = if query.debug { DEBUG_TIMEOUT } else { REPORT_TIMEOUT };
+        let timeout = if query.debug || query.readiness { SLOW_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
         let (began, asked_at) = (Instant::now(), now_ms());
         let query = self.relay.own(query.clone()).await;
         match tokio::time::timeout(timeout, client.health(query)).await {
@@ -188,11 +213,14 @@ impl AdminService {
     }
 
     /// Builds this store's health report.
-    async fn own_health(&self, named: Option<GroupId>, debug: bool) -> api::StoreHealth {
+    async fn own_health(&self, named: Option<GroupId>, request: &api::HealthRequest) -> api::StoreHealth {
         let (node, registry) = (&self.node, self.registry());
-        let reached = reached(&node.transport().links());
-        let own = self.header.store.0;
-        let members = registry.stores.values().filter(|s| s.state() == StoreState::Member && s.store != own);
+        let unready = match self.health.metrics.as_ref().filter(|_| request.readiness) {
+            Some(pages) => tokio::time::timeout(READINESS_TIMEOUT, pages.is_ready()).await != Ok(true),
+            None => false,
+        };
+        let base =
+            maintenance::report(node, &self.engine, &registry, &self.health.data_dir.join("log")).await;
         let groups = node.groups();
         let mut without_leader = dormant::without_quorum(node, &registry);
         without_leader.extend(groups.iter().filter(|group| node.lacks_leader(**group)));
@@ -200,13 +228,6 @@ impl AdminService {
         let (unwell, unwell_total) = self.unwell(&registry);
         let history = restart::history();
         let name_of = |group: GroupId| registry.group(group).map_or_else(String::new, |g| g.name.clone());
-        let lags = node.lags().await.into_iter().map(|(store, lag)| api::Lag {
-            store: store.0,
-            groups: lag.groups,
-            entries: lag.entries,
-            snapshots: lag.snapshots,
-            group: name_of(lag.most.0),
-        });
         let lately = &self.health.lately;
         let busiest = lately.busiest(BUSIEST_MAX).into_iter().map(|(group, entries, window)| {
             api::GroupRate { group: name_of(group), group_id: group.0, entries, window_ms: millis(window) }
@@ -215,30 +236,23 @@ impl AdminService {
             Some(group) => self.whole_replica(group).await,
             None => None,
         };
-        let debug = if debug { Some(self.debug(&registry).await) } else { None };
+        let debug = if request.debug { Some(self.debug(&registry).await) } else { None };
         api::StoreHealth {
-            store: own,
             name: self.header.name.clone(),
             version: pontoon_cluster::BuildInfo::current().to_semver(),
             up_ms: millis(self.health.started.elapsed()),
             clock_ms: now_ms(),
-            clock_ahead_ms: 0,
-            clock_error_ms: 0,
-            unreached: members.map(|s| s.store).filter(|id| !reached.contains(id)).collect(),
             volumes: volumes(&self.health.data_dir),
-            disk: Some(self.disk()),
             size: Some(self.size()),
             damage: Some(self.damage()),
             certificates: certificates(&self.health.tls),
             usages: self.usages(),
             latencies: lately.latencies(),
-            lags: lags.collect(),
             leaders: node.groups_led() as u64,
             replicas: (groups.len() + node.dormant_count()) as u64,
             resident_bytes: resident_bytes(),
             restarts: history.restarts,
             restart_reason: history.reason.clone(),
-            failure: fatal_errors::failure(node, &self.engine).unwrap_or_default(),
             without_leader: without_leader.into_iter().map(|group| group.0).collect(),
             unwell,
             unwell_total,
@@ -252,6 +266,8 @@ impl AdminService {
             traffic: lately.traffic(&registry, named),
             settings: self.health.settings.clone(),
             debug,
+            unready,
+            ..base
         }
     }
 
@@ -310,16 +326,6 @@ impl AdminService {
             found: damage.found() + self.node.log_damage_found(),
             files: files.collect(),
             scrub,
-        }
-    }
-
-    fn disk(&self) -> api::DiskHealth {
-        let log = self.node.log();
-        api::DiskHealth {
-            directory: self.health.data_dir.join("log").display().to_string(),
-            reserve_bytes: log.space_reserve_bytes().max(self.engine.disk_usage().reserve_bytes),
-            space_low: log.space() != Space::Enough,
-            sync_pending_ms: log.sync_pending_micros() / 1000,
         }
     }
 
@@ -446,6 +452,11 @@ impl AdminService {
     }
 }
 
+pub(super) fn described_permit((store, permit): (u64, &Permit)) -> api::MaintenancePermit {
+    let Permit { holder, granted_ms, ttl_ms, .. } = permit.clone();
+    api::MaintenancePermit { store, holder, granted_ms, ttl_ms }
+}
+
 /// Returns the innermost cause of a failed call.
 fn cause(status: &Status) -> String {
     use std::error::Error as _;
@@ -478,8 +489,11 @@ fn certificates(tls: &Tls) -> Vec<api::CertificateHealth> {
     let listeners = [("client", &tls.clients), ("peer", &tls.peers)];
     let shown = listeners.into_iter().filter_map(|(listener, tls)| Some((listener, tls.as_ref()?)));
     let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
+    let digests = |keys: Vec<pontoon_tls::Sha256>| keys.iter().map(|key| key.to_vec().into()).collect();
     shown
         .map(|(listener, tls)| api::CertificateHealth {
+            trusted_cas: digests(tls.authorities().trusted),
+            issuing_cas: digests(tls.authorities().issuing),
             listener: listener.to_owned(),
             file: tls.certificate().chain.display().to_string(),
             ends_ms: ms(tls.valid().end),

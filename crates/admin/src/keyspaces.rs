@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use pontoon_cluster::now_ms;
-use pontoon_node::meta::{GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
+use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
 use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
-use pontoon_transport::FEATURE_RETIRED_GROUPS;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::definition::Leniency;
@@ -40,7 +39,7 @@ impl AdminService {
                 "a deleted keyspace is kept for a year at most; to keep it longer, save it to a file",
             ));
         }
-        match (self.node.all_know(&self.registry(), FEATURE_RETIRED_GROUPS), asked_ms) {
+        match (self.node.require(&self.registry(), ClusterVersion::V0_2), asked_ms) {
             (Ok(()), asked) => Ok(asked.unwrap_or_else(|| millis(GRACE))),
             (Err(_), None) => Ok(0),
             (Err(lacking), Some(_)) => Err(Status::failed_precondition(format!(

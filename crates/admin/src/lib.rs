@@ -10,8 +10,8 @@ use pontoon_gateway::files::Files;
 use pontoon_gateway::{Caller, Exposure, Relay, StoreDialer};
 use pontoon_kv::{Engine, EtcdServices, Keyspace as KvKeyspace};
 use pontoon_node::meta::{
-    GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry, StoreRecord, StoreState,
-    meta_command,
+    ClusterVersion, GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry,
+    StoreRecord, StoreState, meta_command,
 };
 use pontoon_node::{Injection, Node, ProposeError};
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -42,6 +42,7 @@ mod members;
 mod memory;
 mod operators;
 mod owners;
+mod permits;
 mod placement;
 mod recovery;
 mod reflection;
@@ -103,9 +104,9 @@ impl AdminService {
         Arc::clone(&self.registry.borrow())
     }
 
-    /// Fails unless all stores support these features.
-    fn require_features(&self, features: u64) -> Result<(), Status> {
-        let known = self.node.all_know(&self.registry(), features);
+    /// Fails unless the cluster may use the commands of `version`.
+    fn require(&self, version: ClusterVersion) -> Result<(), Status> {
+        let known = self.node.require(&self.registry(), version);
         known.map_err(|lacking| Status::failed_precondition(lacking.to_string()))
     }
 
@@ -252,6 +253,7 @@ pub fn routes(admin: AdminService, etcd: &EtcdServices<NodeConsensus>) -> Routes
         .add_service(OperatorsServer::new(admin.clone()))
         .add_service(PlacementServer::new(admin.clone()))
         .add_service(api::disaster_recovery_server::DisasterRecoveryServer::new(admin.clone()))
+        .add_service(api::store_maintenance_server::StoreMaintenanceServer::new(admin.clone()))
         .add_service(LimitsServer::new(admin));
     let routes = Routes::from(routes.into_axum_router().layer(axum::middleware::from_fn(staleness::mark)))
         .add_service(etcd.auth())

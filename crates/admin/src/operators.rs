@@ -4,12 +4,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_node::meta::{
-    AUDIT_NAME, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
+    AUDIT_NAME, ClusterVersion, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
     check_operator_name, meta_command,
 };
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::operators_server::Operators;
-use pontoon_transport::FEATURE_OPERATORS;
 use tonic::{Request, Response, Status};
 
 use super::AdminService;
@@ -100,7 +99,7 @@ impl AdminService {
         if create.kind() != GroupKind::Kv {
             return Ok(None);
         }
-        self.require_features(FEATURE_OPERATORS)?;
+        self.require(ClusterVersion::V0_2)?;
         let reply = self.propose(Change::CreateClosedGroup(create.clone())).await?;
         match limits.filter(|_| reply.is_done()) {
             Some(change) => {
@@ -113,7 +112,7 @@ impl AdminService {
     }
 
     pub(super) async fn change_operators(&self, change: meta_command::Change) -> Result<(), Status> {
-        self.require_features(FEATURE_OPERATORS)?;
+        self.require(ClusterVersion::V0_2)?;
         match self.change(change).await? {
             reply if reply.is_done() => Ok(()),
             MetaReply { exists: true, error, .. } => Err(Status::already_exists(error)),

@@ -2,9 +2,8 @@
 
 use pontoon_cluster::observed;
 use pontoon_node::meta::meta_command::{Change, MoveReplica, Step};
-use pontoon_node::meta::{GroupKind, GroupRecord, ReplicaState, StoreRecord};
+use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
-use pontoon_transport::FEATURE_MOVES;
 use tonic::{Extensions, Status};
 
 use super::AdminService;
@@ -20,7 +19,7 @@ impl AdminService {
         request: api::MoveRequest,
     ) -> Result<api::MoveResponse, Status> {
         let api::MoveRequest { name, to, from } = request;
-        self.node.all_know(&self.registry(), FEATURE_MOVES).map_err(|lacking| {
+        self.node.require(&self.registry(), ClusterVersion::V0_2).map_err(|lacking| {
             Status::failed_precondition(format!("cannot move a replica now: {lacking}"))
         })?;
         let mut refused = String::new();
@@ -73,6 +72,13 @@ impl AdminService {
             let others = record.voters().filter(|voter| voter.store != from);
             others.filter(|voter| sites.zone(voter.store) == sites.zone(store)).count()
         };
+        if registry.permits().any(|(store, _)| store == to.store || record.on(store).is_some()) {
+            return Err(Status::failed_precondition(format!(
+                "{:?} cannot move while one of its stores or the target has a maintenance permit; retry when `pontoon status` \
+                 shows none",
+                record.name
+            )));
+        }
         let why = if !observed(&self.node).alive.contains(&to.store) {
             "is down"
         } else if !sites.accepts(to.store) {

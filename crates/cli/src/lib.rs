@@ -9,7 +9,7 @@
 //! | `client` | connections to stores, logins, and failover between endpoints |
 //! | `terminal` | tables, JSON output, colours, progress bars and prompts |
 //! | `keys`, `log` | reading and writing keys and log entries |
-//! | `keyspace`, `store`, `access` | managing keyspaces, stores and operators |
+//! | `keyspace`, `store`, `upgrade`, `access` | managing keyspaces, stores, upgrades and operators |
 //! | `status`, `top`, `console`, `debug`, `tuning` | monitoring, and changing a running store's settings |
 //! | `setup`, `dev` | preparing a new cluster; running a local one |
 //! | `backup`, `import`, `export` | backups, and migration from and to etcd |
@@ -55,6 +55,7 @@ mod terminal;
 mod top;
 mod tuning;
 pub mod units;
+mod upgrade;
 
 pub use args::config::{Layer, Setting};
 pub use output::report_error;
@@ -278,6 +279,9 @@ enum Tool {
     Kick(store::removal::KickArgs),
     /// List the replicas that are moving between stores
     Moves(store::removal::MovesArgs),
+    /// Finalize an upgrade
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
     /// Back up the cluster, or list or verify a backup
     Backup(backup::BackupArgs),
     /// Restore a one-off or a continuous backup
@@ -544,6 +548,7 @@ fn run(tool: Tool, global: &Global) -> anyhow::Result<ExitCode> {
         Tool::Debug(command) => online(debug::run(command, global)),
         Tool::Probe(args) => online(setup::probe::run(args, global)),
         Tool::Store(command) => online(store::run(command, global)),
+        Tool::Upgrade(command) => online(upgrade::run(command, global)),
         Tool::Leave(args) => online(store::removal::leave(args, global)),
         Tool::Kick(args) => online(store::removal::kick(args, global)),
         Tool::Moves(args) => online(store::removal::moves(args, global)),

@@ -170,6 +170,9 @@ impl From<GroupSummary> for GroupRow {
 #[derive(Serialize)]
 struct ClusterDocument {
     cluster: Hex,
+    /// The release whose formats and features the cluster uses; absent if the contacted store is older than 0.3.0.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster_version: String,
     stores: Vec<StoreRow>,
     groups: Vec<GroupRow>,
     connections: Vec<ConnectionDocument>,
@@ -201,6 +204,7 @@ impl ClusterDocument {
         Self {
             verdict: Verdict { healthy: is_healthy(&problems), problems },
             cluster: Hex(status.cluster),
+            cluster_version: String::new(),
             stores: status.stores.into_iter().map(StoreRow::from).collect(),
             groups: status.groups.into_iter().map(GroupRow::from).collect(),
             connections: status.connections.into_iter().map(ConnectionDocument::from).collect(),
@@ -254,6 +258,7 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         let mut status = cluster_status(global).await?;
         args.wanted.keep(&mut status)?;
         let mut document = ClusterDocument::new(status, found.clone());
+        document.cluster_version.clone_from(&health.cluster_version);
         document.backup = backup::BackupStatus::new(&health);
         document.standby = backup::StandbyStatus::new(&health);
         for store in &mut document.stores {

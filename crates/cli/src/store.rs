@@ -2,6 +2,7 @@
 
 mod drain;
 pub(crate) mod identity;
+mod permit;
 pub(crate) mod removal;
 
 use clap::Subcommand;
@@ -43,10 +44,9 @@ pub(crate) enum StoreCommand {
         store: String,
     },
     /// Check whether every keyspace keeps its quorum if this store stops now; exit code 1 if not
-    CanStop {
-        /// The store: its name, its peer address or the first digits of its id
-        store: String,
-    },
+    CanStop(permit::StopArgs),
+    /// Get the cluster's permit to stop a store, which keeps others from stopping a second one; exit code 1 if it is refused
+    Permit(permit::PermitArgs),
     /// Create a short-lived token with which one new store may join
     Token(crate::access::operator::JoinTokenArgs),
 }
@@ -63,7 +63,8 @@ pub(crate) async fn run(command: StoreCommand, global: &Global) -> anyhow::Resul
         StoreCommand::List => list(global).await,
         StoreCommand::Drain(args) => drain::drain(args, global).await,
         StoreCommand::Undrain { store } => drain::undrain(store, global).await,
-        StoreCommand::CanStop { store } => drain::can_stop(&store, global).await,
+        StoreCommand::CanStop(args) => permit::can_stop(&args, global).await,
+        StoreCommand::Permit(args) => permit::permit(args, global).await,
         StoreCommand::Remove(args) => removal::kick(args, global).await,
         StoreCommand::Add { peer_address } => add(&peer_address, global).await,
         StoreCommand::Token(args) => crate::access::operator::join_token(args, global).await,

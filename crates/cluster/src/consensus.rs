@@ -9,13 +9,13 @@ use pontoon_kv::consensus::{
     Consensus, MemberChange, MemberChangeError, MemberInfo, MoveLeaderError, ReplicaStatus,
 };
 use pontoon_node::meta::{
-    DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, StoreState, may_go, meta_command,
+    ClusterVersion, DEFAULT_GROUP, META_GROUP, Registry, RestoreCommand, StoreRecord, StoreState, may_go,
+    meta_command,
 };
 use pontoon_node::{Lacking, Node, ProposeError, ReadError, StopReason};
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use pontoon_storage::Header;
 use pontoon_tls::ServerTls;
-use pontoon_transport::{FEATURE_AUTHORS, FEATURE_DEEP_TXNS, FEATURE_FOLLOWS, FEATURE_RECOVERY};
 use tokio::sync::watch;
 
 use crate::membership::driver::observed;
@@ -212,11 +212,11 @@ impl Consensus for NodeConsensus {
     }
 
     fn all_follow(&self) -> Result<(), Lacking> {
-        self.node.all_know(&self.registry.borrow(), FEATURE_FOLLOWS)
+        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
     fn all_replay(&self) -> Result<(), Lacking> {
-        self.node.all_know(&self.registry.borrow(), FEATURE_RECOVERY)
+        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
     fn restore_source(&self, group: GroupId) -> Option<u64> {
@@ -227,11 +227,11 @@ impl Consensus for NodeConsensus {
     }
 
     fn all_decode_deep_txns(&self) -> Result<(), Lacking> {
-        self.node.all_know(&self.registry.borrow(), FEATURE_DEEP_TXNS)
+        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
     fn all_know_authors(&self) -> Result<(), Lacking> {
-        self.node.all_know(&self.registry.borrow(), FEATURE_AUTHORS)
+        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
     async fn require_authors(&self, group: GroupId) -> Result<(), tonic::Status> {

@@ -10,6 +10,8 @@
 //! | `diagnosis/replication.rs` | keyspaces that lack replicas or depend on one zone |
 //! | `diagnosis/stores.rs` | disks, certificates, clocks, versions, limits |
 //! | `diagnosis/security.rs` | open ports, and admin tokens that expire |
+//! | `diagnosis/trust.rs` | stores that trust different CAs |
+//! | `diagnosis/maintenance.rs` | permits, and an upgrade that is not finalized |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
 //! | `diagnosis/damage.rs` | damaged states and files |
 //! | `diagnosis/traffic.rs` | requests that fail, by cause |
@@ -25,12 +27,14 @@ mod damage;
 mod explain;
 mod facts;
 mod groups;
+mod maintenance;
 mod quorum;
 mod replication;
 pub mod security;
 mod settings;
 mod stores;
 mod traffic;
+pub(crate) mod trust;
 
 pub use explain::{Explanation, explain};
 pub use groups::{FENCED_ALARM, is_nearly_full};
@@ -110,7 +114,9 @@ pub fn problems(health: &HealthResponse) -> Vec<Problem> {
     groups::diagnose(&facts, &mut problems);
     stores::diagnose(&facts, &mut problems);
     settings::diagnose(&facts, &mut problems);
+    trust::diagnose(&facts, &mut problems);
     traffic::diagnose(&facts, &mut problems);
+    maintenance::diagnose(&facts, &mut problems);
     // The sort is stable: a problem found earlier is more often the cause of a later one than its effect.
     problems.sort_by_key(|problem| {
         let is_tenants =

@@ -15,6 +15,7 @@
 //! | `membership/` | joins, membership changes and leader balancing |
 //! | `replicas/` | opens, reopens, compares, repairs and destroys this store's replicas |
 //! | `placement/` | zones, drains, lost stores and their replacement |
+//! | `maintenance/` | decides whether a store may stop, and grants the permit |
 //! | `diagnosis/` | derives problems from health reports |
 //! | `recovery/` | recovery from quorum loss, on the directories of stopped stores |
 //! | `upgrade.rs` | finalizes an upgrade |
@@ -33,6 +34,8 @@ pub mod diagnosis;
 mod error;
 mod escape;
 mod ids;
+#[doc(hidden)]
+pub mod maintenance;
 mod membership;
 mod net;
 mod operator_token;

@@ -342,6 +342,7 @@ impl Runtime {
             site: settings.site.clone(),
         };
         self.background(reporter.run());
+        self.background(crate::maintenance::expire_permits(node.clone(), registry.clone()));
         let comparer = Comparer {
             node: node.clone(),
             engine: engine.clone(),

@@ -132,7 +132,7 @@ pub fn serve(
     connections::serve(accepted.boxed(), state, stop).boxed()
 }
 
-/// Renders a store's `/metrics` page for a caller in the process.
+/// Renders a store's `/metrics` page, and runs its readiness probe, for a caller in the process.
 #[derive(Clone, Debug)]
 pub struct MetricsPage(Router);
 
@@ -143,11 +143,22 @@ impl MetricsPage {
         Self(pages)
     }
 
+    async fn get(&self, path: &'static str) -> Response {
+        let mut request = http::Request::new(axum::body::Body::empty());
+        *request.uri_mut() = http::Uri::from_static(path);
+        let Ok(response) = tower::ServiceExt::oneshot(self.0.clone(), request).await;
+        response
+    }
+
+    /// Returns whether `/readyz` succeeds.
+    #[doc(hidden)]
+    pub async fn is_ready(&self) -> bool {
+        self.get("/readyz").await.status().is_success()
+    }
+
     /// Returns the page's text.
     pub async fn text(&self) -> String {
-        let mut request = http::Request::new(axum::body::Body::empty());
-        *request.uri_mut() = http::Uri::from_static("/metrics");
-        let Ok(response) = tower::ServiceExt::oneshot(self.0.clone(), request).await;
+        let response = self.get("/metrics").await;
         let page = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
         String::from_utf8_lossy(&page).into_owned()
     }

@@ -20,7 +20,6 @@ use futures_util::future::join_all;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::status::{ServerPhase, Status};
 use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId};
-use pontoon_transport::FEATURE_VOTER_SWAPS;
 use prost::Message as _;
 use tokio::sync::watch;
 
@@ -30,7 +29,8 @@ use crate::error::{ChangeMembersError, ProposeError};
 use crate::failure::crash_points::DriverStep;
 use crate::meta::meta_command::{Change, MoveReplica, Step};
 use crate::meta::{
-    GroupRecord, META_GROUP, MetaCommand, MetaReply, Registry, ReplicaRecord, ReplicaState, StoreState,
+    ClusterVersion, GroupRecord, META_GROUP, MetaCommand, MetaReply, Registry, ReplicaRecord, ReplicaState,
+    StoreState,
 };
 use crate::monitoring::log_digest::LogDigest;
 use crate::node::Node;
@@ -146,7 +146,7 @@ impl Mover {
     ) {
         pace.pace.pass(pace.now(), self.node.write_latency_totals(), is_busy(registry));
         pace.forget_removed(registry);
-        let may_swap = self.node.all_know(registry, FEATURE_VOTER_SWAPS).is_ok();
+        let may_swap = self.node.require(registry, ClusterVersion::V0_2).is_ok();
         let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());
         let with_extra_members = with_extra_members.iter().filter_map(|id| registry.group(*id));
         let groups: Vec<_> = if goes {

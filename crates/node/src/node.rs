@@ -35,7 +35,7 @@ use crate::error::{ProposeError, ReadError, ReplicaProblem, StopReason};
 use crate::failure::{Failures, FailuresForbidden, Injection};
 use crate::flow::{Flow, FlowView};
 use crate::lineage::Lineages;
-use crate::meta::{META_GROUP, Registry};
+use crate::meta::{ClusterVersion, META_GROUP, Registry};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::latency::{NodeTimes, Timed};
 use crate::monitoring::rejections::{Limiter, PENDING_READS, PENDING_WRITES};
@@ -152,7 +152,7 @@ impl Node {
     /// # Errors
     /// The upgrade to that version is not finalized.
     #[doc(hidden)]
-    pub fn require(&self, registry: &Registry, version: crate::meta::ClusterVersion) -> Result<(), Lacking> {
+    pub fn require(&self, registry: &Registry, version: ClusterVersion) -> Result<(), Lacking> {
         self.inner.features.require(self.store(), registry, version)
     }
 

@@ -60,6 +60,8 @@ pub use connection_state::ConnectionState;
 pub use deprecated::*;
 pub use eviction::EvictionHandle;
 pub use files::{Certificate, TlsError};
+#[doc(hidden)]
+pub use reload::AuthorityKeys;
 pub use reload::ServerTls;
 pub use reloader::{Reloader, watch};
 pub use summary::{Sha256, Summary};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::SingleCertAndKey;
 use tokio_rustls::TlsAcceptor;
@@ -16,8 +16,9 @@ use crate::connect::ClientTls;
 use crate::files::{Certificate, TlsError, authorities, file_error};
 use crate::reloader::Reloader;
 use crate::self_check::{SelfCheck, SharedCheck};
+use crate::summary::{Sha256, Summary};
 use crate::trust::{KeyspaceTrust, SharedTrust, Verifier, roots_of};
-use crate::verify::{NEEDS_V3, parse_v1, provider};
+use crate::verify::{Authorities, NEEDS_V3, parse_v1, provider};
 
 /// A listener's TLS configuration: its certificate and, if clients must present one, their CAs. Cheap to clone; a reload
 /// updates all clones.
@@ -48,6 +49,36 @@ struct Loaded {
     authority_keys: Vec<Vec<u8>>,
     /// The validity period of the CA in `client_authority` that expires last.
     authority_valid: Option<Range<i64>>,
+    authorities: AuthorityKeys,
+}
+
+/// The CAs of a listener that asks for certificates, by the [digests of their keys](Summary::key).
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuthorityKeys {
+    /// The CAs that the listener trusts.
+    pub trusted: Vec<Sha256>,
+    /// The trusted CAs that verify the listener's own certificate, and that certificate's intermediate CAs. Another listener
+    /// accepts the certificate if it trusts one of them. Empty if no trusted CA verifies it.
+    pub issuing: Vec<Sha256>,
+}
+
+impl AuthorityKeys {
+    fn of(trusted: &Authorities, chain: &[CertificateDer<'static>]) -> Self {
+        let key = |der: &CertificateDer<'_>| Some(Summary::read(der)?.key);
+        let mut issuing = Vec::new();
+        if let Some((leaf, intermediates)) = chain.split_first() {
+            let verifies = |ca: &&CertificateDer<'static>| {
+                let alone = Authorities::new(vec![(*ca).clone()]);
+                alone.is_ok_and(|ca| ca.verify_server_chain(leaf, intermediates, UnixTime::now()).is_ok())
+            };
+            issuing.extend(trusted.certificates().iter().filter(verifies).filter_map(key));
+            if !issuing.is_empty() {
+                issuing.extend(intermediates.iter().filter_map(key));
+            }
+        }
+        Self { trusted: trusted.certificates().iter().filter_map(key).collect(), issuing }
+    }
 }
 
 impl ServerTls {
@@ -120,6 +151,13 @@ impl ServerTls {
     #[must_use]
     pub fn authority_valid(&self) -> Option<Range<i64>> {
         self.server.now.load().authority_valid.clone()
+    }
+
+    /// Returns the listener's current CAs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn authorities(&self) -> AuthorityKeys {
+        self.server.now.load().authorities.clone()
     }
 
     pub(crate) fn is_for_peers(&self) -> bool {
@@ -198,6 +236,7 @@ fn server_config(
         .with_safe_default_protocol_versions()
         .expect("the crypto provider supports the default TLS versions");
     let (mut authority_keys, mut authority_valid, mut verifier) = (Vec::new(), None, None);
+    let mut keys = AuthorityKeys::default();
     let builder = match client_authority {
         None => builder.with_no_client_auth(),
         Some(path) => {
@@ -206,6 +245,7 @@ fn server_config(
                 .extend(listener.roots.roots.iter().map(|root| root.subject_public_key_info.to_vec()));
             let each = listener.certificates().chunks(1).filter_map(validity);
             authority_valid = each.max_by_key(|valid| valid.end);
+            keys = AuthorityKeys::of(&listener, &own.cert);
             let made = Arc::new(Verifier { listener, trust: Arc::clone(trust) });
             verifier = Some(Arc::clone(&made));
             builder.with_client_cert_verifier(made)
@@ -214,5 +254,13 @@ fn server_config(
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     // Offer HTTP/2 first in ALPN. HTTP/1.1 is for requests other than gRPC, on listeners that serve them.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Loaded { config: Arc::new(config), verifier, leaf, valid, authority_keys, authority_valid })
+    Ok(Loaded {
+        config: Arc::new(config),
+        verifier,
+        leaf,
+        valid,
+        authority_keys,
+        authority_valid,
+        authorities: keys,
+    })
 }

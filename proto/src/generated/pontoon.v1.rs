@@ -1829,6 +1829,9 @@ pub struct HealthRequest {
     /// Add the data of a debug bundle to each report. Ignored for owners.
     #[prost(bool, tag = "3")]
     pub debug: bool,
+    /// Let each store run its readiness probe, and report the result.
+    #[prost(bool, tag = "4")]
+    pub readiness: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HealthResponse {
@@ -1873,6 +1876,30 @@ pub struct HealthResponse {
     /// The diagnosis of the group that the request named. Absent from stores before 0.2.0.
     #[prost(message, optional, tag = "30")]
     pub diagnosis: ::core::option::Option<GroupDiagnosis>,
+    /// The release whose formats and features the cluster uses, such as "0.3". Empty for owners, and from stores before 0.3.0.
+    #[prost(string, tag = "14")]
+    pub cluster_version: ::prost::alloc::string::String,
+    /// The cluster version that all stores support, while an upgrade to it is not finalized.
+    #[prost(string, tag = "15")]
+    pub upgraded_to: ::prost::alloc::string::String,
+    /// The maintenance permits. Empty for owners.
+    #[prost(message, repeated, tag = "16")]
+    pub permits: ::prost::alloc::vec::Vec<MaintenancePermit>,
+}
+/// The permission to stop one store once.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MaintenancePermit {
+    #[prost(fixed64, tag = "1")]
+    pub store: u64,
+    /// The name that the caller gave itself.
+    #[prost(string, tag = "2")]
+    pub holder: ::prost::alloc::string::String,
+    /// The time of the grant, in milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub granted_ms: u64,
+    /// The permit's lifetime, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
 }
 /// The replication state of all keyspaces and logs, judged by the stores that this store can reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2012,6 +2039,15 @@ pub struct StoreHealth {
     /// Present only if the request asks for it.
     #[prost(message, optional, tag = "34")]
     pub debug: ::core::option::Option<StoreDebug>,
+    /// The number of times that it has started.
+    #[prost(uint64, tag = "50")]
+    pub start: u64,
+    /// The number of its replicas that have failed, are damaged or have lost their state, those of deleted keyspaces included.
+    #[prost(uint64, tag = "51")]
+    pub repairing: u64,
+    /// Its readiness probe fails. Set only if the request asks for it.
+    #[prost(bool, tag = "52")]
+    pub unready: bool,
 }
 /// The damage that a store has found in its files, and its scrub.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2103,6 +2139,13 @@ pub struct CertificateHealth {
     /// The start of the validity of the certificate that expires first.
     #[prost(uint64, tag = "4")]
     pub begins_ms: u64,
+    /// The SHA-256 digests of the public keys of the CAs that the listener trusts. Empty if it asks for no certificates, and from
+    /// stores before 0.3.0.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub trusted_cas: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The same for the CAs among those that verify its own certificate, and for the intermediate CAs of that certificate.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub issuing_cas: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Usage {
@@ -6968,6 +7011,385 @@ pub mod keyspaces_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcquirePermitRequest {
+    /// The store's name, its peer address, or a prefix of its id.
+    #[prost(string, tag = "1")]
+    pub store: ::prost::alloc::string::String,
+    /// The caller's name for itself, of 1 to 128 bytes. Callers with the same name share their permits.
+    #[prost(string, tag = "2")]
+    pub holder: ::prost::alloc::string::String,
+    /// The permit's lifetime, from a second to a day; 0 means ten minutes.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// As in `CheckStopRequest`.
+    #[prost(bool, tag = "4")]
+    pub ignore_unreplicated: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcquirePermitResponse {
+    /// The store's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The permit; absent if it is refused.
+    #[prost(message, optional, tag = "2")]
+    pub permit: ::core::option::Option<MaintenancePermit>,
+    /// The groups that would lose their quorum.
+    #[prost(message, optional, tag = "3")]
+    pub unavailable: ::core::option::Option<GroupSample>,
+    /// The causes of a refusal.
+    #[prost(string, repeated, tag = "4")]
+    pub reasons: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleasePermitRequest {
+    /// The store's name, its peer address, or a prefix of its id.
+    #[prost(string, tag = "1")]
+    pub store: ::prost::alloc::string::String,
+    /// The permit's holder.
+    #[prost(string, tag = "2")]
+    pub holder: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleasePermitResponse {
+    /// The store's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether the store had a permit.
+    #[prost(bool, tag = "2")]
+    pub released: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinalizeUpgradeResponse {
+    /// The cluster version, such as "0.3".
+    #[prost(string, tag = "1")]
+    pub cluster_version: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+pub mod store_maintenance_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Served wherever `Admin` is. Since 0.3.0.
+    #[derive(Debug, Clone)]
+    pub struct StoreMaintenanceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl StoreMaintenanceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> StoreMaintenanceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StoreMaintenanceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StoreMaintenanceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Grants the permit to stop a store once, if `Placement.CheckStop` finds that safe. The cluster then counts the store as down in
+        /// later decisions, until it starts again or the permit expires. The holder renews a permit by repeating the call. A refusal is a
+        /// response, not an error.
+        pub async fn acquire_permit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcquirePermitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcquirePermitResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.StoreMaintenance/AcquirePermit").await
+        }
+        /// Ends a permit early. Succeeds if the store has none; FAILED_PRECONDITION if it has another holder.
+        pub async fn release_permit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReleasePermitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReleasePermitResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.StoreMaintenance/ReleasePermit").await
+        }
+        /// Raises the cluster version to the stores' release, after which the upgrade cannot be rolled back. FAILED_PRECONDITION while a
+        /// store is down or runs an earlier release.
+        pub async fn finalize_upgrade(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.StoreMaintenance/FinalizeUpgrade").await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod store_maintenance_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StoreMaintenanceServer.
+    #[async_trait]
+    pub trait StoreMaintenance: std::marker::Send + std::marker::Sync + 'static {
+        /// Grants the permit to stop a store once, if `Placement.CheckStop` finds that safe. The cluster then counts the store as down in
+        /// later decisions, until it starts again or the permit expires. The holder renews a permit by repeating the call. A refusal is a
+        /// response, not an error.
+        async fn acquire_permit(
+            &self,
+            request: tonic::Request<super::AcquirePermitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcquirePermitResponse>,
+            tonic::Status,
+        >;
+        /// Ends a permit early. Succeeds if the store has none; FAILED_PRECONDITION if it has another holder.
+        async fn release_permit(
+            &self,
+            request: tonic::Request<super::ReleasePermitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReleasePermitResponse>,
+            tonic::Status,
+        >;
+        /// Raises the cluster version to the stores' release, after which the upgrade cannot be rolled back. FAILED_PRECONDITION while a
+        /// store is down or runs an earlier release.
+        async fn finalize_upgrade(
+            &self,
+            request: tonic::Request<super::FinalizeUpgradeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinalizeUpgradeResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Served wherever `Admin` is. Since 0.3.0.
+    #[derive(Debug)]
+    pub struct StoreMaintenanceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StoreMaintenanceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StoreMaintenanceServer<T>
+    where
+        T: StoreMaintenance,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/pontoon.v1.StoreMaintenance/AcquirePermit" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as StoreMaintenance>::acquire_permit(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.StoreMaintenance/ReleasePermit" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as StoreMaintenance>::release_permit(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.StoreMaintenance/FinalizeUpgrade" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as StoreMaintenance>::finalize_upgrade(&inner, request).await
+                    })
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for StoreMaintenanceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "pontoon.v1.StoreMaintenance";
+    impl<T> tonic::server::NamedService for StoreMaintenanceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetKeyspaceResponse {
     /// The keyspace after the change.
     #[prost(message, optional, tag = "1")]
@@ -6996,6 +7418,9 @@ pub struct CheckStopRequest {
     /// The store's name, its peer address, or a prefix of its id.
     #[prost(string, tag = "1")]
     pub store: ::prost::alloc::string::String,
+    /// Accept the outage of groups that are meant to have fewer than three replicas. Since 0.3.0.
+    #[prost(bool, tag = "2")]
+    pub ignore_unreplicated: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckStopResponse {
@@ -7005,7 +7430,7 @@ pub struct CheckStopResponse {
     /// The groups that would lose their quorum. Stopping the store is safe if there are none.
     #[prost(message, optional, tag = "2")]
     pub unavailable: ::core::option::Option<GroupSample>,
-    /// The other stores that do not count towards a quorum now, each with the reason.
+    /// The other stores and the links that do not count towards a quorum now, each with the reason.
     #[prost(string, repeated, tag = "3")]
     pub unfit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The store's replicas, not counting the registry's.
@@ -7020,6 +7445,9 @@ pub struct CheckStopResponse {
     /// The groups whose only voter is on the store, so that it has to lead them.
     #[prost(uint64, tag = "7")]
     pub sole_voter: u64,
+    /// Whether the responding store knows `ignore_unreplicated`, and serves `StoreMaintenance`. Since 0.3.0.
+    #[prost(bool, tag = "8")]
+    pub grants_permits: bool,
 }
 /// Generated client implementations.
 pub mod placement_client {
@@ -7136,6 +7564,7 @@ pub mod placement_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Placement/DrainStore").await
         }
         /// Reports what would become unavailable if a store stopped now, and the progress of its drain.
+        /// `StoreMaintenance.AcquirePermit` also records the decision.
         pub async fn check_stop(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckStopRequest>,
@@ -7178,6 +7607,7 @@ pub mod placement_server {
             tonic::Status,
         >;
         /// Reports what would become unavailable if a store stopped now, and the progress of its drain.
+        /// `StoreMaintenance.AcquirePermit` also records the decision.
         async fn check_stop(
             &self,
             request: tonic::Request<super::CheckStopRequest>,

@@ -7,11 +7,10 @@ use pontoon_node::meta::meta_command::{
     Change, CloseGroup, ConfigureGroup, CreateGroup, CreateGroupWithin, LimitGroup,
 };
 use pontoon_node::meta::{
-    GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, Registry, check_definition,
-    check_group_name, check_limits, initial_settings, stored_definition,
+    ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, Registry,
+    check_definition, check_group_name, check_limits, initial_settings, stored_definition,
 };
 use pontoon_proto::v1 as api;
-use pontoon_transport::{FEATURE_AUTHORS, FEATURE_LIMITS, FEATURE_OPERATORS, FEATURE_PLACEMENT};
 use tonic::{Extensions, Status};
 
 use crate::AdminService;
@@ -52,21 +51,11 @@ impl AdminService {
         has_settings: bool,
         has_access: bool,
     ) -> Result<(), Status> {
-        let needs = [
-            (limits.is_some(), FEATURE_LIMITS, "keyspaces cannot have limits of their own now: "),
-            (
-                limits.is_some_and(api::KeyspaceLimits::record_authors),
-                FEATURE_AUTHORS,
-                "keyspaces cannot record authors now: ",
-            ),
-            (has_settings, FEATURE_PLACEMENT, ""),
-            (has_access, FEATURE_OPERATORS, ""),
-        ];
-        for (_, feature, what) in needs.into_iter().filter(|(is_needed, ..)| *is_needed) {
-            let known = self.node.all_know(&self.registry(), feature);
-            known.map_err(|lacking| Status::failed_precondition(format!("{what}{lacking}")))?;
+        if limits.is_some() || has_settings || has_access {
+            self.require(ClusterVersion::V0_2)
+        } else {
+            Ok(())
         }
-        Ok(())
     }
 
     /// Creates a keyspace, and waits until it accepts writes.

@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday commands", &["status", "top", "keyspace", "explain", "console", "dev"]),
     ("Keys", &["get", "put", "del", "watch", "history"]),
     ("Setup", &["init", "serve", "create-cluster", "join-cluster", "probe"]),
-    ("Stores", &["store", "leave", "kick", "moves"]),
+    ("Stores", &["store", "leave", "kick", "moves", "upgrade"]),
     ("Backup and recovery", &["backup", "restore", "standby", "recover", "inspect", "check-cluster"]),
     ("Access control", &["operator", "audit"]),
     (

@@ -6,16 +6,21 @@
 //!   switch   the new CA                   NAME-old.pem
 //!   finish   the new CA
 //! ```
-//! An interrupted step can be run again.
+//! An interrupted step can be run again. With the admin's configuration, a step first checks that no store has missed the one before.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
 use pontoon_cluster::UsageError;
+use pontoon_proto::v1::CertificateHealth;
+use pontoon_tls::Summary;
 use pontoon_tls::issue::Ca;
 
+use crate::Global;
+use crate::health::health;
+use crate::output::note;
 use crate::setup::key_files::{read, write, write_pair};
 
 /// The file names of the client CA and the peer CA.
@@ -55,7 +60,56 @@ pub(crate) fn bundle(dir: &Path, ca: &str) -> anyhow::Result<String> {
     files.iter().filter(|path| path.exists()).map(|path| read(path)).collect()
 }
 
+/// Returns the digest of a CA's key, as health reports have it.
+fn key_digest(path: &Path) -> Option<Vec<u8>> {
+    Some(Summary::read_pem(&fs::read(path).ok()?)?.first()?.0.key.to_vec())
+}
+
 impl Step {
+    /// Fails if a running store does not have the files of the previous step. After this step, it and the other stores would
+    /// reject each other.
+    pub(crate) async fn check_stores(self, dir: &Path, global: &Global) -> anyhow::Result<()> {
+        let (previous, marker, new) = match self {
+            Self::Trust => return Ok(()),
+            Self::Switch => ("trust", "-next.pem", "-next.pem"),
+            Self::Finish => ("switch", "-old.pem", ".pem"),
+        };
+        if !CAS.iter().all(|ca| file(dir, ca, marker).exists()) {
+            // The step is repeated or out of order, which `apply` handles.
+            return Ok(());
+        }
+        let reports = match global.cacert {
+            Some(_) => health(global, "").await.map_err(|error| format!("{error:#}")),
+            None => Err("give --config admin/pontoon.toml".to_owned()),
+        };
+        let reports = match reports {
+            Ok(health) if health.silent.is_empty() => health.reports,
+            Ok(health) => {
+                note(&format!("warning: a store does not respond; give it the files of `{previous}` too"));
+                health.reports
+            }
+            Err(why) => {
+                note(&format!("warning: cannot check that all stores have the files of `{previous}`: {why}"));
+                return Ok(());
+            }
+        };
+        let is_behind = |listener: &CertificateHealth| {
+            let ca = CAS[usize::from(listener.listener == "peer")];
+            let keys = if self == Self::Switch { &listener.trusted_cas } else { &listener.issuing_cas };
+            // Release 0.2.0 reports no CAs.
+            key_digest(&file(dir, ca, new))
+                .is_some_and(|key| !keys.is_empty() && keys.iter().all(|it| *it != key))
+        };
+        let behind = reports.iter().filter(|report| report.certificates.iter().any(is_behind));
+        let behind: Vec<_> = behind.map(|report| report.name.as_str()).collect();
+        ensure!(
+            behind.is_empty(),
+            "these stores have not loaded the files of `--rotate-ca {previous}`: {}; copy them there, wait 5 seconds, and retry",
+            behind.join(", ")
+        );
+        Ok(())
+    }
+
     /// Changes the CAs in `dir`. The caller then writes all certificates and bundles.
     pub(crate) fn apply(self, dir: &Path) -> anyhow::Result<()> {
         let has = |suffix| CAS.iter().any(|ca| file(dir, ca, suffix).exists());

@@ -443,6 +443,7 @@ pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> 
         lifetime: args.valid_for.or_else(earlier_lifetime).unwrap_or(LIFETIME_DEFAULT),
     };
     if let Some(step) = args.rotate_ca {
+        crate::online(step.check_stores(&dir.join("ca"), global))?;
         step.apply(&dir.join("ca"))?;
     }
     if args.add {

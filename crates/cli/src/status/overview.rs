@@ -229,7 +229,10 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
         let _ = write!(line, "; most writes: {}", busy.join(", "));
     }
     let mut text = paint.wrapped("", &line, 2);
-    if let Some(line) = versions(health) {
+    if let Some(mut line) = versions(health) {
+        if !health.cluster_version.is_empty() {
+            let _ = write!(line, "; cluster version {}", health.cluster_version);
+        }
         let _ = write!(text, "\n{}", paint.wrapped("", &line, 2));
     }
     let sizes = health.reports.iter().filter_map(|report| Some((&report.name, report.size?)));

@@ -1,13 +1,14 @@
-//! `pontoon store drain`, `undrain` and `can-stop`.
+//! `pontoon store drain` and `undrain`.
 
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
 use pontoon_proto::v1::placement_client::PlacementClient;
-use pontoon_proto::v1::{CheckStopRequest, CheckStopResponse, DrainStoreRequest, DrainStoreResponse};
+use pontoon_proto::v1::{CheckStopRequest, DrainStoreRequest, DrainStoreResponse};
 use serde::Serialize;
 
+use super::permit::check_stop;
 use crate::Global;
 use crate::connect::{Retry, ask_any};
 use crate::output::note;
@@ -47,14 +48,6 @@ async fn set_draining(store: String, undo: bool, global: &Global) -> anyhow::Res
     .await
 }
 
-async fn check(store: &str, global: &Global) -> anyhow::Result<CheckStopResponse> {
-    let request = CheckStopRequest { store: store.to_owned() };
-    ask_any(global, Retry::Always, async |channel| {
-        PlacementClient::new(channel).check_stop(request.clone()).await
-    })
-    .await
-}
-
 pub(crate) async fn drain(args: DrainArgs, global: &Global) -> anyhow::Result<()> {
     let name = set_draining(args.store.clone(), false, global).await?.name;
     if args.detach {
@@ -63,7 +56,8 @@ pub(crate) async fn drain(args: DrainArgs, global: &Global) -> anyhow::Result<()
     }
     let (start, mut noted) = (Instant::now(), Instant::now());
     let replicas_left = loop {
-        let found = check(&args.store, global).await?;
+        let request = CheckStopRequest { store: args.store.clone(), ..CheckStopRequest::default() };
+        let found = check_stop(request, global).await?;
         let leaders = found.leaders.saturating_sub(found.sole_voter);
         if found.movable_replicas == 0 && leaders == 0 {
             break Some(found.replicas);
@@ -87,7 +81,7 @@ pub(crate) async fn drain(args: DrainArgs, global: &Global) -> anyhow::Result<()
         };
         format!(
             "store {0} is drained{kept}\n\
-             check `pontoon store can-stop {0}` before you stop it, and run `pontoon store undrain {0}` afterwards",
+             run `pontoon store permit {0}` before you stop it, and `pontoon store undrain {0}` afterwards",
             it.name
         )
     })
@@ -97,44 +91,4 @@ pub(crate) async fn undrain(store: String, global: &Global) -> anyhow::Result<()
     let name = set_draining(store, true, global).await?.name;
     let member = Drained { name, state: "member", replicas_left: None };
     global.output.print(&member, |it| format!("store {} takes replicas and leaders again", it.name))
-}
-
-pub(crate) async fn can_stop(store: &str, global: &Global) -> anyhow::Result<()> {
-    #[derive(Serialize)]
-    struct Verdict {
-        name: String,
-        safe: bool,
-        /// The number of groups that would lose their quorum if the store stopped.
-        unavailable: u64,
-        /// The names of some of those groups.
-        groups: Vec<String>,
-        reasons: Vec<String>,
-    }
-    let found = check(store, global).await?;
-    let sample = found.unavailable.unwrap_or_default();
-    let verdict = Verdict {
-        name: found.name,
-        safe: sample.count == 0,
-        unavailable: sample.count,
-        groups: sample.names,
-        reasons: found.unfit,
-    };
-    global.output.print(&verdict, |verdict| {
-        if verdict.safe {
-            return format!("yes: every group keeps its quorum without {}", verdict.name);
-        }
-        let more = if verdict.unavailable > verdict.groups.len() as u64 { ", ..." } else { "" };
-        let groups = format!(
-            "no: groups that need {}: {} ({}{more})",
-            verdict.name,
-            verdict.unavailable,
-            verdict.groups.join(", ")
-        );
-        let reasons = verdict.reasons.iter().map(|reason| format!("  - {reason}"));
-        std::iter::once(groups).chain(reasons).collect::<Vec<_>>().join("\n")
-    })?;
-    if !verdict.safe {
-        bail!("store {} cannot stop safely now; wait for the other stores, or drain it first", verdict.name);
-    }
-    Ok(())
 }

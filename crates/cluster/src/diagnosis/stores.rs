@@ -183,7 +183,7 @@ fn behind(report: &StoreHealth, backup: &FollowingBackup) -> Option<Problem> {
 }
 
 fn certificate(report: &StoreHealth, certificate: &CertificateHealth) -> Option<Problem> {
-    let CertificateHealth { listener, file, ends_ms, begins_ms } = certificate;
+    let CertificateHealth { listener, file, ends_ms, begins_ms, .. } = certificate;
     let name = &report.name;
     let next = format!(
         "replace the file with a renewed certificate: {name} reloads it within seconds, without a restart"
@@ -296,7 +296,7 @@ fn versions(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         return;
     }
     let evidence = versions.iter().map(|(version, names)| format!("{version}: {}", listed(names)));
-    let next = "finish the upgrade: new features stay off until all stores support them";
+    let next = "finish the upgrade, or roll it back: new features stay off until it is finalized";
     let what = "the stores run different versions";
     problems.push(Problem::new("versions-differ", Severity::Note, what, next).because(evidence));
 }

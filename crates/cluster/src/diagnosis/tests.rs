@@ -205,6 +205,7 @@ fn expiring_certificates_are_reported() {
             file: "/c.pem".into(),
             ends_ms,
             begins_ms: ends_ms - lifetime,
+            ..CertificateHealth::default()
         });
         names(&health)
     };

@@ -11,11 +11,10 @@ use futures_util::future::BoxFuture;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::meta_command::{Change, ReportSite};
-use pontoon_node::meta::{GroupRecord, Registry, Site};
+use pontoon_node::meta::{ClusterVersion, GroupRecord, Registry, Site};
 use pontoon_platform::fs;
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
-use pontoon_transport::FEATURE_PLACEMENT;
 use tokio::sync::watch;
 
 use crate::registry::change_registry;
@@ -88,7 +87,7 @@ impl SiteReporter {
             };
             if is_due
                 && registry.stores.contains_key(&own)
-                && self.node.all_know(&registry, FEATURE_PLACEMENT).is_ok()
+                && self.node.require(&registry, ClusterVersion::V0_2).is_ok()
             {
                 let report = Change::ReportSite(ReportSite { store: own, site: self.site.clone() });
                 if let Err(error) = change_registry(&self.node, report).await {

@@ -29,7 +29,9 @@ pub(super) struct Progress {
 }
 
 pub(super) async fn status(State(site): State<Site>, req: ApiRequest) -> ApiResult<Progress> {
-    let request = req.caller.admin(CheckStopRequest { store: id(parse_id(req.query.text("store"))?) });
+    let request = req
+        .caller
+        .admin(CheckStopRequest { store: id(parse_id(req.query.text("store"))?), ..Default::default() });
     let found = rpc::placement(site.service()).check_stop(request).await?.into_inner();
     let unavailable = found.unavailable.unwrap_or_default();
     Ok(Json(Progress {

@@ -120,6 +120,9 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.Restore/Open", Operator, Addressed),
     ("/pontoon.v1.Restore/Rewrite", Operator, Addressed),
     ("/pontoon.v1.Restore/Scan", Operator, Addressed),
+    ("/pontoon.v1.StoreMaintenance/AcquirePermit", OperatorWithQuorum, No),
+    ("/pontoon.v1.StoreMaintenance/FinalizeUpgrade", OperatorWithQuorum, No),
+    ("/pontoon.v1.StoreMaintenance/ReleasePermit", OperatorWithQuorum, No),
     ("/pontoon.v1.Turns/GetWaits", Viewer, No),
 ];
 

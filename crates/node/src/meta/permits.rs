@@ -9,7 +9,7 @@
 
 use super::commands::MetaReply;
 use super::control::{ControlCommand, Grant, Permit, Step};
-use super::records::{GroupRecord, Registry};
+use super::records::Registry;
 
 impl ControlCommand {
     /// Grants or renews a store's permit, unless `decided_on` lacks a permit that the registry has by then.
@@ -38,14 +38,6 @@ impl Registry {
     #[must_use]
     pub fn permit(&self, store: u64) -> Option<&Permit> {
         self.groups.control.permits.get(&store)
-    }
-
-    /// Returns whether a replica of the group is on a store with a permit. The permit was granted for the group's present
-    /// replicas, so these must not move.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_in_maintenance(&self, group: &GroupRecord) -> bool {
-        self.permits().any(|(store, _)| group.on(store).is_some())
     }
 
     pub(super) fn grant(&mut self, Grant { store, permit, considered }: Grant) -> MetaReply {

@@ -11,6 +11,8 @@
 //! - A deleted group is dropped when its grace period ends.
 //! - When no group needs one of these steps, replicas move to balance the stores.
 //!
+//! While a store has a maintenance permit, it gets no new replica, and its groups get one only if they lack a live voter.
+//!
 //! Groups with the same placement need the same steps. The planner stops at the first group of such a class that needs no
 //! step, so a plan costs the same for a hundred groups and for a hundred thousand.
 //!
@@ -52,7 +54,8 @@ pub fn plan(registry: &Registry, observed: &Observed) -> Vec<Change> {
 #[must_use]
 pub fn movable_replicas(registry: &Registry, observed: &Observed, store: u64) -> usize {
     let none = BTreeSet::new();
-    let planner = Planner::new(registry, observed, &none);
+    // A permit only delays the moves.
+    let planner = Planner { permitted: BTreeSet::new(), ..Planner::new(registry, observed, &none) };
     let is_movable = |group: &GroupRecord| {
         let is_moving = group.voters().count() != group.replicas.len()
             || group.replicas.len() > registry.target_voters(group);
@@ -79,6 +82,8 @@ struct Planner<'a> {
     observed: &'a Observed,
     /// The member stores that have been down long enough for their replicas to be rebuilt on other stores.
     lost: &'a BTreeSet<u64>,
+    /// The stores that have a maintenance permit.
+    permitted: BTreeSet<u64>,
     /// The stores that accept new replicas, each with the replica count that it will have after the planned
     /// changes.
     load: BTreeMap<u64, usize>,
@@ -116,7 +121,8 @@ impl<'a> Planner<'a> {
                 moves += count;
             }
         }
-        Self { registry, observed, lost, load, moves, busy: false, steps: Vec::new() }
+        let permitted = registry.permits().map(|(store, _)| store).collect();
+        Self { registry, observed, lost, permitted, load, moves, busy: false, steps: Vec::new() }
     }
 
     fn step(&mut self, group: &GroupRecord, store: u64, number: u64, step: Step) {
@@ -171,9 +177,9 @@ impl<'a> Planner<'a> {
     fn surplus<'r>(&self, group: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
         let voters = || group.voters().filter(|r| self.takes(r.store));
         let replaced = voters().find(|r| voters().any(|new| new.replaces == r.store));
-        // Prefer a voter that is down: removing a live voter could leave the group without a quorum.
+        // Prefer a voter that is down or about to stop: removing a live voter could leave the group without a quorum.
         let rank = |r: &&ReplicaRecord| {
-            let is_down = !self.observed.alive.contains(&r.store);
+            let is_down = (!self.observed.alive.contains(&r.store), !self.stays_up(r.store));
             let zone =
                 (self.crowding(group, r.store, r.store), !self.hosts_leader_zone(group, r.store, r.store));
             let is_draining = self.registry.sites.is_draining(r.store);

@@ -75,9 +75,16 @@ impl Registry {
     /// Soft-deleted groups count too, because they may be undeleted while the store is down.
     #[must_use]
     pub fn stopped_with(&self, store: u64, fit: &BTreeSet<u64>) -> GroupSample {
-        let stops = |group: &GroupRecord| group.needs(store, |other| fit.contains(&other));
-        let mut sample = self.sample_with_deleted(stops);
-        if let Some(meta) = self.meta.as_ref().filter(|meta| stops(meta)) {
+        self.sample_all(|group| group.needs(store, |other| fit.contains(&other)))
+    }
+
+    /// Counts the groups for which `applies` holds, including soft-deleted ones and the meta group, and collects a few of their
+    /// names. `applies` may depend only on a group's replica placement.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sample_all(&self, applies: impl Fn(&GroupRecord) -> bool) -> GroupSample {
+        let mut sample = self.sample_with_deleted(&applies);
+        if let Some(meta) = self.meta.as_ref().filter(|meta| applies(meta)) {
             sample.count += 1;
             sample.names.insert(0, meta.name.clone());
         }

@@ -10,7 +10,7 @@ use std::process::Command;
 use pontoon_node::meta::{Registry, RegistryMachine};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Open};
+use crate::cluster::{Cluster, Open, retry};
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
@@ -89,4 +89,16 @@ async fn a_registry_of_version_2_opens_with_all_its_data() {
     for call in ["AddOperator", "CreateClosedKeyspace", "SetLimits", "Retire"] {
         assert!(trail.contains(call), "{call}: {trail}");
     }
+
+    // The directory is that of an upgraded cluster, so only the delay finalizes it.
+    let until_status = async |wanted: &str| {
+        let shows = || run("viewer", &["status"]).map(|status| status.to_string());
+        retry(wanted, || async { shows().and_then(|it| if it.contains(wanted) { Ok(it) } else { Err(it) }) })
+            .await
+    };
+    assert!(until_status("upgrade-not-finalized").await.contains(r#""cluster_version":"0.2""#));
+    cluster.kill(0);
+    cluster.extra_mut().push("--finalize-after=1s".to_owned());
+    cluster.spawn_prepared(0);
+    assert!(!until_status(r#""cluster_version":"0.3""#).await.contains("upgrade-not-finalized"));
 }

@@ -59,6 +59,7 @@ mod moves;
 mod offline;
 mod operators;
 mod pages;
+mod permits;
 mod pings;
 mod placement;
 mod quota;

@@ -130,7 +130,7 @@ impl<F: AsyncFn(usize) -> anyhow::Result<()>> Procedure<'_, F> {
     pub(super) async fn reissue(mut self, steps: &[&str]) -> anyhow::Result<()> {
         let (context, failing_step) = (self.context, self.random.below(steps.len()));
         for (step, flags) in steps.iter().enumerate() {
-            context.cli.run(&format!("init --out-dir cluster {flags}")).await?;
+            context.cli.run_until_success(&format!("init --out-dir cluster {flags}")).await?;
             reissue_all(&context.dir)?;
             let reloaded = tokio::time::sleep(RELOAD_TIME);
             if step == failing_step {

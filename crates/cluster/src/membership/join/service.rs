@@ -19,8 +19,6 @@ use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_tls::{ConnectionInfo, ServerTls};
-use pontoon_transport::FEATURE_DEMOTION;
-use pontoon_transport::FEATURE_PLACEMENT;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
@@ -191,13 +189,9 @@ impl MembershipService {
         if !is_authorized() {
             return unauthorized();
         }
-        // Refuse a store whose release lacks a feature that the registry already uses. It would skip the
-        // registry commands that it does not know, and its copy of the registry would diverge.
-        let is_too_old = |registry: &Registry| {
-            (features & FEATURE_PLACEMENT == 0 && registry.needs_format_3())
-                || (features & FEATURE_DEMOTION == 0 && registry.sites.demotes)
-        };
-        if is_too_old(&self.registry.borrow()) {
+        // Refuse a store whose release is older than the cluster version. It would skip the commands that it does not know,
+        // and its replicas would diverge.
+        if !self.registry.borrow().version().is_supported_by(features) {
             let reason =
                 "this cluster uses features of a later release; join with the release that its stores run";
             return answer(JoinOutcome::Refused, reason.to_owned());

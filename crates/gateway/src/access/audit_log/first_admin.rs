@@ -9,9 +9,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use pontoon_cluster::{change_registry, now_ms};
 use pontoon_node::meta::meta_command::{Change, CloseGroup, PutOperator};
-use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
+use pontoon_node::meta::{ClusterVersion, DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
 use pontoon_proto::v1::{self as api, AddOperatorRequest};
-use pontoon_transport::FEATURE_OPERATORS;
 use prost::Message as _;
 
 use super::AuditLog;
@@ -46,7 +45,7 @@ impl AuditLog {
         if !lacks_first_admin(&registry.borrow(), name) {
             return Ok(());
         }
-        node.all_know(&registry.borrow(), FEATURE_OPERATORS)?;
+        node.require(&registry.borrow(), ClusterVersion::V0_2)?;
         let (name, certificates) = (name.to_owned(), vec![name.to_owned()]);
         let request = AddOperatorRequest {
             name: name.clone(),

@@ -18,8 +18,23 @@ impl Planner<'_> {
         // Draining and nearly full stores get no new replicas, except of the keyspace named `default`
         // (`wished == 0`), which health probes read.
         let accepts = |store: u64| group.wished == 0 || self.registry.sites.accepts(store);
-        let is_free = |store: u64| self.observed.alive.contains(&store) && group.on(store).is_none();
-        self.load.keys().copied().filter(move |store| is_free(*store) && accepts(*store))
+        let is_free = |store: u64| self.stays_up(store) && group.on(store).is_none();
+        let may_grow = !self.is_held(group);
+        self.load.keys().copied().filter(move |store| may_grow && is_free(*store) && accepts(*store))
+    }
+
+    /// Returns whether a store is up, and has no permit to stop.
+    pub(super) fn stays_up(&self, store: u64) -> bool {
+        self.observed.alive.contains(&store) && !self.permitted.contains(&store)
+    }
+
+    /// Returns whether a maintenance permit holds the group's replicas in place. It does not hold up the repair of a group that
+    /// lacks a live voter.
+    pub(super) fn is_held(&self, group: &GroupRecord) -> bool {
+        let is_there = |store: u64| self.observed.alive.contains(&store) || self.permitted.contains(&store);
+        self.permitted.iter().any(|store| group.on(*store).is_some())
+            && group.voters().filter(|voter| is_there(voter.store)).count()
+                >= self.registry.target_voters(group)
     }
 
     /// Counts the group's replicas in the zone of `store`. Ignores the replica on `except`, and replicas that are lost or leaving.
@@ -50,9 +65,9 @@ impl Planner<'_> {
         (self.crowding(group, to, from), !self.hosts_leader_zone(group, to, from))
     }
 
-    /// Returns whether the group is stable enough to move for balance: all of its replicas are voters on stores that are up.
+    /// Returns whether the group is stable enough to move for balance: all of its replicas are voters on stores that stay up.
     fn is_stable(&self, group: &GroupRecord) -> bool {
-        group.live_voters(&self.observed.alive) == group.replicas.len()
+        group.voters().filter(|voter| self.stays_up(voter.store)).count() == group.replicas.len()
     }
 
     /// Returns the store that can take over the replica on `from` without a worse spread over zones, if `from` is draining.
@@ -110,7 +125,7 @@ impl Planner<'_> {
             let known = weights.entry(*group).or_default();
             *known = (*known).max(*weight);
         }
-        let accepts = |store: &u64| self.observed.alive.contains(store) && registry.sites.accepts(*store);
+        let accepts = |store: &u64| self.stays_up(*store) && registry.sites.accepts(*store);
         let mut targets: Vec<u64> = self.load.keys().copied().filter(accepts).collect();
         if let Some((group, from, to)) = self.move_by_weight(&weights, &targets) {
             return self.relocate(group, from, to);

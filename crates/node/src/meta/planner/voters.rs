@@ -15,7 +15,9 @@ impl Planner<'_> {
     /// Plans the meta group's steps: at most one change of its voters, and the removal of the replicas of departing stores.
     pub(super) fn meta(&mut self) {
         let Some(meta) = &self.registry.meta else { return };
-        if let Some(learner) = self.learner_to_promote(meta) {
+        if self.is_held(meta) {
+            // The permit was granted for the present voters.
+        } else if let Some(learner) = self.learner_to_promote(meta) {
             self.promote(meta, learner);
         } else if let Some(voter) = self.voter_to_demote(meta) {
             self.step(meta, voter.store, voter.number, Step::Demote);
@@ -103,9 +105,7 @@ impl Planner<'_> {
         let (sites, voters) = (&self.registry.sites, self.meta_voters(meta));
         let crowding = |store: u64| sites.in_zone_of(store, voters.iter().copied());
         let learners = meta.replicas.iter().filter(|replica| {
-            is(replica, &[ReplicaState::Learner])
-                && self.takes(replica.store)
-                && self.observed.alive.contains(&replica.store)
+            is(replica, &[ReplicaState::Learner]) && self.takes(replica.store) && self.stays_up(replica.store)
         });
         let learner = learners.min_by_key(|it| (crowding(it.store), sites.is_draining(it.store)))?;
         let target = self.registry.target_voters(meta);

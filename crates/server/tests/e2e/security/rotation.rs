@@ -35,6 +35,50 @@ async fn assert_handshake(server: &ServerTls, client: &ClientTls, host: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_misses_a_step_holds_up_the_rotation_and_the_restarts() {
+    let home = tempfile::tempdir().expect("a directory");
+    let (dir, stale) = (home.path().join("cluster"), home.path().join("stale-peer-ca.pem"));
+    let init =
+        Cli { flags: vec!["init".into(), format!("--out-dir={}", dir.display())], token: String::new() };
+    let stores = [1, 2, 3].map(|n| format!("n{n}=127.0.0.1:{}", three_ports()));
+    init.run(&stores.each_ref().map(String::as_str));
+    // n3 keeps its CA file for peers. The others read the files that `init` writes.
+    std::fs::copy(dir.join("stores/n3/peer-ca.pem"), &stale).expect("copied");
+    let mut running = ["n1", "n2", "n3"].map(|name| {
+        let own = dir.join("stores").join(name);
+        let ca = if name == "n3" { stale.clone() } else { own.join("peer-ca.pem") };
+        let config = format!("--config={}", own.join("pontoon.toml").display());
+        Process::start(&["serve", &config, &format!("--tls-peer-ca={}", ca.display())])
+    });
+    running.iter_mut().for_each(Process::wait_ready);
+    let config = dir.join("admin/pontoon.toml");
+    let admin = with_config(&config);
+    let until_printed = async |args: &[&str], wanted: &str| {
+        retry(wanted, || async {
+            let printed = super::text(&admin.output(args).stdout);
+            if printed.contains(wanted) { Ok(()) } else { Err(printed) }
+        })
+        .await;
+    };
+    until_printed(&["store", "can-stop", "n1"], "yes").await;
+
+    init.run(&["--rotate-ca=trust"]);
+    until_printed(&["status", "--problems"], "the CA file of n1 and n2 has 2 CAs").await;
+    assert!(!admin.output(&["status", "--check"]).status.success());
+    retry("the refusal of the next step", || async {
+        let refusal = init.fail(&["--rotate-ca=switch", &format!("--config={}", config.display())]);
+        if refusal.contains("files of `--rotate-ca trust`: n3;") { Ok(()) } else { Err(refusal) }
+    })
+    .await;
+
+    // Without the admin's configuration the step cannot be checked. The open links hide the damage.
+    assert!(super::text(&init.output(&["--rotate-ca=switch"]).stderr).contains("cannot check"));
+    until_printed(&["store", "can-stop", "n1"], "n3 does not trust the peer certificate of n2").await;
+    assert!(!admin.output(&["store", "permit", "n1"]).status.success());
+    until_printed(&["store", "can-stop", "n3"], "yes").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_cas_are_rotated_while_a_tenant_keeps_writing() {
     let (home, port) = (tempfile::tempdir().expect("a directory"), three_ports());
     let (dir, tenant) = (home.path().join("cluster"), home.path().join("tenant"));

@@ -494,3 +494,29 @@ fn thirty_stores_converge_without_losing_a_zone() {
         assert!(spread <= Some(1), "seed {seed}: {loads:?}");
     }
 }
+
+#[test]
+fn a_permit_delays_moves_but_no_repair() {
+    use super::super::super::{ControlCommand, Permit};
+    let mut world = World::in_zones("aaaaaa");
+    let group = world.place_many(1, 3)[0];
+    assert_eq!(world.on(group), [1, 2, 3]);
+    let permits = [1, 4].map(|id| Permit { id, ..Permit::default() });
+    for permit in &permits {
+        let grant = ControlCommand::grant(permit.id, permit.clone(), &world.registry);
+        assert!(world.registry.apply(&grant.to_bytes()).is_done());
+    }
+    world.drain(2, false);
+    assert_eq!(world.plan(), []);
+    let observed = Observed { alive: world.alive.clone(), now_ms: 0 };
+    assert_eq!(movable_replicas(&world.registry, &observed, 2), 1, "the drain is not complete");
+
+    world.lose(3);
+    world.settle();
+    assert_eq!(world.on(group), [1, 2, 5], "store 4 is about to stop");
+    for permit in &permits {
+        world.registry.apply(&ControlCommand::release(permit).to_bytes());
+    }
+    world.settle();
+    assert_eq!(world.on(group), [1, 4, 5]);
+}
