@@ -65,9 +65,9 @@ async fn registry_has_leader(cluster: &Cluster) -> bool {
     timeout(PROBE_TIMEOUT, services.node.read_barrier(META_GROUP)).await.is_ok_and(|read| read.is_ok())
 }
 
-/// Fails the run unless the keyspace, or else the registry, serves within [`OUTAGE_MAX`], whatever its voters are now.
-pub(crate) async fn require(cluster: &Cluster, tenant: Option<&Tenant>, during: &str) {
-    let serves = async {
+/// Returns whether the keyspace, or else the registry, serves within [`OUTAGE_MAX`].
+pub(crate) async fn serves(cluster: &Cluster, tenant: Option<&Tenant>) -> bool {
+    let served = async {
         while !match tenant {
             Some(tenant) => takes_write(tenant).await,
             None => registry_has_leader(cluster).await,
@@ -75,7 +75,12 @@ pub(crate) async fn require(cluster: &Cluster, tenant: Option<&Tenant>, during: 
             sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(OUTAGE_MAX, serves).await.is_err() {
+    timeout(OUTAGE_MAX, served).await.is_ok()
+}
+
+/// Fails the run unless the keyspace, or else the registry, serves within [`OUTAGE_MAX`], whatever its voters are now.
+pub(crate) async fn require(cluster: &Cluster, tenant: Option<&Tenant>, during: &str) {
+    if !serves(cluster, tenant).await {
         let name = tenant.map_or("the registry", |tenant| &tenant.name);
         let detail = format!("{name} has not served for {OUTAGE_MAX:?} during {during}");
         cluster.world().violate("a procedure keeps the tolerance of failures", detail);

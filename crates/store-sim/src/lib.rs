@@ -26,6 +26,8 @@
 //! - A maintenance procedure runs: a rolling restart, a drain, a scale-out, a scale-in or a replacement. At a random
 //!   step, a store or a zone fails whose loss the cluster tolerated before. Every keyspace and the registry must serve
 //!   within 30 seconds, and the procedure must complete afterwards.
+//! - In [`Scenario::Permits`], two operators ask for maintenance permits while disks are full, links are cut or stores are
+//!   down. Stopping the stores that get one must cost no keyspace its quorum.
 //! - Files are damaged on several stores at once, leaving a good copy of each keyspace. The cluster must repair itself.
 //!   A store whose log has lost acknowledged data must refuse to run, and is replaced.
 //! - With more than three stores, one is destroyed. Its replicas must be rebuilt, and the checks must pass again.
@@ -58,6 +60,7 @@ mod mutation;
 mod nemesis;
 mod operator;
 mod outcome;
+mod permits;
 mod placement;
 mod procedures;
 mod process;

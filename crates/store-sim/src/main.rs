@@ -20,13 +20,17 @@ struct Arguments {
     /// Make a store discard its whole engine when it finds one damaged page, to test the availability check.
     #[arg(long)]
     discard_engines: bool,
+    /// Stop a store whenever all stores are ready, to test the check of the scenario `permits`.
+    #[arg(long)]
+    trust_readiness: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { sweep, duration, scenario, discard_engines } = Arguments::parse();
+    let Arguments { sweep, duration, scenario, discard_engines, trust_readiness } = Arguments::parse();
     sweep.run(|seed| {
         let simulation = Simulation::new(seed).seconds(duration).trace(sweep.trace);
-        let simulation = simulation.scenario(scenario).discard_engines(discard_engines);
+        let simulation =
+            simulation.scenario(scenario).discard_engines(discard_engines).trust_readiness(trust_readiness);
         simulation.run().map_err(|failure| (failure.at, format!("seed {seed}: {failure}")))
     })
 }

@@ -24,6 +24,8 @@ pub enum Scenario {
     Damage,
     /// Only one damaged value on each of three stores, each in a different keyspace.
     DamagedValues,
+    /// Only stops with a maintenance permit, during lasting faults.
+    Permits,
 }
 
 #[derive(Debug)]

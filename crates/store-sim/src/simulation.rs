@@ -23,7 +23,7 @@ use crate::operator::Operator;
 use crate::outcome::Failure;
 use crate::profile::Scenario;
 use crate::site::Site;
-use crate::{damage, mutation, nemesis, procedures};
+use crate::{damage, mutation, nemesis, permits, procedures};
 
 /// The number of procedures, or of rounds of damage, in a scenario that has nothing else.
 const ROUNDS: usize = 3;
@@ -37,12 +37,20 @@ pub struct Simulation {
     trace: bool,
     scenario: Scenario,
     discards_engines: bool,
+    trusts_readiness: bool,
 }
 
 impl Simulation {
     /// Creates a run with 30 simulated seconds of faults. The seed chooses three to five stores, and their settings.
     pub fn new(seed: u64) -> Self {
-        Self { seed, seconds: 30, trace: false, scenario: Scenario::All, discards_engines: false }
+        Self {
+            seed,
+            seconds: 30,
+            trace: false,
+            scenario: Scenario::All,
+            discards_engines: false,
+            trusts_readiness: false,
+        }
     }
 
     /// Sets the simulated time during which clients run and faults are injected. The liveness checks follow it.
@@ -62,6 +70,12 @@ impl Simulation {
         Self { discards_engines, ..self }
     }
 
+    /// Makes the operator stop a store whenever all stores are ready, without a permit. [`Scenario::Permits`] must find the
+    /// outages that this causes.
+    pub fn trust_readiness(self, trusts_readiness: bool) -> Self {
+        Self { trusts_readiness, ..self }
+    }
+
     /// Prints the run's events and the stores' log messages to standard output. The run itself does not change.
     pub fn trace(self, trace: bool) -> Self {
         Self { trace, ..self }
@@ -75,7 +89,7 @@ impl Simulation {
     /// # Panics
     /// The caller runs on a tokio runtime.
     pub fn run(self) -> Result<Report, Failure> {
-        let Self { seed, seconds, trace, scenario, discards_engines } = self;
+        let Self { seed, seconds, trace, scenario, discards_engines, trusts_readiness } = self;
         let cluster = Cluster::new(Site::new(seed, scenario));
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
@@ -88,9 +102,10 @@ impl Simulation {
             let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
             let scenario = scenario.to_possible_value().expect("no scenario is hidden");
             let replay = format!(
-                "cargo run -p pontoon-store-sim -- --scenario {}{} --duration {seconds} --first {seed} --seeds 1 --trace",
+                "cargo run -p pontoon-store-sim -- --scenario {}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
                 scenario.get_name(),
                 if discards_engines { " --discard-engines" } else { "" },
+                if trusts_readiness { " --trust-readiness" } else { "" },
             );
             outcome.map_err(|Violation { property, detail, at }| Failure { property, detail, at, replay })
         })
@@ -130,6 +145,11 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
         Scenario::Damage => {
             for _ in 0..ROUNDS {
                 damage::check(&cluster, &mut operator).await?;
+            }
+        }
+        Scenario::Permits => {
+            for _ in 0..ROUNDS {
+                permits::check(&cluster, &operator, settings.trusts_readiness).await?;
             }
         }
         Scenario::DamagedValues => damage::check_values(&cluster, &operator).await?,

@@ -67,6 +67,10 @@ impl Services {
     pub(crate) fn registry(&self) -> Arc<Registry> {
         Arc::clone(&self.registry.borrow())
     }
+
+    pub(crate) fn watched_registry(&self) -> watch::Receiver<Arc<Registry>> {
+        self.registry.clone()
+    }
 }
 
 /// Serves the peer listener on the simulated network, until the handle is dropped.

@@ -36,3 +36,13 @@ fn the_availability_check_finds_a_store_that_discards_its_engine_for_one_damaged
     let report = simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
     assert!(report.events["value damaged"] >= 3, "{report:?}");
 }
+
+#[test]
+fn the_permit_check_finds_the_outage_of_an_operator_who_goes_by_readiness() {
+    let simulation = |seed| Simulation::new(seed).seconds(0).scenario(Scenario::Permits);
+    let outage = |seed| simulation(seed).trust_readiness(true).run().err().map(|failure| (seed, failure));
+    let (seed, failure) = (1..=10).find_map(outage).expect("the check finds the outage");
+    assert_eq!(failure.property, "a permitted stop costs no quorum", "{failure}");
+    let report = simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.events.contains_key("stop refused"), "{report:?}");
+}
