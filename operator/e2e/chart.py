@@ -1,12 +1,25 @@
 """The chart's upgrades and its maintenance pod, with the real StatefulSet and disruption controllers.
 
-These releases have a namespace of their own. Their pods never run: the test writes each pod's status, as a kubelet would.
+No kubelet runs, so the test writes each pod's status. Only the rig's own release has real stores; the others have a namespace of
+their own.
 """
 
+import signal
 import subprocess
 from pathlib import Path
 
-from rig import CHART, Failed, Object, Process, Rig, decode, run, until
+from rig import (
+    CHART,
+    FOUNDER_ADDRESSES,
+    STORES,
+    Failed,
+    Object,
+    Process,
+    Rig,
+    decode,
+    run,
+    until,
+)
 
 # The last release whose StatefulSet had rolling updates, and whose `helm template` generated the CAs.
 EARLIER_RELEASE = "7436f613"
@@ -16,7 +29,8 @@ class Release:
     def __init__(self, rig: Rig, namespace: str) -> None:
         self.rig, self.namespace = rig, namespace
         self.path = f"/api/v1/namespaces/{namespace}"
-        rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+        if namespace != STORES:
+            rig.api.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
 
     def helm(self, *command: str | Path) -> str:
         return run("helm", *command, f"--namespace={self.namespace}")
@@ -31,7 +45,10 @@ class Release:
     def start_maintenance(self) -> Process:
         deployment = self.rig.api.call("GET", f"/apis/apps/v1/namespaces/{self.namespace}/deployments/pontoon-maintenance")
         spec = deployment["spec"]["template"]["spec"]
-        return self.rig.container(self.namespace, spec, spec["containers"][0], namespace=self.namespace)()
+        # Every release asks the rig's stores for permits. They know no store of another release, so its pods need none.
+        container = spec["containers"][0]
+        container["args"] = [it.replace(f"--endpoint=pontoon.{self.namespace}.", f"--endpoint=pontoon.{STORES}.") for it in container["args"]]
+        return self.rig.container(self.namespace, spec, container, namespace=self.namespace)()
 
     def wait_for_log(self, text: str) -> None:
         until(f"`{text}` in the log", lambda: text in (self.rig.directory / f"{self.namespace}.log").read_text())
@@ -39,7 +56,7 @@ class Release:
     def images(self) -> list[str]:
         return [pod["spec"]["containers"][0]["image"] for pod in self.rig.api.call("GET", f"{self.path}/pods")["items"]]
 
-    def set_ready(self, ordinal: int, is_ready: bool) -> None:
+    def set_ready(self, ordinal: int | str, is_ready: bool) -> None:
         status: Object = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
         until("the pod", lambda: self.rig.api.call("PATCH", f"{self.path}/pods/pontoon-{ordinal}/status", {"status": status}))
 
@@ -91,7 +108,7 @@ def rollout(rig: Rig) -> None:
     for ordinal in range(3):
         release.set_ready(ordinal, ordinal > 0)
     before = release.secret("pontoon-client-tls")
-    release.helm("upgrade", "pontoon", CHART, "--reuse-values", "--set=image.tag=new")
+    release.helm("upgrade", "pontoon", CHART, "--reuse-values", "--set=image.tag=new,rollout.guardEvictions=false")
     assert release.secret("pontoon-client-tls") == before
     pod = release.start_maintenance()
     release.wait_for_log("waits for pontoon-0")
@@ -119,4 +136,54 @@ def rollout(rig: Rig) -> None:
     release.assert_verifies("pontoon-admin")
 
 
-ALL = [gitops, rollout]
+def evictions(rig: Rig) -> None:
+    """Evictions and the rollout wait for the stores' permit, although every pod is ready."""
+    release = Release(rig, STORES)
+    controllers = rig.api.component("kube-controller-manager", "--leader-elect=false", "--controllers=statefulset,disruption,serviceaccount")
+    for zone in range(len(FOUNDER_ADDRESSES)):
+        release.set_ready(f"z{zone}-0", True)
+    service = rig.api.call("GET", f"{release.path}/services/pontoon-maintenance")
+    run("ip", "address", "add", f"{service['spec']['clusterIP']}/32", "dev", "lo")
+    maintenance = release.start_maintenance()
+
+    def evict(pod: str, *dry_run: str) -> str:
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}, "deleteOptions": {"dryRun": dry_run}}
+        try:
+            rig.api.call("POST", f"{release.path}/pods/{pod}/eviction", eviction)
+        except Failed as error:
+            return str(error)
+        return "evicted"
+
+    def permits() -> list[str]:
+        problems = rig.pontoon("status", "--problems")["problems"]
+        return [store for problem in problems if problem["name"] == "maintenance-permit" for store in problem["stores"]]
+
+    def uid(pod: str) -> str:
+        return str(rig.api.call("GET", f"{release.path}/pods/{pod}")["metadata"]["uid"])
+
+    until("a dry run", lambda: evict("pontoon-z1-0", "All") == "evicted", 0.5)
+    assert permits() == []
+    stranger = run("curl", "--silent", "--insecure", "--noproxy", "*", "--data", "{}", "--write-out", "%{http_code}", "https://127.0.0.1:8443/")
+    assert stranger == "400", stranger
+
+    first = uid("pontoon-z1-0")
+    rig.stores["pontoon-z2-0"].child.send_signal(signal.SIGSTOP)
+    refusal = evict("pontoon-z1-0")
+    assert refusal.startswith("429") and "evictions.pontoon.dev" in refusal, refusal
+    run("kubectl", "rollout", "restart", f"--namespace={STORES}", "statefulset/pontoon-z1")
+    release.wait_for_log("the rollout waits: pontoon-z1-0 may not stop yet: pontoon-z2-0 does not answer")
+    assert uid("pontoon-z1-0") == first
+    rig.stores["pontoon-z2-0"].child.send_signal(signal.SIGCONT)
+    until("the new pod", lambda: uid("pontoon-z1-0") != first)
+
+    # The real store was not restarted, so it keeps its permit.
+    release.set_ready("z1-0", True)
+    assert permits() == ["pontoon-z1-0"]
+    refusal = evict("pontoon-z0-0")
+    assert refusal.startswith("429") and "pontoon-z1-0 has a maintenance permit" in refusal, refusal
+    rig.pontoon("store", "permit", "pontoon-z1-0", "--holder=kubernetes", "--release")
+    maintenance.kill()
+    controllers.kill()
+
+
+ALL = [gitops, rollout, evictions]

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Installs the chart into a real kube-apiserver, and tests and measures the controller.
 
-Needs kube-apiserver, kube-controller-manager, kubectl, helm, etcd, etcdctl, openssl, ip, unshare and the Python package nanio.
+Needs kube-apiserver, kube-controller-manager, kubectl, helm, etcd, etcdctl, openssl, curl, ip, unshare and the Python package nanio.
 Everything runs in private network, mount and PID namespaces.
 """
 

@@ -9,7 +9,9 @@ use pontoon_client::proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_client::proto::v1::admin_client::AdminClient;
 use pontoon_client::proto::v1::credentials_client::CredentialsClient;
 use pontoon_client::proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_client::proto::v1::placement_client::PlacementClient;
 use pontoon_client::proto::v1::restore_client::RestoreClient;
+use pontoon_client::proto::v1::store_maintenance_client::StoreMaintenanceClient;
 use pontoon_client::proto::{authpb, etcdserverpb as etcd, v1 as api};
 use pontoon_client::{Admin, CallError, Client};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
@@ -104,6 +106,11 @@ impl Described {
 
 fn has_code(error: &CallError, code: Code) -> bool {
     error.status().is_some_and(|status| status.code() == code)
+}
+
+/// Returns whether the cluster does not know the store, or the call.
+fn has_no_permit_for(error: &CallError) -> bool {
+    has_code(error, Code::NotFound) || has_code(error, Code::Unimplemented)
 }
 
 /// Treats one error code as success.
@@ -235,6 +242,38 @@ impl Cluster {
     pub async fn kick(&self, store: u64) -> Result<()> {
         call!(self.admin, AdminClient.kick_store, api::KickStoreRequest { store: format!("{store:016x}") })?;
         Ok(())
+    }
+
+    /// Returns the causes if a store may not stop now. A pod that never joined has no store, and a cluster of release 0.2.0 has no
+    /// permits, so the readiness of the pods alone decides there.
+    ///
+    /// Keyspaces with fewer than three replicas are ignored, because they would block every rollout and node drain for ever.
+    pub async fn check_stop(&self, store: &str) -> Result<Option<Vec<String>>> {
+        let request = api::CheckStopRequest { store: store.to_owned(), ignore_unreplicated: true };
+        match call!(self.admin, PlacementClient.check_stop, request) {
+            Ok(found) => {
+                let is_needed = found.unavailable.is_some_and(|groups| groups.count > 0);
+                Ok((is_needed && found.grants_permits).then_some(found.unfit))
+            }
+            Err(error) if has_no_permit_for(&error) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Like [`Self::check_stop`], and acquires the store's maintenance permit if it may stop.
+    pub async fn acquire_permit(
+        &self,
+        store: &str,
+        holder: &str,
+        ttl: Duration,
+    ) -> Result<Option<Vec<String>>> {
+        let (store, holder, ttl_ms) = (store.to_owned(), holder.to_owned(), ttl.as_secs() * 1000);
+        let request = api::AcquirePermitRequest { store, holder, ttl_ms, ignore_unreplicated: true };
+        match call!(self.admin, StoreMaintenanceClient.acquire_permit, request) {
+            Ok(response) => Ok(response.permit.is_none().then_some(response.reasons)),
+            Err(error) if has_no_permit_for(&error) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// A recent health report; `None` if the cluster did not respond.

@@ -94,7 +94,7 @@ fn labels(text: &str) -> Result<Labels, String> {
     if labels.is_empty() { Err("expected at least one KEY=VALUE".into()) } else { Ok(Labels(labels)) }
 }
 
-fn endpoint(text: &str) -> Result<(String, u16), String> {
+pub fn endpoint(text: &str) -> Result<(String, u16), String> {
     let parts = text.strip_prefix("https://").unwrap_or(text).rsplit_once(':');
     parts
         .and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)))

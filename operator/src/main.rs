@@ -12,12 +12,14 @@
 //! | `cluster.rs`, `objects.rs` | calls to Pontoon; Kubernetes objects that a resource owns |
 //! | `scale_down.rs` | removes stores before their pods go |
 //! | `maintain.rs`, `rollout.rs`, `store_certificates.rs` | the maintenance pod: replaces outdated pods; issues the chart's certificates |
+//! | `permits.rs`, `evictions.rs` | asks the cluster whether a pod may stop; the webhook that makes evictions ask |
 
 mod certificates;
 mod cluster;
 mod config;
 mod controller;
 mod credentials;
+mod evictions;
 mod failure;
 mod health;
 mod jobs;
@@ -26,6 +28,7 @@ mod maintain;
 mod naming;
 mod objects;
 mod pass;
+mod permits;
 mod reconcile;
 mod resource;
 mod rollout;
@@ -47,7 +50,7 @@ enum Command {
     Run(Box<config::Config>),
     /// Remove surplus stores from the cluster one at a time, and delete their volume claims
     ScaleDown(scale_down::Args),
-    /// Replace outdated store pods one at a time, and keep the chart's certificates current, until SIGTERM
+    /// Replace outdated store pods one at a time, guard their evictions, and keep the chart's certificates current, until SIGTERM
     Maintain(maintain::Args),
 }
 

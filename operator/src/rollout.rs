@@ -1,4 +1,4 @@
-//! Replaces the stores' outdated pods one at a time, and only while all other stores are ready.
+//! Replaces the stores' outdated pods one at a time, each with a maintenance permit, and only while all other stores are ready.
 //!
 //! The StatefulSet controller cannot do this. With `podManagementPolicy: Parallel`, which the founders need, it deletes the next pod
 //! even if one with a lower ordinal is unready, and it updates the StatefulSets of several zones at the same time. So the chart uses
@@ -9,6 +9,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, EvictParams, ListParams, Patch, Preconditions};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
+
+use crate::cluster::Connector;
+use crate::permits::{self, is_down};
 
 /// The label that names a pod's StatefulSet.
 const SET_LABEL: &str = "pontoon/set";
@@ -25,15 +28,6 @@ fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     pod.metadata.deletion_timestamp.is_none()
         && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
-}
-
-/// Returns whether the pod's store is down because it cannot be scheduled, has no image or has exited. Replacing such a pod costs
-/// no quorum, and may be the repair.
-fn is_down(pod: &Pod) -> bool {
-    let Some(status) = &pod.status else { return false };
-    let mut states = status.container_statuses.iter().flatten().filter_map(|it| it.state.as_ref()).peekable();
-    let has_stopped = states.peek().is_some() && states.all(|state| state.running.is_none());
-    pod.metadata.deletion_timestamp.is_none() && (has_stopped || status.phase.as_deref() == Some("Pending"))
 }
 
 fn next<'a>(sets: &[StatefulSet], pods: &'a [Pod]) -> Step<'a> {
@@ -63,8 +57,14 @@ fn next<'a>(sets: &[StatefulSet], pods: &'a [Pod]) -> Step<'a> {
     }
 }
 
-/// Evicts at most one pod. Returns the state of the rollout, for the log.
-pub async fn step(kube: &kube::Client, namespace: &str, selector: &str) -> anyhow::Result<String> {
+/// Evicts at most one pod. Returns the state of the rollout, for the log. `connector` is `None` under the chart of 0.2.0, which
+/// gives the pod no access to the stores.
+pub async fn step(
+    kube: &kube::Client,
+    namespace: &str,
+    selector: &str,
+    connector: Option<&Connector>,
+) -> anyhow::Result<String> {
     let (api, selected) =
         (Api::<Pod>::namespaced(kube.clone(), namespace), ListParams::default().labels(selector));
     let set_api = Api::<StatefulSet>::namespaced(kube.clone(), namespace);
@@ -84,6 +84,11 @@ pub async fn step(kube: &kube::Client, namespace: &str, selector: &str) -> anyho
         Step::Done => "all pods are up to date".to_owned(),
         Step::Wait(what) => format!("the rollout waits for {what} to be ready"),
         Step::Evict(pod) => {
+            if let Some(connector) = connector
+                && let Some(refusal) = permits::refusal(connector, pod, false).await?
+            {
+                return Ok(format!("the rollout waits: {refusal}"));
+            }
             // The precondition fails if the pod has changed, for example because its store has started meanwhile.
             let unchanged = Preconditions { uid: pod.uid(), resource_version: pod.resource_version() };
             let delete_options = Some(DeleteParams::default().preconditions(unchanged));

@@ -22,9 +22,12 @@ rebuildAfter: 5m
 extraArgs: []
 
 rollout:
-  # The maintenance pod replaces outdated store pods one at a time, while all stores are ready. It needs /pontoon-operator in the
+  # The maintenance pod replaces outdated store pods one at a time, each with a maintenance permit. It needs /pontoon-operator in the
   # image. Without it, an upgrade takes effect as you evict the pods.
   enabled: true
+  # Every eviction of a store's pod, as by a node drain, needs a permit too. This creates a ValidatingWebhookConfiguration and a
+  # ClusterRole, so turn it off if you may only create objects in the namespace.
+  guardEvictions: true
 
 tls:
   # `generated`: Helm issues the certificates and keeps them across upgrades. Under `helm template` or Argo CD, the maintenance pod

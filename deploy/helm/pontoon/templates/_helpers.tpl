@@ -85,6 +85,13 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- toJson $all }}
 {{- end }}
 
+{{/* The name of the cluster-wide objects of the eviction webhook; empty if it is off. */}}
+{{- define "pontoon.guardsEvictions" -}}
+{{- if and (dig "rollout" "enabled" true .Values.AsMap) (dig "rollout" "guardEvictions" true .Values.AsMap) -}}
+{{ include "pontoon.name" . }}-evictions.{{ .Release.Namespace }}
+{{- end }}
+{{- end }}
+
 {{/* Not empty if `lookup` works. Under `helm template` and Argo CD it returns nothing, not even an empty list. */}}
 {{- define "pontoon.readsCluster" -}}
 {{ if lookup "v1" "Secret" .Release.Namespace "" }}true{{ end }}

@@ -4,6 +4,7 @@
 {{- $name := printf "%s-maintenance" (include "pontoon.name" .) }}
 {{- $labels := include "pontoon.operator.labels" (dict "root" . "component" "maintenance") }}
 {{- $metadata := dict "name" $name "labels" (fromYaml $labels) | toJson }}
+{{- $webhook := include "pontoon.guardsEvictions" . }}
 {{- $authorities := include "pontoon.authorities" . | fromJson }}
 apiVersion: v1
 kind: ServiceAccount
@@ -18,7 +19,7 @@ rules:
   {{- if include "pontoon.hasRollingUpdates" . }}
   - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ include "pontoon.name" . }}], verbs: [patch] }
   {{- end }}
-  - { apiGroups: [""], resources: [pods], verbs: [list] }
+  - { apiGroups: [""], resources: [pods], verbs: [get, list] }
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create] }
   {{- end }}
   {{- if $issues }}
@@ -59,10 +60,34 @@ spec:
             - --store-namespace={{ .Release.Namespace }}
             {{- if $rolls }}
             - --roll=app.kubernetes.io/name=pontoon,app.kubernetes.io/instance={{ .Release.Name }}
+            - --endpoint={{ include "pontoon.admin" . }}
+            - --tls-dir=/admin
+            {{- end }}
+            {{- with $webhook }}
+            - --webhook={{ . }}
+            - --webhook-tls-dir=/webhook
             {{- end }}
             {{- if $issues }}
             {{- range $authorities }}
             - {{ printf "--authority=%s" (toJson .) | quote }}
             {{- end }}
             {{- end }}
+          {{- if $webhook }}
+          ports:
+            - { name: webhook, containerPort: 8443 }
+          {{- end }}
+      {{- if $rolls }}
+          volumeMounts:
+            - { name: admin, mountPath: /admin, readOnly: true }
+            {{- if $webhook }}
+            - { name: webhook, mountPath: /webhook, readOnly: true }
+            {{- end }}
+      # The Secrets are optional, because this pod may be the one that creates them.
+      volumes:
+        - { name: admin, secret: { secretName: {{ include "pontoon.name" . }}-admin, optional: true } }
+        {{- if $webhook }}
+        # The stores' certificate names every Service of the namespace.
+        - { name: webhook, secret: { secretName: {{ include "pontoon.name" . }}-client-tls, optional: true } }
+        {{- end }}
+      {{- end }}
 {{- end }}

@@ -24,7 +24,7 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "pontoon.selector" . | nindent 14 }}
-    # The controller and the scale-down hook.
+    # The controller, the maintenance pod and the scale-down hook.
     - ports: [{ port: 2382 }]
       from:
         - podSelector:
