@@ -53,9 +53,11 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
         let apply = |entry: &Committed| {
             self.applied = entry.index;
-            entry.command.as_ref().map(|command| self.state.apply(command).into()).unwrap_or_default()
+            let reply = entry.command.as_ref().map(|command| self.state.try_apply(command)).transpose();
+            let reply = reply.map_err(|error| MachineError::with_source("cannot apply a command", error))?;
+            Ok(reply.map(Bytes::from).unwrap_or_default())
         };
-        Ok(batch.iter().map(apply).collect())
+        batch.iter().map(apply).collect()
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {

@@ -36,7 +36,7 @@ use self::entries::{ApplyBatch, Applying, Remainder};
 pub(crate) use self::in_place::Applies;
 use self::slow_thread::Offloaded;
 pub(crate) use self::slow_thread::{ApplyLag, SlowCallCounter};
-use crate::error::StopReason;
+use crate::error::{StopReason, describe};
 use crate::monitoring::latency::NodeTimes;
 use crate::monitoring::log_digest::LogDigest;
 use crate::peers::link_timers::LinkTimers;
@@ -224,6 +224,7 @@ impl ApplyPool {
                 aside,
                 lagging,
                 long_running,
+                snapshot_threads: Vec::new(),
                 home: Arc::downgrade(&pool.queues[n]),
                 received: 0,
                 offloaded: GroupMap::default(),
@@ -299,6 +300,8 @@ struct Worker {
     lagging: Sender<Offloaded>,
     /// The queue of the thread that applies [long-running](StateMachine::is_long_running) batches.
     long_running: Sender<Offloaded>,
+    /// The temporary threads of [slow snapshots](StateMachine::has_slow_snapshots).
+    snapshot_threads: Vec<JoinHandle<()>>,
     /// This worker's own queue. The reference is weak, so that the worker does not keep its queue open.
     home: Weak<Queue>,
     /// The number of work items taken from the queue so far.
@@ -332,6 +335,9 @@ impl Worker {
         while let Ok(next) = work.recv()
             && worker.lock().unwrap_or_else(PoisonError::into_inner).work_until_idle(next, work)
         {}
+        let threads =
+            std::mem::take(&mut worker.lock().unwrap_or_else(PoisonError::into_inner).snapshot_threads);
+        threads.into_iter().for_each(|thread| drop(thread.join()));
     }
 
     /// Handles `first`, and more work until no entries are left to apply. Returns `false` if the worker should exit.
@@ -377,11 +383,11 @@ impl Worker {
                 Some((_, remainder)) => remainder.end = remainder.end.max(range.end),
                 None => self.apply_some(group, range),
             },
-            Work::Sync(group, enough) => self.with(group, |_, applier| {
+            Work::Sync(group, enough) => self.with_snapshot(group, move |_, applier| {
                 applier.sync(enough);
                 Ok(())
             }),
-            Work::Snapshot(group, to) => self.with(group, |_, applier| {
+            Work::Snapshot(group, to) => self.with_snapshot(group, move |_, applier| {
                 let reader = applier.machine.snapshot()?;
                 let meta = applier.meta.clone();
                 (applier.report)(Done::SnapshotMade { to, meta, reader });
@@ -394,19 +400,21 @@ impl Worker {
                 };
                 let _ = answer.send(staged);
             }
-            Work::Activate(group, Restore { meta, attempts }) => self.with(group, |worker, applier| {
-                applier.awaits_snapshot = false;
-                if meta.index > applier.shared.applied() {
-                    applier.machine.activate(meta.index)?;
-                    applier.meta = meta;
-                    worker.applying.link_timers.set(group, applier.meta.election_timer_ms);
-                    applier.shared.waiters.give_up(&attempts, applier.meta.term);
-                    applier.shared.set_applied(applier.meta.index);
-                }
-                let (index, term) = (applier.meta.index, applier.meta.term);
-                (applier.report)(Done::Applied { index, term });
-                Ok(())
-            }),
+            Work::Activate(group, Restore { meta, attempts }) => {
+                self.with_snapshot(group, move |applying, applier| {
+                    applier.awaits_snapshot = false;
+                    if meta.index > applier.shared.applied() {
+                        applier.machine.activate(meta.index)?;
+                        applier.meta = meta;
+                        applying.link_timers.set(group, applier.meta.election_timer_ms);
+                        applier.shared.waiters.give_up(&attempts, applier.meta.term);
+                        applier.shared.set_applied(applier.meta.index);
+                    }
+                    let (index, term) = (applier.meta.index, applier.meta.term);
+                    (applier.report)(Done::Applied { index, term });
+                    Ok(())
+                })
+            }
             Work::GiveUp(group, until) => self.with(group, |_, applier| {
                 applier.machine.withhold(until);
                 applier.shared.reset_applied();
@@ -458,7 +466,7 @@ impl Worker {
                 // Drop the state machine before notifying the application, so that it can then open a new
                 // one.
                 let _ = end(applier);
-                self.vitals.replica_stopped(group);
+                self.vitals.replica_stopped(group, describe(&error));
             }
         }
     }
@@ -493,7 +501,7 @@ impl Worker {
             let thread =
                 if applier.lag.is_lagging(&range, Instant::now()) { &self.lagging } else { &self.aside };
             // Fails only if the slow-apply thread panicked, which fails the store.
-            if thread.send(Offloaded { applier, range, home }).is_ok() {
+            if thread.send(Offloaded { applier, range, home, snapshot: None }).is_ok() {
                 self.offloaded.insert(group, Vec::new());
             }
             return;
@@ -514,7 +522,7 @@ impl Worker {
         if is_long_running
             && let Some(home) = self.home.upgrade()
             && let Some(applier) = self.groups.remove(&group)
-            && self.long_running.send(Offloaded { applier, range, home }).is_ok()
+            && self.long_running.send(Offloaded { applier, range, home, snapshot: None }).is_ok()
         {
             self.offloaded.insert(group, Vec::new());
         }

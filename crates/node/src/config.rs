@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_flow::{BacklogLimits, Limits as FlowLimits, Mode as FlowMode};
+use pontoon_raft_core::config::{ELECTION_TIMER_MS_MAX, ELECTION_TIMER_MS_MIN};
 use pontoon_raft_core::types::StoreId;
 
 use crate::failure::Failures;
@@ -70,7 +71,25 @@ const BUSY_GROUPS: usize = 256;
 /// Above this many, they do so sooner still, and repeated elections go through a queue (`elections/first_elections.rs`).
 pub(crate) const CROWDED_GROUPS: usize = 2048;
 
+/// The longest timeout of a request. A longer one could overflow a deadline.
+const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+
 impl NodeConfig {
+    /// Returns the rule that a field violates, if a node could serve no request with its value.
+    pub(crate) fn violation(&self) -> Option<&'static str> {
+        let is_timeout = |timeout: Duration| !timeout.is_zero() && timeout <= TIMEOUT_MAX;
+        let timers = ELECTION_TIMER_MS_MIN..=ELECTION_TIMER_MS_MAX;
+        let rules = [
+            (timers.contains(&self.election_timer_ms), "`election_timer_ms` must be from 100 to 600,000"),
+            (is_timeout(self.propose_timeout), "`propose_timeout` must be above zero and at most ten years"),
+            (is_timeout(self.read_timeout), "`read_timeout` must be above zero and at most ten years"),
+            (self.proposals_max > 0, "`proposals_max` must be at least 1"),
+            (self.proposal_bytes_max > 0, "`proposal_bytes_max` must be at least 1"),
+            (self.reads_max > 0, "`reads_max` must be at least 1"),
+        ];
+        rules.into_iter().find(|(holds, _)| !holds).map(|(_, rule)| rule)
+    }
+
     /// Returns [`NodeConfig::quiesce_after`] in milliseconds, scaled down for a shard with `awake` active groups.
     pub(crate) fn quiesce_after_ms(&self, awake: usize) -> Option<u64> {
         let usual = u64::try_from(self.quiesce_after?.as_millis()).unwrap_or(u64::MAX);

@@ -37,6 +37,8 @@
 //! | write and read a group, from any store | [`GroupHandle`] |
 //! | define state in memory | [`MemoryState`], or `TypedState` with serde |
 //! | define state on disk | [`StateMachine`] |
+//! | run several types of state in one cluster | [`StateType`], [`StoreBuilder::manage_groups`] |
+//! | change the types of commands and state | [`MemoryState::VERSION`], [`GroupHandle::finalize_upgrade`] |
 //! | follow leaders, members and failures | [`Store::watch`], [`Store::failed`] |
 //! | place replicas yourself | [`Store::replicate`], [`Replica`], [`Node`] |
 //!
@@ -135,7 +137,7 @@ pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, S
 pub use status::GroupStatus;
 pub use store::{
     COMMAND_BYTES_MAX, ClusterError, CommandError, GroupHandle, MemoryState, Replica, ReplicaStatus,
-    RequestId, Store, StoreBuilder, StoreError, StoreStatus,
+    RequestId, StateType, Store, StoreBuilder, StoreError, StoreStatus,
 };
 #[cfg(feature = "serde")]
 pub use store::{TypedHandle, TypedState};

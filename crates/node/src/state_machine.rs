@@ -103,6 +103,13 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Whether [`start_sync`](Self::start_sync), [`snapshot`](Self::snapshot) or [`activate`](Self::activate) may take
+    /// more than a few milliseconds. The worker then calls them on another thread, so that its other groups do not
+    /// wait. The default is `false`; a managed store always uses another thread.
+    fn has_slow_snapshots(&self) -> bool {
+        false
+    }
+
     /// Makes the current state, or a recent one, durable, and returns its applied index. The log may then be
     /// compacted up to that index. State machines that share a disk can share a sync.
     ///

@@ -5,6 +5,7 @@ mod admin;
 mod blocking;
 mod bootstrap;
 mod builder;
+mod entry;
 mod error;
 mod handle;
 mod managed;
@@ -15,9 +16,12 @@ mod reconcile;
 mod replica;
 mod sessions;
 mod snapshot_file;
+mod state_type;
 mod status;
 #[cfg(feature = "serde")]
 mod typed;
+mod versions;
+mod waits;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -30,17 +34,17 @@ use tokio::task::JoinHandle;
 
 use self::blocking::blocking;
 use self::managed::Managed;
-use self::memory::MemoryMachine;
-use crate::error::ReplicaProblem;
+use self::memory::{MemoryMachine, remove_snapshots};
 use crate::node::{Creation, Node};
 use crate::state_machine::StateMachine;
 
 pub use builder::StoreBuilder;
+pub use entry::RequestId;
 pub use error::{ClusterError, CommandError, StoreError};
 pub use handle::GroupHandle;
 pub use memory::MemoryState;
 pub use replica::{COMMAND_BYTES_MAX, Replica};
-pub use sessions::RequestId;
+pub use state_type::StateType;
 pub use status::{ReplicaStatus, StoreStatus};
 #[cfg(feature = "serde")]
 pub use typed::{TypedHandle, TypedState};
@@ -75,6 +79,12 @@ enum Membership {
     Initial,
     /// The replica joins an existing group, through a membership change on the group's leader.
     Joining,
+}
+
+/// Returns the id of the group's replica on this store, or of the next one. Replica numbers are never reused.
+fn own_replica(node: &Node, group: GroupId) -> ReplicaId {
+    let number = node.log().tombstone(group).map_or(1, |destroyed| destroyed.number + 1);
+    node.log().replica(group).unwrap_or_else(|| ReplicaId { store: node.store(), number })
 }
 
 impl Store {
@@ -118,7 +128,8 @@ impl Store {
     /// Like [`replicate`](Self::replicate), on a store that joins an existing group, for example to replace a lost one.
     ///
     /// Start this store with a new id and the [`cluster_id`](StoreBuilder::cluster_id) of the others, and set it as a
-    /// peer on each of them. Then call [`Node::add_server`] on the group's leader, with replica number 1.
+    /// peer on each of them. Then call [`Node::add_server`] on the group's leader, with the new replica's
+    /// [`id`](Replica::id). After [`Node::destroy_group`], this call opens a new, empty replica with the next number.
     ///
     /// # Errors
     /// As [`replicate`](Self::replicate).
@@ -131,21 +142,23 @@ impl Store {
         group: GroupId,
         membership: Membership,
     ) -> Result<Replica<S>, StoreError> {
-        let dir = self.dir.join("snapshots");
+        let (dir, node) = (self.dir.join("snapshots"), self.node.clone());
         let open = move || {
+            if node.log().replica(group).is_none() && node.log().tombstone(group).is_some() {
+                remove_snapshots(&dir, group)?;
+            }
             let machine = MemoryMachine::<S>::open(dir, group)?;
-            let state = machine.state();
-            Ok((Box::new(machine) as Box<dyn StateMachine>, state))
+            let handle = Replica::new(node.clone(), group, own_replica(&node, group), machine.state());
+            Ok((Box::new(machine) as Box<dyn StateMachine>, handle))
         };
-        let state = self.open_with(group, membership, open).await?;
-        Ok(Replica::new(self.node.clone(), group, state))
+        self.open_with(group, membership, open).await
     }
 
     /// Opens this store's replica of a group with a state machine that manages its own storage. Use
     /// [`Node::propose`] and [`Node::read_barrier`] on it.
     ///
     /// A group that does not exist yet is created with all members as its voters, so open it on every store.
-    /// Replicas that were created with different member lists [refuse each other](ReplicaProblem::InitialVotersDiffer).
+    /// Replicas that were created with different member lists [refuse each other](crate::ReplicaProblem::InitialVotersDiffer).
     /// Unless the list is the one from which the cluster id was derived, the group elects its first leader only when
     /// all members have opened it.
     ///
@@ -193,7 +206,7 @@ impl Store {
                 Membership::Initial if has_first_members => Creation::Bootstrap(&voters),
                 // Other stores may have another list, and a quorum of that one.
                 Membership::Initial => Creation::Unanimous(&voters),
-                Membership::Joining => Creation::Joining(ReplicaId { store: node.store(), number: 1 }),
+                Membership::Joining => Creation::Joining(own_replica(&node, group)),
             };
             node.correct_origin(group, creation, machine.as_ref())?;
             node.open_replica(group, creation, machine)?;
@@ -212,7 +225,7 @@ impl Store {
         let stopped = async {
             let group =
                 *self.node.stopped_replicas().wait_for(|groups| !groups.is_empty()).await.ok()?.first()?;
-            Some((group, ReplicaProblem::MachineFailed.to_string()))
+            Some((group, self.node.vitals().stop_reason(group).unwrap_or_default()))
         };
         let unopened = async {
             let mut unopened = self.managed.as_ref()?.unopened.subscribe();

@@ -14,11 +14,18 @@ mod log_damage;
 mod lost_state;
 mod managed;
 mod membership;
+mod on_disk;
 mod relayed_commands;
 mod replies;
 mod retention;
+mod retries;
 mod silent_groups;
+mod slow_snapshots;
+mod state_types;
 mod store;
 mod support;
 mod turns;
+#[cfg(feature = "serde")]
+mod upgrades;
 mod vitals;
+mod waits;

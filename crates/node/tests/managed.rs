@@ -12,12 +12,12 @@ use pontoon_node::{ClusterError, GroupHandle, GroupId, RequestId, Store, StoreBu
 use crate::store::{Setup, Text, shutdown};
 use crate::support::until;
 
-fn address(setup: &Setup, id: u64) -> String {
+pub(crate) fn address(setup: &Setup, id: u64) -> String {
     setup.members().nth(id as usize - 1).unwrap().1
 }
 
 /// Returns a builder for a managed store whose member list has the stores `known`.
-fn builder(setup: &Setup, id: u64, known: &[u64]) -> StoreBuilder {
+pub(crate) fn builder(setup: &Setup, id: u64, known: &[u64]) -> StoreBuilder {
     let members = setup.members().filter(|(store, _)| known.contains(&store.0));
     let builder = setup.builder_with(id, &setup.dir(id), members).manage::<Text>();
     builder.configure(|node| {
@@ -25,12 +25,12 @@ fn builder(setup: &Setup, id: u64, known: &[u64]) -> StoreBuilder {
     })
 }
 
-async fn start(builder: impl Fn() -> StoreBuilder) -> Result<Store, StoreError> {
+pub(crate) async fn start(builder: impl Fn() -> StoreBuilder) -> Result<Store, StoreError> {
     let is_unlocked = |started: &_| !matches!(started, Err(StoreError::Log(OpenError::Locked { .. })));
     until("the directory's lock", || async { Some(builder().start().await).filter(is_unlocked) }).await
 }
 
-async fn found(setup: &Setup, ids: &[u64]) -> Vec<Store> {
+pub(crate) async fn found(setup: &Setup, ids: &[u64]) -> Vec<Store> {
     let mut stores = Vec::new();
     for &id in ids {
         stores.push(start(|| builder(setup, id, ids)).await.unwrap());
@@ -38,8 +38,13 @@ async fn found(setup: &Setup, ids: &[u64]) -> Vec<Store> {
     stores
 }
 
-async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(90), work).await.expect("the call does not end")
+#[track_caller]
+pub(crate) fn in_time<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
+    let caller = std::panic::Location::caller();
+    async move {
+        let result = tokio::time::timeout(Duration::from_secs(90), work).await;
+        result.unwrap_or_else(|_| panic!("the call at {caller} does not end"))
+    }
 }
 
 fn directories(setup: &Setup, id: u64) -> usize {
@@ -246,7 +251,8 @@ async fn typed_requests_are_counted_in_the_metrics() {
     let store = builder(&setup, 1, &[1]).manage::<Grid>().start().await.unwrap();
     let grid = store.create_group("grid", 1).await.unwrap().typed::<Grid>();
     assert_eq!(grid.propose(((1, 2), f64::INFINITY)).await, Ok(None));
-    assert_eq!(store.group("grid").await.unwrap().propose("not CBOR").await.unwrap(), "");
+    let refused = store.group("grid").await.unwrap().propose("not CBOR").await.unwrap_err();
+    assert!(refused.to_string().contains("cannot decode the command"), "{refused}");
     assert_eq!(grid.query((1, 2)).await, Ok(Some(f64::INFINITY)));
     let restored = Grid::restore(&Grid([((1, 2), 0.5)].into()).snapshot()).unwrap();
     assert_eq!(restored.read((1, 2)), Some(0.5));

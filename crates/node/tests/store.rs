@@ -218,6 +218,34 @@ async fn a_wiped_directory_is_fenced_and_a_new_store_replaces_it() {
     shutdown(stores).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_joins_a_group_again_after_destroying_its_replica() {
+    let setup = Setup::new(2);
+    let stores = setup.start_all().await;
+    let replicas = replicate(&stores).await;
+    replicas[0].propose(vec![b'a'; 600 << 10]).await.unwrap();
+    let snapshot = setup.dir(2).join("snapshots/1.snapshot");
+    until("a snapshot", || async { snapshot.exists().then_some(()) }).await;
+    let (first, old) = (stores[0].node(), ReplicaId { store: StoreId(2), number: 1 });
+    until("the removal", || async {
+        let leader = stores.iter().map(Store::node).find(|node| node.leads(GROUP))?;
+        let _ = leader.remove_server(GROUP, old).await;
+        let status = first.group_status(GROUP).await?.core;
+        (first.leads(GROUP) && status.configuration.members().len() == 1).then_some(())
+    })
+    .await;
+    stores[1].node().destroy_group(GROUP).await.unwrap();
+    replicas[0].propose("b").await.unwrap();
+
+    let joined = stores[1].join::<Text>(GROUP).await.unwrap();
+    let new = ReplicaId { number: 2, ..old };
+    assert_eq!(joined.id(), new);
+    until("the addition", || async { first.add_server(GROUP, new).await.ok() }).await;
+    assert_eq!(text(&joined).await.len(), (600 << 10) + 1);
+    assert!(replicas[1].read(|_| ()).await.is_err(), "the destroyed replica's handle");
+    shutdown(stores).await;
+}
+
 #[tokio::test]
 async fn a_directory_keeps_its_store_and_cluster() {
     let (setup, moved) = (Setup::new(2), Setup::new(2));

@@ -1,7 +1,9 @@
 //! A worker's slow-apply threads. An entry cannot be applied in parts, so a transaction of 128 puts would block all of
 //! the worker's other groups. The worker therefore offloads a slow state machine to such a thread for one call at a
 //! time. [Long-running](crate::StateMachine::is_long_running) batches, which may take seconds, have a thread of their
-//! own, so that they do not block the merely slow state machines either.
+//! own, so that they do not block the merely slow state machines either. A
+//! [slow snapshot](crate::StateMachine::has_slow_snapshots) gets a temporary thread, so that it does not block the
+//! snapshots of other groups.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,9 +12,10 @@ use std::time::Duration;
 use pontoon_platform::mpsc::{Sender, channel};
 use pontoon_platform::thread;
 use pontoon_platform::time::Instant;
-use pontoon_raft_core::types::LogIndex;
+use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use super::{Applier, Applying, Queue, Work, call};
+use super::{Applier, Applying, Queue, Work, Worker, call};
+use crate::state_machine::MachineError;
 
 /// The nice value of the slow-apply thread, which gives it about a third of a normal thread's CPU share. With
 /// less, it would hold the locks that state machines share for too long.
@@ -24,6 +27,9 @@ const SLOW_CALL: Duration = Duration::from_micros(300);
 /// many. One slow call is not enough, because its thread may just have been preempted.
 const HEAVY_WEIGHT: u8 = 3;
 const WEIGHT_MAX: u8 = 6;
+
+/// The most temporary threads of one worker. Further snapshots queue for the thread of the long-running batches.
+const SNAPSHOT_THREADS_MAX: usize = 8;
 
 /// A saturating counter of a state machine's recent slow calls.
 #[derive(Clone, Copy, Debug, Default)]
@@ -69,12 +75,58 @@ impl ApplyLag {
     }
 }
 
+/// A call that syncs, serializes or replaces a whole state.
+type SnapshotJob = Box<dyn FnOnce(&Applying, &mut Applier) -> Result<(), MachineError> + Send>;
+
 /// A job for the slow-apply thread: apply the first batch of a range of entries to a state machine, then
 /// return the state machine to its worker's queue.
 pub(super) struct Offloaded {
     pub(super) applier: Box<Applier>,
     pub(super) range: Range<LogIndex>,
     pub(super) home: Arc<Queue>,
+    /// If set, the thread runs this instead, and returns the whole range.
+    pub(super) snapshot: Option<SnapshotJob>,
+}
+
+impl Worker {
+    /// Syncs, serializes or replaces a group's state, on another thread if the state machine has slow snapshots.
+    pub(super) fn with_snapshot(
+        &mut self,
+        group: GroupId,
+        job: impl FnOnce(&Applying, &mut Applier) -> Result<(), MachineError> + Send + 'static,
+    ) {
+        let mut is_slow = false;
+        self.with(group, |_, applier| {
+            is_slow = applier.machine.has_slow_snapshots();
+            Ok(())
+        });
+        let Some(home) = self.home.upgrade().filter(|_| is_slow) else {
+            return self.with(group, |worker, applier| job(&worker.applying, applier));
+        };
+        let Some(applier) = self.groups.remove(&group) else { return };
+        // The backlog leaves and returns with the state machine, because the worker cannot apply it meanwhile.
+        let backlog = self.backlogs.iter().position(|(other, _)| *other == group);
+        let backlog = backlog.and_then(|at| self.backlogs.remove(at));
+        let range = backlog.map_or(LogIndex::ZERO..LogIndex::ZERO, |(_, range)| range);
+        let job = Offloaded { applier, range, home, snapshot: Some(Box::new(job)) };
+        // Fails only if the thread panicked, which fails the store.
+        if self.snapshot_thread().send(job).is_ok() {
+            self.offloaded.insert(group, Vec::new());
+        }
+    }
+
+    /// Returns the queue of a new thread, which exits when the queue is dropped and empty.
+    fn snapshot_thread(&mut self) -> Sender<Offloaded> {
+        self.snapshot_threads.retain(|thread| !thread.is_finished());
+        if self.snapshot_threads.len() < SNAPSHOT_THREADS_MAX
+            && let Ok((queue, thread)) =
+                start("apply-snapshot".to_owned(), false, None, self.applying.clone())
+        {
+            self.snapshot_threads.push(thread);
+            return queue;
+        }
+        self.long_running.clone()
+    }
 }
 
 /// Starts the thread on which an apply worker runs its slow state machines. It exits when the returned sender
@@ -90,16 +142,20 @@ pub(super) fn start(
         if is_low_priority {
             thread::lower_priority(NICE);
         }
-        while let Ok(Offloaded { mut applier, range, home }) = offloaded.recv() {
+        while let Ok(Offloaded { mut applier, range, home, snapshot }) = offloaded.recv() {
             let mut forward_to = None;
             let remainder = call(|| {
+                if let Some(job) = snapshot {
+                    job(&applying, &mut applier)?;
+                    return Ok(Some(range.clone()).filter(|range| !range.is_empty()));
+                }
                 let Some(part) = applying.read(&mut applier, range.clone())? else { return Ok(None) };
                 forward_to = long_running.as_ref().filter(|_| part.is_long_running(&applier));
                 if forward_to.is_some() { Ok(None) } else { applying.finish(&mut applier, part) }
             });
             // A send fails only if the receiving thread panicked, which fails the store.
             match forward_to {
-                Some(thread) => drop(thread.send(Offloaded { applier, range, home })),
+                Some(thread) => drop(thread.send(Offloaded { applier, range, home, snapshot: None })),
                 None => home.send(Work::Returned(applier, remainder)),
             }
         }

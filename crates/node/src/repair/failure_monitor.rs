@@ -9,7 +9,7 @@
 //!   group. The application should restart the process (`Node::until_failed`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ pub(crate) struct FailureMonitor {
     /// The first fatal error of the store.
     pub(crate) failed: watch::Sender<Option<Arc<str>>>,
     pub(crate) stopped: watch::Sender<BTreeSet<GroupId>>,
+    /// The error of each state machine in `stopped`.
+    stop_reasons: Mutex<BTreeMap<GroupId, String>>,
     /// The groups whose replicas the application has found to hold different states, each with a description.
     pub(crate) differing: Mutex<BTreeMap<GroupId, String>>,
     /// The registry's checkpoint files, once the meta group is open.
@@ -42,12 +44,19 @@ impl FailureMonitor {
     }
 
     /// Records that a group's state machine has failed.
-    pub(crate) fn replica_stopped(&self, group: GroupId) {
+    pub(crate) fn replica_stopped(&self, group: GroupId, reason: String) {
+        self.stop_reasons.lock().unwrap_or_else(PoisonError::into_inner).insert(group, reason);
         self.stopped.send_if_modified(|stopped| stopped.insert(group));
+    }
+
+    /// Returns the error that stopped the group's state machine.
+    pub(crate) fn stop_reason(&self, group: GroupId) -> Option<String> {
+        self.stop_reasons.lock().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }
 
     /// Clears a group's state machine failure, because the replica was reopened or closed.
     pub(crate) fn replica_settled(&self, group: GroupId) {
         self.stopped.send_if_modified(|stopped| stopped.remove(&group));
+        self.stop_reasons.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
 }

@@ -1,9 +1,8 @@
 //! The calls that change the stores and groups of a managed cluster. Each records its intent in the registry, so the
 //! change completes even if the caller stops, and each is safe to repeat.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 
@@ -13,17 +12,14 @@ use super::error::{ClusterError, StoreError};
 use super::handle::GroupHandle;
 use super::managed::{Managed, replacement_of};
 use super::reconcile::next_steps;
+use super::waits::{Wait, groups_wait, move_wait, quorum_loss};
 use crate::meta::meta_command::{
-    Change, CreateGroup, CreatePlaced, DeleteGroup, MoveReplica, RemoveStore, Step,
+    Change, CreateGroup, CreatePlaced, MoveReplica, ReaddressStore, RemoveStore, Step,
 };
 use crate::meta::{
-    GroupKind, GroupRecord, META_GROUP, MetaCommand, Registry, StoreRecord, StoreState, check_group_name,
-    may_go,
+    GroupKind, GroupRecord, MetaCommand, Registry, StoreRecord, StoreState, check_group_name, may_go,
 };
 use crate::mover::{is_busy, is_kept, is_settled};
-
-/// The interval at which a call checks whether its change is complete.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn named<'a>(registry: &'a Registry, name: &str) -> Result<&'a GroupRecord, ClusterError> {
     registry.group_named(name).ok_or_else(|| ClusterError::NoSuchGroup { name: name.to_owned() })
@@ -36,6 +32,36 @@ fn member(registry: &Registry, store: StoreId) -> Result<&StoreRecord, ClusterEr
         .ok_or_else(|| ClusterError::refused(format!("store {} is not in the cluster", store.0)))
 }
 
+/// Checks that `store` is a member, or was one.
+fn check_known(registry: &Registry, store: StoreId) -> Result<(), ClusterError> {
+    if registry.removed.contains_key(&store.0) { Ok(()) } else { member(registry, store).map(drop) }
+}
+
+/// Checks that the store's replicas can move. A removal cannot be undone, so it must not start if it cannot complete.
+fn check_movable(registry: &Registry, alive: &BTreeSet<u64>, store: StoreId) -> Result<(), ClusterError> {
+    let is_removed = registry.stores.get(&store.0).is_none_or(StoreRecord::goes);
+    let mut groups = registry.group_sorts().filter(|group| !is_removed && group.on(store.0).is_some());
+    groups
+        .find_map(|group| quorum_loss(group, alive))
+        .map_or(Ok(()), |reason| Err(ClusterError::refused(reason)))
+}
+
+/// Checks the arguments of a call that creates a group.
+pub(super) fn check_new_group(managed: &Managed, name: &str, replicas: u32) -> Result<(), ClusterError> {
+    check_group_name(name).map_err(ClusterError::refused)?;
+    if replicas == 0 {
+        return Err(ClusterError::refused("a group needs at least one replica"));
+    }
+    managed.state_type(name).map(drop)
+}
+
+/// Returns the change that creates a group. It has a voter on one of the `unreachable` stores only if it needs more stores.
+pub(super) fn create_change(name: &str, kind: GroupKind, replicas: u32, unreachable: Vec<u64>) -> Change {
+    let create = CreateGroup { name: name.to_owned(), kind: kind as i32, replicas: 0, wished: replicas };
+    let command = MetaCommand { change: Some(Change::CreateGroup(create)) }.to_bytes().to_vec();
+    Change::CreatePlaced(CreatePlaced { command, unreachable })
+}
+
 fn is_moving(registry: &Registry, group: &GroupRecord) -> bool {
     group
         .replicas
@@ -45,32 +71,38 @@ fn is_moving(registry: &Registry, group: &GroupRecord) -> bool {
 
 /// Management of the cluster. These methods need [`StoreBuilder::manage`](crate::StoreBuilder::manage), and work on any
 /// store. On a new cluster they wait until all initial members have started.
+///
+/// A wait without progress ends with [`ClusterError::Unavailable`], which gives the reason. That takes four
+/// [proposal timeouts](crate::NodeConfig::propose_timeout) if a group has no quorum, and otherwise the
+/// [management timeout](crate::StoreBuilder::management_timeout). The change continues, and repeating the call waits again.
 impl Store {
     /// Creates a group with `replicas` voters on the least loaded stores, or returns the existing group of that name.
     /// While the cluster has fewer stores, the group has a voter on each.
     ///
     /// # Errors
-    /// The name is not a DNS label, `replicas` is 0, or too many stores are down.
+    /// The name is not a DNS label or has no state type, `replicas` is 0 or differs from the existing group's, or too
+    /// many stores are down.
     pub async fn create_group(&self, name: &str, replicas: u32) -> Result<GroupHandle, ClusterError> {
-        check_group_name(name).map_err(ClusterError::refused)?;
-        if replicas == 0 {
-            return Err(ClusterError::refused("a group needs at least one replica"));
-        }
         let managed = self.ready().await?;
-        let create =
-            CreateGroup { name: name.to_owned(), kind: GroupKind::Log as i32, replicas: 0, wished: replicas };
-        let command = MetaCommand { change: Some(Change::CreateGroup(create)) }.to_bytes();
+        check_new_group(managed, name, replicas)?;
         let attempt = || async {
             let (registry, alive) = (managed.current().await?, managed.observed().alive);
-            if let Some(group) = registry.group_named(name) {
-                return Ok(group.id());
+            match registry.group_named(name) {
+                Some(group) if group.wished == replicas => return Ok(group.id()),
+                Some(group) => {
+                    return Err(ClusterError::refused(format!(
+                        "the group {name:?} exists with a replica count of {}; pass that count, or call `Store::group`",
+                        group.wished
+                    )));
+                }
+                None => {}
             }
-            let unreachable =
-                registry.stores.keys().copied().filter(|store| !alive.contains(store)).collect();
-            match managed
-                .change(Change::CreatePlaced(CreatePlaced { command: command.to_vec(), unreachable }))
-                .await
-            {
+            let (up, down): (Vec<_>, _) = registry.stores.keys().partition(|store| alive.contains(store));
+            // During a rolling upgrade, an earlier build would open the group with the type of a shorter prefix.
+            if !managed.state_type(name)?.0.is_empty() {
+                managed.check_support(name, up, 0).await?;
+            }
+            match managed.change(create_change(name, GroupKind::Log, replicas, down)).await {
                 Ok(reply) => Ok(GroupId(reply.group)),
                 // Another store has just created the group, or too few stores are up.
                 Err(ClusterError::Refused { reason }) => Err(ClusterError::unavailable(&reason)),
@@ -112,14 +144,7 @@ impl Store {
     /// # Errors
     /// The group does not exist.
     pub async fn delete_group(&self, name: &str) -> Result<(), ClusterError> {
-        let (managed, group) = (self.ready().await?, self.group(name).await?.id());
-        let attempt = || async {
-            let deleted = managed
-                .change(Change::DeleteGroup(DeleteGroup { name: name.to_owned(), group: group.0 }))
-                .await;
-            if managed.registry().is_deleted(group) { Ok(()) } else { deleted.map(drop) }
-        };
-        managed.retry(attempt).await
+        self.ready().await?.delete(name, self.group(name).await?.id()).await
     }
 
     /// Moves a group's replica from the store `from` to the store `to`, and waits until the move is complete. The old
@@ -127,12 +152,14 @@ impl Store {
     /// replica counts differ by two or more.
     ///
     /// # Errors
-    /// `from` has no voter of the group, or `to` has one already, is down, or is not a member.
+    /// `from` has no voter of the group, or `to` has one already, is down, or is not a member. The move is cancelled if
+    /// `to` stays down for a [proposal timeout](crate::NodeConfig::propose_timeout).
     pub async fn move_group(&self, name: &str, from: StoreId, to: StoreId) -> Result<(), ClusterError> {
         let managed = self.ready().await?;
         let attempt = || async {
             let registry = managed.current().await?;
             let group = named(&registry, name)?;
+            check_known(&registry, from)?;
             let refused = |problem: &str, store: StoreId| {
                 Err(ClusterError::refused(format!("store {} {problem}", store.0)))
             };
@@ -149,6 +176,9 @@ impl Store {
             }
             if !member(&registry, to)?.stays() || !managed.observed().alive.contains(&to.0) {
                 return refused("is down, joining or leaving, and accepts no replicas", to);
+            }
+            if let Some(reason) = quorum_loss(group, &managed.observed().alive) {
+                return Err(ClusterError::unavailable(&reason));
             }
             let (number, version) = (group.next_number, group.version);
             let step = MoveReplica {
@@ -168,22 +198,27 @@ impl Store {
         let (id, new) = managed.retry(attempt).await?;
         self.until(managed, |registry| {
             let Some(group) = registry.group(id) else {
-                return Some(Err(ClusterError::NoSuchGroup { name: name.to_owned() }));
+                return Ok(Err(ClusterError::NoSuchGroup { name: name.to_owned() }));
             };
-            match group.on(to.0).filter(|replica| replica.id() == new) {
-                _ if group.on(from.0).is_none() => Some(Ok(())),
-                Some(_) if is_moving(registry, group) => None,
-                _ => Some(Err(ClusterError::refused(
-                    "the move was cancelled, because the cluster's stores have changed",
-                ))),
-            }
+            let alive = managed.observed().alive;
+            let cause = match group.on(to.0).filter(|replica| replica.id() == new) {
+                _ if group.on(from.0).is_none() => return Ok(Ok(())),
+                Some(_) if is_moving(registry, group) => {
+                    let lost =
+                        registry.meta.iter().chain([group]).find_map(|group| quorum_loss(group, &alive));
+                    return Err(lost.map_or_else(|| move_wait(group), Wait::Blocked));
+                }
+                _ if !alive.contains(&to.0) => format!("store {} is down", to.0),
+                _ => "the cluster's stores have changed".to_owned(),
+            };
+            Ok(Err(ClusterError::refused(format!("the move was cancelled, because {cause}"))))
         })
         .await?
     }
 
     /// Permits a store with an unused id to join at `address` (`host:port`). Start it with
     /// [`StoreBuilder::join`](crate::StoreBuilder::join), before or after this call. Replicas then move to it until the
-    /// stores are balanced.
+    /// stores are balanced. Until the store has joined, a repeated call corrects its address.
     ///
     /// # Errors
     /// The id has been used before, or the address is invalid or belongs to another store.
@@ -195,7 +230,7 @@ impl Store {
     /// take over the address of an old one that is down.
     ///
     /// # Errors
-    /// As `add_store`, or `old` is not in the cluster.
+    /// As `add_store`, `old` is not in the cluster, or one of its groups has no quorum.
     pub async fn replace_store(&self, old: StoreId, new: StoreId, address: &str) -> Result<(), ClusterError> {
         self.reserve(new, address, Some(old)).await
     }
@@ -220,12 +255,14 @@ impl Store {
         };
         let attempt = || async {
             let registry = managed.current().await?;
-            let is_same = |it: &StoreRecord| {
-                (&it.peer_address, &it.client_address) == (&record.peer_address, &record.client_address)
-            };
-            match registry.stores.get(&id.0) {
-                Some(known) if is_same(known) && !known.goes() => return Ok(()),
-                None if !registry.removed.contains_key(&id.0) => {}
+            let is_same = |it: &&StoreRecord| it.client_address == record.client_address && !it.goes();
+            match registry.stores.get(&id.0).filter(is_same) {
+                Some(known) if known.peer_address == address => return Ok(()),
+                Some(known) if known.state() == StoreState::Reserved => {
+                    let correction = ReaddressStore { store: id.0, peer_address: address.to_owned() };
+                    return managed.change(Change::ReaddressStore(correction)).await.map(drop);
+                }
+                _ if check_known(&registry, id).is_err() => {}
                 _ => {
                     return Err(ClusterError::refused(format!(
                         "the id {} has been used before; choose a new one",
@@ -237,6 +274,7 @@ impl Store {
                 .filter(|old| !registry.removed.contains_key(&old.0))
                 .map(|old| member(&registry, old))
                 .transpose()?;
+            old.map_or(Ok(()), |old| check_movable(&registry, &managed.observed().alive, old.id()))?;
             if let Some(old) = old.filter(|old| old.peer_address == address) {
                 if managed.observed().alive.contains(&old.store) {
                     return Err(ClusterError::refused(format!(
@@ -256,21 +294,29 @@ impl Store {
     /// it runs, its [`failed`](Self::failed) then returns [`StoreError::Removed`]. Its id cannot be used again.
     ///
     /// # Errors
-    /// The store is not in the cluster or is the last one, or a group would lose its quorum without it.
+    /// The store is not in the cluster or is the last one, or a group has no quorum or would lose it.
     pub async fn remove_store(&self, id: StoreId) -> Result<(), ClusterError> {
         let managed = self.ready().await?;
         let attempt = || async {
             let registry = managed.current().await?;
-            if !registry.removed.contains_key(&id.0) {
-                member(&registry, id)?;
-            }
+            check_known(&registry, id)?;
             may_go(&registry, &managed.observed(), id.0)
                 .map_err(|lost| ClusterError::refused(lost.to_string()))?;
+            check_movable(&registry, &managed.observed().alive, id)?;
             managed.change(Change::RemoveStore(RemoveStore { store: id.0, kick: false })).await
         };
         managed.retry(attempt).await?;
-        let removed =
-            self.until(managed, |registry| registry.removed.contains_key(&id.0).then_some(())).await;
+        let is_removed = |registry: &Registry| {
+            if registry.removed.contains_key(&id.0) {
+                return Ok(());
+            }
+            let wait = groups_wait(registry, &managed.observed().alive, |group| group.on(id.0).is_some());
+            let left = registry.groups.replicas_on(id.0);
+            Err(wait.unwrap_or_else(|| {
+                Wait::Pending(format!("{left} replicas of store {} need a store that is up", id.0))
+            }))
+        };
+        let removed = self.until(managed, is_removed).await;
         // A store's own copy of the registry ends before its removal does.
         if id == self.node.store() && self.node.lineages().is_fenced() { Ok(()) } else { removed }
     }
@@ -293,40 +339,31 @@ impl Store {
     /// Waits until every added store has joined, every removed one is gone, and no replica is moving or due to move.
     ///
     /// # Errors
-    /// The store has failed, or the registry has no quorum.
+    /// The store has failed, the registry has no quorum, or a change makes no progress.
     pub async fn settled(&self) -> Result<(), ClusterError> {
         let managed = self.ready().await?;
         managed.retry(|| managed.current()).await?;
-        let is_settled = |registry: &Registry| {
-            let is_complete = registry.stores.values().all(|store| store.state() == StoreState::Member);
-            is_complete && !is_busy(registry) && next_steps(registry, &managed.observed()).is_empty()
+        let is_complete = |registry: &Registry| {
+            let observed = managed.observed();
+            let changing = registry.stores.values().find(|store| store.state() != StoreState::Member);
+            if changing.is_none() && !is_busy(registry) && next_steps(registry, &observed).is_empty() {
+                return Ok(());
+            }
+            let leaves = |store| registry.stores.get(&store).is_some_and(StoreRecord::goes);
+            let is_changing =
+                |group: &GroupRecord| group.replicas.iter().any(|it| !is_settled(it) || leaves(it.store));
+            Err(groups_wait(registry, &observed.alive, is_changing).unwrap_or_else(|| {
+                Wait::Pending(match changing {
+                    Some(store) if store.goes() => {
+                        format!("the replicas of store {} need a store that is up", store.store)
+                    }
+                    Some(store) => {
+                        format!("store {} was added, but has not joined; start it or remove it", store.store)
+                    }
+                    None => "the registry's leader has not planned the next move".to_owned(),
+                })
+            }))
         };
-        self.until(managed, |registry| is_settled(registry).then_some(())).await
-    }
-
-    /// Waits until the registry's replica is open.
-    async fn ready(&self) -> Result<&Arc<Managed>, ClusterError> {
-        let managed = self.managed.as_ref().ok_or(ClusterError::NotManaged)?;
-        self.until(managed, |_| self.node.progress(META_GROUP)).await?;
-        Ok(managed)
-    }
-
-    /// Polls the registry until `check` returns a value, or the store fails.
-    async fn until<T>(
-        &self,
-        managed: &Managed,
-        check: impl Fn(&Registry) -> Option<T>,
-    ) -> Result<T, ClusterError> {
-        loop {
-            if let Some(value) = check(&managed.registry()) {
-                return Ok(value);
-            }
-            if let Ok(error) = tokio::time::timeout(POLL_INTERVAL, self.store_failed()).await {
-                return Err(ClusterError::Unavailable {
-                    reason: error.to_string(),
-                    outcome_is_unknown: true,
-                });
-            }
-        }
+        self.until(managed, is_complete).await
     }
 }

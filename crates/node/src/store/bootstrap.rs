@@ -56,7 +56,7 @@ pub(super) async fn join(
     let (for_lineage, random) = (log.clone(), unique_u64(transport.store));
     let lineage = blocking(move || create_joining_lineage(&for_lineage, random)).await?;
     let call = Call::Join(StoreRecord { lineage, ..own_record(transport) });
-    let request = Request { cluster: cluster.unwrap_or(0), group: 0, call: Some(call) };
+    let request = Request { cluster: cluster.unwrap_or(0), ..Request::new(call) };
     let (caller, limit) = (Caller::new(transport), LogLimit::with_backoff());
     loop {
         for seed in &seeds {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
 
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_storage::disk::{Disk, make_directory};
@@ -15,14 +16,15 @@ use tokio::sync::{OnceCell, watch};
 use super::address::{host, is_loopback};
 use super::blocking::blocking;
 use super::error::StoreError;
-use super::managed::{Factory, Managed};
+use super::managed::Managed;
 use super::memory::MemoryState;
 use super::reconcile::{Peers, Replicas, move_replicas};
+use super::state_type::StateType;
 use super::wire::Roster;
 use super::{Store, bootstrap};
 use crate::config::NodeConfig;
 use crate::error::OpenGroupError;
-use crate::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord};
+use crate::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord, check_group_name};
 use crate::node::Node;
 use crate::state_machine::{MachineError, StateMachine};
 
@@ -31,7 +33,32 @@ const CALLS_PER_CONNECTION_MAX: u32 = 1024;
 
 /// Interval between checks of the TLS files for renewed certificates.
 #[cfg(feature = "tls")]
-const RELOAD_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The settings of a managed store.
+#[derive(Debug)]
+struct Management {
+    /// The state types, by the prefix of their groups' names. Empty if the store is not managed.
+    state_types: BTreeMap<String, Arc<StateType>>,
+    timeout: Duration,
+}
+
+impl Management {
+    /// Returns the rule that a setting violates.
+    fn violation(&self) -> Option<&'static str> {
+        let can_match = |prefix: &String| {
+            check_group_name(prefix).or_else(|_| check_group_name(&format!("{prefix}a"))).is_ok()
+        };
+        if !self.state_types.keys().all(can_match) {
+            return Some(
+                "a prefix of `manage_groups` must be the start of a group's name: lower-case letters, digits and hyphens",
+            );
+        }
+        self.timeout.is_zero().then_some("`management_timeout` must be above zero")
+    }
+}
+
+const MANAGEMENT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
 
 /// Configures and starts a [`Store`]. Created by [`Store::builder`].
 ///
@@ -52,7 +79,7 @@ pub struct StoreBuilder {
     log: Options,
     log_disk: Option<Arc<dyn Disk>>,
     allow_plaintext: bool,
-    factory: Option<Factory>,
+    management: Management,
     joins: bool,
     /// This store's certificate, and the CA file.
     #[cfg(feature = "tls")]
@@ -71,7 +98,7 @@ impl StoreBuilder {
             log: Options::default(),
             log_disk: None,
             allow_plaintext: false,
-            factory: None,
+            management: Management { state_types: BTreeMap::new(), timeout: MANAGEMENT_TIMEOUT_DEFAULT },
             joins: false,
             #[cfg(feature = "tls")]
             tls: None,
@@ -83,25 +110,35 @@ impl StoreBuilder {
     /// [`Store::create_group`] and [`Store::add_store`].
     ///
     /// All stores of a cluster must be managed from their first start.
-    pub fn manage<S: MemoryState>(mut self) -> Self {
-        self.factory = Some(Factory::in_memory::<S>());
-        self
+    pub fn manage<S: MemoryState>(self) -> Self {
+        self.manage_groups("", StateType::in_memory::<S>())
     }
 
-    /// Like [`manage`](Self::manage), for a state machine with its own storage.
-    ///
-    /// `open` gets a group and an existing directory for its replica, which the store deletes with the replica. It
-    /// returns the state machine, and a function that answers [queries](crate::GroupHandle::query) from its latest
-    /// state. Both functions may block.
+    /// Like [`manage`](Self::manage), for a state machine with its own storage. `open` is that of
+    /// [`StateType::on_disk`], without the group's name.
     pub fn manage_with<M, Q>(
-        mut self,
+        self,
         open: impl Fn(GroupId, &Path) -> Result<(M, Q), MachineError> + Send + Sync + 'static,
     ) -> Self
     where
         M: StateMachine,
         Q: Fn(&[u8]) -> Result<Vec<u8>, MachineError> + Send + Sync + 'static,
     {
-        self.factory = Some(Factory::on_disk(open));
+        self.manage_groups("", StateType::on_disk(move |group, _, dir| open(group, dir)))
+    }
+
+    /// Like [`manage`](Self::manage), for the groups whose names begin with `prefix`. Call it once for each type of
+    /// state; the longest matching prefix wins, and `manage` sets the type of the empty prefix. Every store needs the same
+    /// prefixes, and a new prefix must not match an existing group.
+    pub fn manage_groups(mut self, prefix: &str, state_type: StateType) -> Self {
+        self.management.state_types.insert(prefix.to_owned(), Arc::new(state_type));
+        self
+    }
+
+    /// Sets the time after which a management call that makes no progress returns an error with the reason. It must
+    /// cover the transfer of the largest group, and the start of a new store. Default: 10 minutes.
+    pub fn management_timeout(mut self, timeout: Duration) -> Self {
+        self.management.timeout = timeout;
         self
     }
 
@@ -169,7 +206,11 @@ impl StoreBuilder {
     /// # Errors
     /// The configuration is invalid, the listener cannot be bound, or the data directory cannot be used.
     pub async fn start(self) -> Result<Store, StoreError> {
-        if self.joins && self.factory.is_none() {
+        if let Some(problem) = self.node.violation().or_else(|| self.management.violation()) {
+            return Err(StoreError::InvalidConfig { problem });
+        }
+        let is_managed = !self.management.state_types.is_empty();
+        if self.joins && !is_managed {
             return Err(StoreError::Management {
                 problem: "`StoreBuilder::join` needs `StoreBuilder::manage`",
             });
@@ -216,7 +257,7 @@ impl StoreBuilder {
             bootstrap::join(&log, &transport, &members, self.cluster_id).await?;
         }
         let (caller, own) = (Caller::new(&transport), bootstrap::own_record(&transport));
-        let (list, is_managed) = (members.clone(), self.factory.is_some());
+        let list = members.clone();
         let (node, cluster_id, roster, has_first_members) = blocking(move || {
             let roster = bootstrap::initialize(&log, &mut transport, &list, self.cluster_id, is_managed)?;
             let cluster_id = transport.cluster;
@@ -238,9 +279,9 @@ impl StoreBuilder {
         };
         // Register the peers before serving connections, because the transport rejects stores that it does
         // not know.
-        match self.factory.zip(roster) {
-            Some((factory, roster)) => {
-                if let Err(error) = store.manage(factory, roster, own, caller, allows_remote).await {
+        match roster {
+            Some(roster) => {
+                if let Err(error) = store.manage(self.management, roster, own, caller, allows_remote).await {
                     store.shutdown().await;
                     return Err(error);
                 }
@@ -273,7 +314,7 @@ impl Store {
     /// Opens the registry's files, sets the peers, and starts the tasks of a managed store.
     async fn manage(
         &mut self,
-        factory: Factory,
+        management: Management,
         mut roster: Roster,
         own: StoreRecord,
         caller: Caller,
@@ -307,12 +348,13 @@ impl Store {
             registry,
             caller,
             allows_remote,
+            state_types: management.state_types,
+            management_timeout: management.timeout,
             readers: RwLock::default(),
             idle_clients: Mutex::default(),
             unopened: watch::Sender::default(),
         });
-        let (dir, opening) = (self.dir.join("groups"), Arc::clone(&self.opening));
-        let replicas = Replicas { managed: Arc::clone(&managed), dir, factory, opening };
+        let replicas = Replicas::of(self, &managed);
         self.tasks.extend([
             tokio::spawn(replicas.run(roster.clone(), machine)),
             tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),

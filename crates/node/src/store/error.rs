@@ -28,6 +28,12 @@ pub enum StoreError {
         /// The rule that the entry violates.
         problem: &'static str,
     },
+    /// A setting of the [`StoreBuilder`](crate::StoreBuilder) is out of range.
+    #[error("invalid configuration: {problem}")]
+    InvalidConfig {
+        /// The field and its range.
+        problem: &'static str,
+    },
     /// Peer traffic would leave this machine without TLS.
     #[error(
         "{address} is not a loopback address, and peer traffic would be unauthenticated; call `StoreBuilder::tls`, or \
@@ -148,6 +154,12 @@ pub enum CommandError {
         /// The maximum size of a command, in bytes.
         max: usize,
     },
+    /// [`MemoryState::check_command`](crate::MemoryState::check_command) rejected the command. Nothing was proposed.
+    #[error("invalid command: {reason}")]
+    Invalid {
+        /// The error of the check.
+        reason: String,
+    },
     /// The replica was removed from its group, or has no quorum because initial voters differ. Nothing was proposed.
     #[error(transparent)]
     Replica(ReplicaProblem),
@@ -161,7 +173,7 @@ impl CommandError {
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         match self {
-            Self::TooLarge { .. } | Self::Replica(_) => false,
+            Self::TooLarge { .. } | Self::Invalid { .. } | Self::Replica(_) => false,
             Self::Propose(error) => error.status().executed().is_none(),
         }
     }
@@ -198,6 +210,24 @@ pub enum ClusterError {
     /// was larger than 4 KiB, the replica has restarted since, or the client has sent a later command.
     #[error("the command was not applied again, and its first reply is no longer known")]
     ReplyLost,
+    /// A retry was not applied, because the group may have evicted the record of an earlier attempt. That attempt may
+    /// have been applied, and no further retry can tell.
+    #[error(
+        "the retry was rejected, because the group may have forgotten an earlier attempt; read the state to learn \
+         whether the command was applied"
+    )]
+    SessionExpired,
+    /// The command is newer than its group's version. Nothing was proposed.
+    #[error(
+        "the command needs version {required}, and the group has version {current}; upgrade all stores, then call \
+         `GroupHandle::finalize_upgrade`"
+    )]
+    VersionTooLow {
+        /// The command's version.
+        required: u32,
+        /// The group's version.
+        current: u32,
+    },
     /// A typed reply cannot be decoded, because the replica has other types than the caller.
     #[error("cannot decode the reply: {reason}; check that all stores use the same command and reply types")]
     InvalidReply {

@@ -1,16 +1,17 @@
 //! The handle through which an application writes and reads a group of a managed cluster.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
-use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 
+use super::entry::{Reply, RequestId};
 use super::error::{ClusterError, CommandError};
 use super::managed::Managed;
 use super::replica::COMMAND_BYTES_MAX;
-use super::sessions::{RequestId, open_reply};
-use super::wire::{self, Call, Request};
+use super::state_type::StateType;
+use super::wire::{Call, Inspected, Request};
 use crate::meta::ReplicaState;
 use crate::requests::proposals::unique_u64;
 
@@ -21,11 +22,21 @@ use crate::requests::proposals::unique_u64;
 /// through elections and failures for four [proposal timeouts](crate::NodeConfig::propose_timeout).
 #[derive(Clone, Debug)]
 pub struct GroupHandle {
-    managed: Arc<Managed>,
+    pub(super) managed: Arc<Managed>,
     id: GroupId,
-    name: Arc<str>,
+    pub(super) name: Arc<str>,
+    hints: Arc<Hints>,
+}
+
+/// The facts about a group that the clones of a handle have learned.
+#[derive(Debug, Default)]
+struct Hints {
     /// Selects the voter that gets the next request. It advances when a voter fails.
-    cursor: Arc<AtomicUsize>,
+    cursor: AtomicUsize,
+    /// A lower bound of the commit index.
+    commit: AtomicU64,
+    /// A lower bound of the version.
+    version: AtomicU32,
 }
 
 /// One of the store's client ids, which returns to the pool when its command ends or is cancelled.
@@ -51,7 +62,7 @@ impl Drop for Client<'_> {
 
 impl GroupHandle {
     pub(super) fn new(managed: Arc<Managed>, id: GroupId, name: &str) -> Self {
-        Self { managed, id, name: name.into(), cursor: Arc::default() }
+        Self { managed, id, name: name.into(), hints: Arc::default() }
     }
 
     /// Returns the group's id, which is never reused.
@@ -76,7 +87,8 @@ impl GroupHandle {
     /// method retries it.
     ///
     /// # Errors
-    /// The group was deleted, the command is too large, or all retries have failed.
+    /// The group was deleted, the command is invalid, too large or [too new](ClusterError::VersionTooLow), or all retries
+    /// have failed or [expired](ClusterError::SessionExpired).
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may still be applied.
@@ -86,7 +98,8 @@ impl GroupHandle {
     }
 
     /// Like [`propose`](Self::propose), with the caller's own request id. A repeated call, on any store and after any
-    /// restart, returns the first reply and applies nothing. A group remembers its 49,152 most recent clients.
+    /// restart, returns the first reply and applies nothing, provided that the client is among the group's 49,152 most
+    /// recent ones. Otherwise the call counts as a new command; [`propose_since`](Self::propose_since) rejects it.
     ///
     /// # Errors
     /// As `propose`, and [`ClusterError::ReplyLost`].
@@ -95,8 +108,76 @@ impl GroupHandle {
         id: RequestId,
         command: impl AsRef<[u8]>,
     ) -> Result<Bytes, ClusterError> {
-        let command = id.attach(within_limit(command.as_ref())?);
-        open_reply(&self.request(Call::Propose(command)).await?).ok_or(ClusterError::ReplyLost)
+        self.submit(id, None, command.as_ref()).await
+    }
+
+    /// Like [`propose_once`](Self::propose_once), and never applies a command twice, however late the call is repeated.
+    /// `since` is a result of [`applied_index`](Self::applied_index) from before the first call. Keep it with the id.
+    ///
+    /// # Errors
+    /// As `propose_once`. Returns [`ClusterError::SessionExpired`] if the group may have evicted a client that was
+    /// active after `since`. That takes 49,152 other clients.
+    pub async fn propose_since(
+        &self,
+        id: RequestId,
+        since: LogIndex,
+        command: impl AsRef<[u8]>,
+    ) -> Result<Bytes, ClusterError> {
+        self.submit(id, Some(since), command.as_ref()).await
+    }
+
+    /// Returns an index up to which the group has applied its log. It includes every command acknowledged before this
+    /// call.
+    ///
+    /// # Errors
+    /// The group was deleted, or all retries have failed.
+    pub async fn applied_index(&self) -> Result<LogIndex, ClusterError> {
+        Ok(LogIndex(self.inspect().await?.applied))
+    }
+
+    async fn submit(
+        &self,
+        id: RequestId,
+        given: Option<LogIndex>,
+        command: &[u8],
+    ) -> Result<Bytes, ClusterError> {
+        let state_type = self.state_type()?;
+        let required = (state_type.check_command)(within_limit(command)?).map_err(|error| {
+            ClusterError::refused(CommandError::Invalid { reason: error.to_string() }.to_string())
+        })?;
+        if required > self.hints.version.load(Ordering::Relaxed) {
+            let current = Box::pin(self.inspect()).await?.version.unwrap_or(0);
+            if required > current {
+                return Err(ClusterError::VersionTooLow { required, current });
+            }
+        }
+        let entry = id.attach(command, state_type.checked_suffix);
+        let (mut since, mut is_first) = (given.unwrap_or_default().0, true);
+        let attempt = |was_unknown: bool| {
+            // The index may advance only while no attempt can have been applied.
+            let is_retry = was_unknown || given.is_some();
+            if !is_retry {
+                let local = self.managed.node.progress(self.id).map_or(0, |(commit, _)| commit.0);
+                since = local.max(self.hints.commit.load(Ordering::Relaxed));
+            }
+            let request =
+                Request { since: Some(since), is_retry, ..Request::new(Call::Propose(entry.clone())) };
+            let is_first = std::mem::take(&mut is_first);
+            async move {
+                match Reply::of(self.attempt(request, is_first).await?) {
+                    Reply::Applied(reply) => Ok(reply),
+                    Reply::Lost => Err(ClusterError::ReplyLost),
+                    Reply::Expired(_) if is_retry => Err(ClusterError::SessionExpired),
+                    Reply::Expired(commit) => {
+                        self.hints.commit.fetch_max(commit.0, Ordering::Relaxed);
+                        Err(ClusterError::unavailable(
+                            &"the group evicts clients faster than it applies this command",
+                        ))
+                    }
+                }
+            }
+        };
+        self.managed.retry_with(attempt).await
     }
 
     /// Performs a linearizable read: a replica answers `query` from a state that includes every command acknowledged
@@ -109,14 +190,26 @@ impl GroupHandle {
         self.request(Call::Query(query)).await
     }
 
-    async fn request(&self, call: Call) -> Result<Bytes, ClusterError> {
-        let mut is_first = true;
-        self.managed.retry(|| self.attempt(call.clone(), std::mem::take(&mut is_first))).await
+    pub(super) fn state_type(&self) -> Result<&StateType, ClusterError> {
+        Ok(self.managed.state_type(&self.name)?.1)
     }
 
-    /// Sends the call to one replica. The first attempt prefers the local one.
-    async fn attempt(&self, call: Call, is_first: bool) -> Result<Bytes, ClusterError> {
-        let (node, cursor) = (&self.managed.node, self.cursor.load(Ordering::Relaxed));
+    /// Reads the store's part of the group's state, linearizably.
+    pub(super) async fn inspect(&self) -> Result<Inspected, ClusterError> {
+        let inspected = Inspected::of(self.request(Call::Inspect(())).await?)?;
+        self.hints.version.fetch_max(inspected.version.unwrap_or(0), Ordering::Relaxed);
+        Ok(inspected)
+    }
+
+    /// Sends an idempotent call to the replicas until one responds.
+    pub(super) async fn request(&self, call: Call) -> Result<Bytes, ClusterError> {
+        let mut is_first = true;
+        self.managed.retry(|| self.attempt(Request::new(call.clone()), std::mem::take(&mut is_first))).await
+    }
+
+    /// Sends the request to one replica. The first attempt prefers the local one.
+    async fn attempt(&self, request: Request, is_first: bool) -> Result<Bytes, ClusterError> {
+        let (node, cursor) = (&self.managed.node, self.hints.cursor.load(Ordering::Relaxed));
         let store = {
             let registry = self.managed.registry.borrow();
             let group = registry
@@ -126,24 +219,11 @@ impl GroupHandle {
             let other = || group.voters().nth(cursor % group.voters().count().max(1));
             local.or_else(other).map_or_else(|| node.store(), |replica| replica.id().store)
         };
-        let result = if store == node.store() {
-            self.managed.execute(self.id, call).await
-        } else {
-            // Boxed, so that a gRPC call does not add kilobytes to the future of every request.
-            Box::pin(self.forward(store, call)).await
-        };
+        let result = self.managed.send(store, Request { group: self.id.0, ..request }).await;
         if matches!(result, Err(ClusterError::Unavailable { .. })) {
-            self.cursor.store(cursor.wrapping_add(1), Ordering::Relaxed);
+            self.hints.cursor.store(cursor.wrapping_add(1), Ordering::Relaxed);
         }
         result
-    }
-
-    async fn forward(&self, store: StoreId, call: Call) -> Result<Bytes, ClusterError> {
-        let Managed { node, cluster, caller, .. } = &*self.managed;
-        let address = node.transport().peer_address(store).filter(|_| !node.is_stopping());
-        let address = address
-            .ok_or_else(|| ClusterError::unavailable(&format!("store {} is not connected", store.0)))?;
-        wire::call(caller, &address, &Request { cluster: *cluster, group: self.id.0, call: Some(call) }).await
     }
 }
 

@@ -4,7 +4,6 @@
 //! voters. `reconcile.rs` makes this store follow the registry, and `admin.rs` changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -16,16 +15,15 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::blocking::blocking;
+use super::entry::{RequestId, expired_reply, expiring_entry};
 use super::error::ClusterError;
-use super::memory::{MemoryMachine, MemoryState};
-use super::sessions::RequestId;
-use super::wire::{Call, Request, Response, Roster};
-use crate::meta::meta_command::Change;
+use super::sessions::Summary;
+use super::state_type::{Query, StateType};
+use super::wire::{self, Call, Inspected, Request, Response, Roster, Support};
+use crate::meta::meta_command::{Change, DeleteGroup};
 use crate::meta::{META_GROUP, MetaReply, Observed, Registry, StoreRecord, StoreState};
 use crate::mover::change_registry;
 use crate::node::Node;
-use crate::state_machine::{MachineError, StateMachine};
 
 /// A request is retried for this many proposal timeouts.
 const RETRY_TIMEOUTS: u32 = 4;
@@ -33,55 +31,15 @@ const RETRY_TIMEOUTS: u32 = 4;
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// Answers a query from a state that must include the given index. Returns `None` if the state was discarded since.
-type Query = dyn Fn(LogIndex, &[u8]) -> Result<Option<Vec<u8>>, MachineError> + Send + Sync;
-
 /// The read side of an open replica.
-#[derive(Clone)]
 pub(super) struct Reader {
-    query: Arc<Query>,
-    /// Whether a query may wait for the disk.
-    blocks: bool,
+    pub(super) query: Query,
+    pub(super) summary: Arc<Mutex<Summary>>,
 }
 
-type Opened = (Box<dyn StateMachine>, Reader);
-type Open = dyn Fn(GroupId, &Path) -> Result<Opened, MachineError> + Send + Sync;
-
-/// Opens the application's state machines.
-pub(super) struct Factory(pub(super) Box<Open>);
-
-impl std::fmt::Debug for Factory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Factory")
-    }
-}
-
-impl Factory {
-    pub(super) fn in_memory<S: MemoryState>() -> Self {
-        Self(Box::new(|group, dir| {
-            let machine = MemoryMachine::<S>::open(dir.to_owned(), group)
-                .map_err(|error| MachineError::new(error.to_string()))?;
-            let shared = machine.state();
-            let query = move |index, query: &[u8]| {
-                let applied = shared.lock();
-                Ok((applied.index >= index).then(|| applied.state.query(query)))
-            };
-            Ok((Box::new(machine), Reader { query: Arc::new(query), blocks: false }))
-        }))
-    }
-
-    pub(super) fn on_disk<M, Q>(
-        open: impl Fn(GroupId, &Path) -> Result<(M, Q), MachineError> + Send + Sync + 'static,
-    ) -> Self
-    where
-        M: StateMachine,
-        Q: Fn(&[u8]) -> Result<Vec<u8>, MachineError> + Send + Sync + 'static,
-    {
-        Self(Box::new(move |group, dir| {
-            let (machine, answer) = open(group, dir)?;
-            let query = move |_, query: &[u8]| answer(query).map(Some);
-            Ok((Box::new(machine), Reader { query: Arc::new(query), blocks: true }))
-        }))
+impl Reader {
+    pub(super) fn summary(&self) -> Summary {
+        *self.summary.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -92,7 +50,10 @@ pub(super) struct Managed {
     pub(super) caller: Caller,
     /// Whether peers may have addresses other than loopback.
     pub(super) allows_remote: bool,
-    pub(super) readers: RwLock<BTreeMap<GroupId, Reader>>,
+    /// The application's state types, by the prefix of their groups' names.
+    pub(super) state_types: BTreeMap<String, Arc<StateType>>,
+    pub(super) management_timeout: Duration,
+    pub(super) readers: RwLock<BTreeMap<GroupId, Arc<Reader>>>,
     /// The last request ids of this process's clients that have no command in flight.
     pub(super) idle_clients: Mutex<Vec<RequestId>>,
     /// The groups whose replicas cannot be opened or destroyed, with the reasons.
@@ -120,6 +81,14 @@ pub(super) fn replacement_of(old: u64) -> String {
     format!("replaces {old}")
 }
 
+fn unknown_call() -> ClusterError {
+    ClusterError::refused("the store does not know this call; upgrade it")
+}
+
+fn state_replaced() -> ClusterError {
+    ClusterError::unavailable(&"the replica's state was replaced")
+}
+
 impl Managed {
     /// Returns the local copy of the registry, which may be stale.
     pub(super) fn registry(&self) -> Arc<Registry> {
@@ -131,15 +100,37 @@ impl Managed {
         Observed { alive: alive.map(|store| store.0).collect(), now_ms: 0 }
     }
 
+    /// Returns the state type with the longest prefix of `name`, and that prefix.
+    pub(super) fn state_type(&self, name: &str) -> Result<(&str, &Arc<StateType>), ClusterError> {
+        let found = self.state_types.iter().rfind(|(prefix, _)| name.starts_with(*prefix));
+        found.map(|(prefix, state_type)| (prefix.as_str(), state_type)).ok_or_else(|| {
+            ClusterError::refused(format!(
+                "this store has no state type for the group {name:?}; add one with `StoreBuilder::manage_groups`"
+            ))
+        })
+    }
+
+    pub(super) fn retry_timeout(&self) -> Duration {
+        self.node.config().propose_timeout * RETRY_TIMEOUTS
+    }
+
     /// Repeats an idempotent request while it is unavailable, until the deadline or the store's shutdown.
     pub(super) async fn retry<T, F>(&self, mut attempt: impl FnMut() -> F) -> Result<T, ClusterError>
     where
         F: Future<Output = Result<T, ClusterError>>,
     {
-        let deadline = Instant::now() + self.node.config().propose_timeout * RETRY_TIMEOUTS;
+        self.retry_with(|_| attempt()).await
+    }
+
+    /// Like [`retry`](Self::retry). The argument of `attempt` is whether an earlier attempt may have taken effect.
+    pub(super) async fn retry_with<T, F>(&self, mut attempt: impl FnMut(bool) -> F) -> Result<T, ClusterError>
+    where
+        F: Future<Output = Result<T, ClusterError>>,
+    {
+        let deadline = Instant::now() + self.retry_timeout();
         let (mut backoff, mut was_unknown) = (BACKOFF_MIN, false);
         loop {
-            let reason = match attempt().await {
+            let reason = match attempt(was_unknown).await {
                 Err(ClusterError::Unavailable { reason, outcome_is_unknown }) => {
                     was_unknown |= outcome_is_unknown;
                     reason
@@ -172,35 +163,81 @@ impl Managed {
         if reply.is_done() { Ok(reply) } else { Err(ClusterError::refused(reply.error)) }
     }
 
-    /// Executes a call on this store.
-    pub(super) async fn execute(&self, group: GroupId, call: Call) -> Result<Bytes, ClusterError> {
-        let reader = || {
-            let reader = self.readers.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned();
-            reader.ok_or_else(|| {
-                ClusterError::unavailable(&format!(
-                    "store {} has no replica of the group",
-                    self.node.store().0
-                ))
-            })
+    /// Deletes a group from the registry.
+    pub(super) async fn delete(&self, name: &str, group: GroupId) -> Result<(), ClusterError> {
+        let attempt = || async {
+            let deleted =
+                self.change(Change::DeleteGroup(DeleteGroup { name: name.to_owned(), group: group.0 })).await;
+            if self.registry().is_deleted(group) { Ok(()) } else { deleted.map(drop) }
         };
-        match call {
-            Call::Propose(command) => {
-                reader()?;
-                Ok(self.node.propose(group, command).await?)
+        self.retry(attempt).await
+    }
+
+    /// Executes a request on `store`, which may be this one.
+    pub(super) async fn send(&self, store: StoreId, request: Request) -> Result<Bytes, ClusterError> {
+        if store == self.node.store() {
+            return self.execute(request).await;
+        }
+        let address = self.node.transport().peer_address(store).filter(|_| !self.node.is_stopping());
+        let address = address
+            .ok_or_else(|| ClusterError::unavailable(&format!("store {} is not connected", store.0)))?;
+        // Boxed, so that a gRPC call does not add kilobytes to the future of every request.
+        Box::pin(wire::call(&self.caller, &address, &Request { cluster: self.cluster, ..request })).await
+    }
+
+    pub(super) fn reader(&self, group: GroupId) -> Result<Arc<Reader>, ClusterError> {
+        // A proposal to a stopped replica would fail with an unknown outcome, and its retry could then expire.
+        let is_running = !self.node.vitals().stopped.borrow().contains(&group);
+        let reader = self.readers.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned();
+        let own = self.node.store().0;
+        let unavailable =
+            || ClusterError::unavailable(&format!("store {own} has no running replica of the group"));
+        reader.filter(|_| is_running).ok_or_else(unavailable)
+    }
+
+    /// Waits until the local replica has every acknowledged command, and returns it with its applied index.
+    async fn current_reader(&self, group: GroupId) -> Result<(Arc<Reader>, LogIndex), ClusterError> {
+        let before = self.reader(group)?;
+        let index = self.node.read_barrier(group).await.map_err(|error| ClusterError::unavailable(&error))?;
+        // The group may have moved away and back, so that the barrier was that of another replica.
+        if Arc::ptr_eq(&before, &self.reader(group)?) { Ok((before, index)) } else { Err(state_replaced()) }
+    }
+
+    /// Executes a request on this store.
+    async fn execute(&self, request: Request) -> Result<Bytes, ClusterError> {
+        let group = GroupId(request.group);
+        match request.call.ok_or_else(unknown_call)? {
+            Call::Propose(mut entry) => {
+                let mut summary = self.reader(group)?.summary();
+                match request.since.map(LogIndex) {
+                    Some(since) if summary.version.is_some() => entry = expiring_entry(&entry, since),
+                    // Replicas of 0.2.0 apply every entry whose client they do not know, so check before proposing.
+                    Some(since) => {
+                        if request.is_retry {
+                            summary = Box::pin(self.current_reader(group)).await?.0.summary();
+                        }
+                        if since < summary.horizon {
+                            return Ok(expired_reply(self.node.progress(group).unwrap_or_default().0));
+                        }
+                    }
+                    None => {}
+                }
+                Ok(self.node.propose(group, entry).await?)
             }
             Call::Query(query) => {
-                let before = reader()?;
-                let index =
-                    self.node.read_barrier(group).await.map_err(|error| ClusterError::unavailable(&error))?;
-                let Reader { query: answer, blocks } = reader()?;
-                // The group may have moved away and back, so that the barrier was that of another replica.
-                let is_same = Arc::ptr_eq(&before.query, &answer);
-                let answer = move || if is_same { answer(index, &query) } else { Ok(None) };
-                match if blocks { blocking(answer).await } else { answer() } {
-                    Ok(Some(reply)) => Ok(reply.into()),
-                    Ok(None) => Err(ClusterError::unavailable(&"the replica's state was replaced")),
-                    Err(error) => Err(ClusterError::refused(error.to_string())),
-                }
+                let (reader, index) = self.current_reader(group).await?;
+                let reply = (reader.query)(index, query)
+                    .await
+                    .map_err(|error| ClusterError::refused(error.to_string()))?;
+                reply.map(Bytes::from).ok_or_else(state_replaced)
+            }
+            Call::Inspect(()) => {
+                let (reader, applied) = self.current_reader(group).await?;
+                Ok(Inspected { applied: applied.0, version: reader.summary().version }.encode_to_vec().into())
+            }
+            Call::Support(name) => {
+                let (prefix, state_type) = self.state_type(&name)?;
+                Ok(Support { prefix: prefix.to_owned(), version: state_type.version }.encode_to_vec().into())
             }
             Call::Join(store) => Ok(Box::pin(self.admit(store)).await?.encode_to_vec().into()),
         }
@@ -251,12 +288,12 @@ impl Managed {
     }
 
     async fn serve(&self, request: Bytes) -> Result<Bytes, ClusterError> {
-        let Ok(Request { cluster, group, call: Some(call) }) = Request::decode(request) else {
-            return Err(ClusterError::refused("the store does not know this call; upgrade it"));
-        };
-        if cluster != self.cluster && !(cluster == 0 && matches!(call, Call::Join(_))) {
+        let request = Request::decode(request).map_err(|_| unknown_call())?;
+        if request.cluster != self.cluster
+            && !(request.cluster == 0 && matches!(request.call, Some(Call::Join(_))))
+        {
             return Err(ClusterError::unavailable(&"the store at this address belongs to another cluster"));
         }
-        self.execute(GroupId(group), call).await
+        self.execute(request).await
     }
 }

@@ -1,11 +1,12 @@
 //! Adapts a [`MemoryState`] to [`StateMachine`]: tracks the applied index, and stores and transfers snapshots.
 
 use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use bytes::Bytes;
 use pontoon_raft_core::types::{GroupId, LogIndex};
+use tokio::sync::Notify;
 
 use super::error::StoreError;
 use super::snapshot_file::SnapshotFile;
@@ -19,13 +20,42 @@ use crate::state_machine::{
 /// The store writes a snapshot to disk whenever the log has grown by
 /// [`compact_after_entries`](crate::NodeConfig::compact_after_entries) or
 /// [`compact_after_bytes`](crate::NodeConfig::compact_after_bytes), and then compacts the log. The group applies no
-/// commands while a snapshot is written, so implement [`StateMachine`] for state of more than a few dozen megabytes.
+/// commands and answers no queries while a snapshot is written, so implement [`StateMachine`] for state of more than a
+/// few dozen megabytes. Other groups are not delayed.
 pub trait MemoryState: Default + Send + 'static {
+    /// The highest version of commands that this build can apply; see
+    /// [`GroupHandle::finalize_upgrade`](crate::GroupHandle::finalize_upgrade). Raise it with each new kind of command.
+    const VERSION: u32 = 0;
+
+    /// Bytes that the store appends to each command that [`check_command`](Self::check_command) has accepted.
+    #[doc(hidden)]
+    const CHECKED_SUFFIX: &'static [u8] = &[];
+
+    /// Validates a command before it is proposed, and returns the [version](Self::VERSION) that introduced it. A managed
+    /// store refuses the command until its group has that version. The default accepts every command as version 0.
+    ///
+    /// # Errors
+    /// The command is invalid. It is not proposed.
+    fn check_command(command: &[u8]) -> Result<u32, Box<dyn std::error::Error + Send + Sync>> {
+        let _ = command;
+        Ok(0)
+    }
+
     /// Applies a committed command and returns the reply for the caller that proposed it.
     ///
     /// Must be deterministic: no clock, randomness or I/O. Report an invalid command in the reply. A panic stops the
     /// replica, and does so again after a restart, because the command stays in the log.
     fn apply(&mut self, command: &[u8]) -> Vec<u8>;
+
+    /// Like [`apply`](Self::apply), for a command that this build may not know. The store calls this method, whose
+    /// default calls `apply`.
+    ///
+    /// # Errors
+    /// This build cannot apply the command, although another one may. The replica stops and reports the error through
+    /// [`Store::failed`](crate::Store::failed). It continues from this command when it is opened again.
+    fn try_apply(&mut self, command: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(self.apply(command))
+    }
 
     /// Answers [`GroupHandle::query`](crate::GroupHandle::query), which may come from a store without a replica. The
     /// default returns nothing.
@@ -49,16 +79,59 @@ pub trait MemoryState: Default + Send + 'static {
 pub(super) struct Applied<S> {
     pub(super) index: LogIndex,
     pub(super) state: S,
+    /// Set when the state machine is dropped. The index then never advances again.
+    pub(super) is_closed: bool,
 }
 
 /// The application's in-memory state, shared between the apply worker and readers.
-pub(super) struct SharedState<S>(Mutex<Applied<S>>);
+///
+/// Mutex poisoning is ignored. That is safe: readers cannot modify the state, and a panic in `apply` leaves the applied
+/// index at zero, so no reader accepts the state.
+pub(super) struct SharedState<S> {
+    applied: Mutex<Applied<S>>,
+    unlocked: Notify,
+}
+
+/// A lock on a [`SharedState`]. Fields drop in order, so waiting readers wake after the mutex is unlocked.
+pub(super) struct Locked<'a, S> {
+    pub(super) applied: MutexGuard<'a, Applied<S>>,
+    _wake: WakeOnDrop<'a>,
+}
+
+struct WakeOnDrop<'a>(&'a Notify);
+
+impl Drop for WakeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.notify_waiters();
+    }
+}
 
 impl<S> SharedState<S> {
-    /// Locks the state, and ignores mutex poisoning. That is safe: readers cannot modify the state, and a
-    /// panic in `apply` leaves the applied index at zero, so no reader accepts the state.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Applied<S>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the state. Blocks the thread.
+    fn lock(&self) -> Locked<'_, S> {
+        let applied = self.applied.lock().unwrap_or_else(PoisonError::into_inner);
+        Locked { applied, _wake: WakeOnDrop(&self.unlocked) }
+    }
+
+    /// Locks the state without blocking the runtime's worker, because a snapshot may hold the lock for seconds. With an
+    /// async mutex, a reader whose task is not polled would block the apply worker.
+    pub(super) async fn read(&self) -> Locked<'_, S> {
+        loop {
+            let unlocked = self.unlocked.notified();
+            if let Some(locked) = self.try_lock() {
+                return locked;
+            }
+            unlocked.await;
+        }
+    }
+
+    fn try_lock(&self) -> Option<Locked<'_, S>> {
+        let applied = match self.applied.try_lock() {
+            Ok(applied) => applied,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return None,
+        };
+        Some(Locked { applied, _wake: WakeOnDrop(&self.unlocked) })
     }
 }
 
@@ -77,7 +150,7 @@ impl<S: MemoryState> MemoryMachine<S> {
             None => Ok(Applied::default()),
         };
         let applied = load().map_err(|source| StoreError::Snapshot { path: current.path(), source })?;
-        let shared = Arc::new(SharedState(Mutex::new(applied)));
+        let shared = Arc::new(SharedState { applied: Mutex::new(applied), unlocked: Notify::new() });
         Ok(Self { shared, current, staged: SnapshotFile::new(dir, group, "staged") })
     }
 
@@ -86,32 +159,52 @@ impl<S: MemoryState> MemoryMachine<S> {
     }
 }
 
+impl<S> Drop for MemoryMachine<S> {
+    fn drop(&mut self) {
+        self.shared.lock().applied.is_closed = true;
+    }
+}
+
+/// Deletes the snapshots of a replica whose log was destroyed.
+pub(super) fn remove_snapshots(dir: &Path, group: GroupId) -> Result<(), StoreError> {
+    ["staged", "snapshot"].into_iter().try_for_each(|extension| {
+        let file = SnapshotFile::new(dir.to_owned(), group, extension);
+        file.remove().map_err(|source| StoreError::Snapshot { path: file.path(), source })
+    })
+}
+
 fn restore<S: MemoryState>(index: LogIndex, snapshot: &[u8]) -> io::Result<Applied<S>> {
     let state = S::restore(snapshot).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    Ok(Applied { index, state })
+    Ok(Applied { index, state, is_closed: false })
 }
 
 impl<S: MemoryState> StateMachine for MemoryMachine<S> {
     fn applied(&self) -> LogIndex {
-        self.shared.lock().index
+        self.shared.lock().applied.index
     }
 
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
-        let mut applied = self.shared.lock();
-        // If `S::apply` panics, the index stays at zero, so no reader accepts the half-updated state.
+        let applied = &mut *self.shared.lock().applied;
+        // If a command fails or panics, the index stays at zero, so no reader accepts the half-updated state.
         let before = std::mem::take(&mut applied.index);
-        let reply = |entry: &Committed| match &entry.command {
-            Some(command) => Bytes::from(applied.state.apply(command)),
-            None => Bytes::new(),
-        };
-        let replies = batch.iter().map(reply).collect();
+        let mut replies = Vec::with_capacity(batch.len());
+        for entry in batch {
+            let failed =
+                |error| MachineError::with_source(format!("cannot apply entry {}", entry.index), error);
+            let reply = entry.command.as_ref().map(|command| applied.state.try_apply(command));
+            replies.push(reply.transpose().map_err(failed)?.map_or_else(Bytes::new, Bytes::from));
+        }
         applied.index = batch.last().map_or(before, |entry| entry.index);
         Ok(replies)
     }
 
+    fn has_slow_snapshots(&self) -> bool {
+        true
+    }
+
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         let (index, snapshot) = {
-            let applied = self.shared.lock();
+            let applied = &self.shared.lock().applied;
             (applied.index, applied.state.snapshot())
         };
         self.current.write(index, &snapshot).map_err(|error| self.current.error("write", error))?;
@@ -119,7 +212,7 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotReader>, MachineError> {
-        Ok(Box::new(Chunks(self.shared.lock().state.snapshot().into())))
+        Ok(Box::new(Chunks(self.shared.lock().applied.state.snapshot().into())))
     }
 
     fn stage(&mut self, index: LogIndex) -> Result<Box<dyn SnapshotSink>, MachineError> {
@@ -135,13 +228,13 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
         // Write a copy instead of renaming the staged file, which the transport may replace with a newer
         // snapshot at any time.
         self.current.write(index, &snapshot).map_err(|error| self.current.error("write", error))?;
-        *self.shared.lock() = applied;
+        *self.shared.lock().applied = applied;
         Ok(())
     }
 
     fn give_up(&mut self) -> Result<(), MachineError> {
         self.current.remove().map_err(|error| self.current.error("delete", error))?;
-        *self.shared.lock() = Applied::default();
+        *self.shared.lock().applied = Applied::default();
         Ok(())
     }
 }

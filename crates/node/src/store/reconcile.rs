@@ -5,22 +5,27 @@
 //! already done. Replica numbers and start counters only grow, which keeps an old version from undoing anything.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 use pontoon_storage::disk::make_directory;
+use tokio::time::Instant;
 
+use super::Store;
 use super::address::{host, is_loopback};
 use super::blocking::blocking;
 use super::error::StoreError;
-use super::managed::{Factory, Managed, replacement_of};
+use super::managed::{Managed, Reader, replacement_of};
 use super::sessions::Deduplicated;
 use super::wire::Roster;
-use crate::meta::meta_command::{Change, RemoveStore};
+use crate::error::describe;
+use crate::meta::meta_command::{Change, MoveReplica, RemoveStore, Step};
 use crate::meta::{
-    GroupRecord, META_GROUP, Observed, Registry, RegistryMachine, StoreRecord, StoreState, plan,
+    GroupRecord, META_GROUP, Observed, Registry, RegistryMachine, ReplicaRecord, ReplicaState, StoreRecord,
+    StoreState, plan,
 };
 use crate::mover::{Mover, StepThrottle, change_registry, has_more_members, is_busy};
 use crate::node::Creation;
@@ -29,12 +34,6 @@ use crate::node::Creation;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Formats an error with its sources.
-fn describe(error: &AnyError) -> String {
-    let causes = std::iter::successors(Some(&**error as &dyn std::error::Error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-}
 
 /// Returns the next registry changes: the removal of a store whose replacement has joined, or else the planner's steps.
 pub(super) fn next_steps(registry: &Registry, observed: &Observed) -> Vec<Change> {
@@ -48,19 +47,46 @@ pub(super) fn next_steps(registry: &Registry, observed: &Observed) -> Vec<Change
     }
 }
 
+/// Returns the steps that cancel the addition of replicas on the stores for which `is_down` holds. Such an addition cannot
+/// complete, and would block every other move of its group.
+fn cancel_additions(registry: &Registry, is_down: impl Fn(u64) -> bool) -> Vec<Change> {
+    let stranded = |group: &GroupRecord| {
+        let is_stranded = |it: &&ReplicaRecord| it.state() == ReplicaState::Joining && is_down(it.store);
+        let &ReplicaRecord { store, number, .. } = group.replicas.iter().find(is_stranded)?;
+        let (step, version) = (Step::Remove as i32, group.version);
+        Some(Change::MoveReplica(MoveReplica {
+            group: group.group,
+            store,
+            number,
+            step,
+            version,
+            replaces: 0,
+        }))
+    };
+    registry.groups.sorts().filter_map(|(first, _)| stranded(first)).collect()
+}
+
 /// Plans and carries out membership changes until the task is aborted.
 pub(super) async fn move_replicas(managed: Arc<Managed>) {
     let (node, mut changes) = (&managed.node, managed.registry.clone());
     let mover = Mover { node: node.clone(), registry: changes.clone() };
-    let mut pace = StepThrottle::default();
+    let (mut pace, mut down_since) = (StepThrottle::default(), BTreeMap::new());
     loop {
-        let registry = Arc::clone(&changes.borrow_and_update());
+        let (registry, alive) = (Arc::clone(&changes.borrow_and_update()), managed.observed().alive);
+        down_since.retain(|store, _| registry.stores.contains_key(store) && !alive.contains(store));
+        for store in registry.stores.values().filter(|store| !alive.contains(&store.store)) {
+            down_since.entry(store.store).or_insert_with(Instant::now);
+        }
+        let is_down = |store| {
+            down_since.get(&store).is_some_and(|since| since.elapsed() >= node.config().propose_timeout)
+        };
         let extra = registry
             .all_groups()
             .filter(|group| has_more_members(node, group))
             .map(GroupRecord::id)
             .collect();
-        mover.lead(&registry, &extra, &managed.observed().alive, &mut pace).await;
+        mover.lead(&registry, &extra, &alive, &mut pace).await;
+        mover.plan(|registry| cancel_additions(registry, is_down)).await;
         mover.plan(|registry| next_steps(registry, &managed.observed())).await;
         let pause = if is_busy(&registry) { pace.wait() } else { IDLE_INTERVAL };
         if let Ok(Err(_)) = tokio::time::timeout(pause, changes.changed()).await {
@@ -71,22 +97,29 @@ pub(super) async fn move_replicas(managed: Arc<Managed>) {
 
 /// Opens and destroys this store's replicas.
 pub(super) struct Replicas {
-    pub(super) managed: Arc<Managed>,
+    managed: Arc<Managed>,
     /// Holds one directory per replica, named `<group>-<replica number>`.
-    pub(super) dir: PathBuf,
-    pub(super) factory: Factory,
+    dir: PathBuf,
     /// Held while a replica is opened, so that a shutdown can wait for that.
-    pub(super) opening: Arc<Mutex<()>>,
+    opening: Arc<Mutex<()>>,
 }
 
 impl Replicas {
+    pub(super) fn of(store: &Store, managed: &Arc<Managed>) -> Self {
+        Self {
+            managed: Arc::clone(managed),
+            dir: store.dir.join("groups"),
+            opening: Arc::clone(&store.opening),
+        }
+    }
+
     /// Completes the start-up handshake, opens the registry's replica, and then follows the registry until the task is
     /// aborted.
     pub(super) async fn run(self, roster: Roster, machine: RegistryMachine) {
         let this = Arc::new(self);
         let (node, mut changes) = (&this.managed.node, this.managed.registry.clone());
         if let Err(error) = this.open_registry(roster, machine).await {
-            return node.fail_store(&describe(&error));
+            return node.fail_store(&describe(&*error));
         }
         let mut needs_sweep = true;
         loop {
@@ -101,13 +134,11 @@ impl Replicas {
                     needs_sweep |= node.destroy_group(group).await.is_ok();
                 }
             }
-            for (group, own) in
-                registry.groups.values().filter_map(|group| Some((group, this.to_open(group)?)))
-            {
+            for group in registry.groups.values().filter(|group| this.should_open(group)) {
                 let (replicas, record) = (Arc::clone(&this), group.clone());
-                let opened = tokio::task::spawn_blocking(move || replicas.open(&record, own)).await;
+                let opened = tokio::task::spawn_blocking(move || replicas.open(&record)).await;
                 if let Err(error) = opened.unwrap_or_else(|panicked| Err(panicked.into())) {
-                    errors.insert(group.id(), describe(&error));
+                    errors.insert(group.id(), describe(&*error));
                 }
             }
             if needs_sweep {
@@ -153,30 +184,33 @@ impl Replicas {
         Ok(blocking(open).await?)
     }
 
-    /// Returns the group's replica on this store, if it should be opened now.
-    fn to_open(&self, group: &GroupRecord) -> Option<ReplicaId> {
+    /// Returns whether this store has a replica of the group that should be opened now.
+    fn should_open(&self, group: &GroupRecord) -> bool {
         let (node, id) = (&self.managed.node, group.id());
-        let own = group.on(node.store().0)?.id();
-        let is_due =
-            node.progress(id).is_none() && node.log().replica(id).is_none_or(|present| present == own);
-        (is_due && !self.is_destroyed(id, own)).then_some(own)
+        let Some(own) = group.on(node.store().0).map(ReplicaRecord::id) else { return false };
+        node.progress(id).is_none()
+            && node.log().replica(id).is_none_or(|present| present == own)
+            && !self.is_destroyed(id, own)
     }
 
     fn is_destroyed(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.managed.node.log().tombstone(group).is_some_and(|destroyed| replica.number <= destroyed.number)
     }
 
-    fn open(&self, record: &GroupRecord, own: ReplicaId) -> Result<(), AnyError> {
+    /// Opens this store's replica of a group. Blocks.
+    pub(super) fn open(&self, record: &GroupRecord) -> Result<(), AnyError> {
         let _opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
-        let (node, group) = (&self.managed.node, record.id());
+        let (node, group, voters) = (&self.managed.node, record.id(), record.founder_ids());
+        let own = record.on(node.store().0).ok_or("the cluster's stores have changed; repeat the call")?.id();
         if node.is_stopping() {
             return Ok(());
         }
         let dir = self.dir.join(format!("{group}-{}", own.number));
         make_directory(&dir.join("state"))?;
-        let (machine, reader) = (self.factory.0)(group, &dir.join("state"))?;
-        let machine = Box::new(Deduplicated::open(&dir, group, machine)?);
-        let voters = record.founder_ids();
+        let (_, state_type) = self.managed.state_type(&record.name)?;
+        let (machine, query) = (state_type.open)(group, &record.name, &dir.join("state"))?;
+        let machine = Box::new(Deduplicated::open(&dir, group, machine, state_type.version)?);
+        let reader = Arc::new(Reader { query, summary: machine.summary() });
         let creation =
             if voters.contains(&own) { Creation::Bootstrap(&voters) } else { Creation::Joining(own) };
         node.open_replica(group, creation, machine)?;
@@ -185,7 +219,7 @@ impl Replicas {
     }
 
     /// Deletes the directories of replicas whose logs are destroyed.
-    fn sweep(&self, registry: &Registry) -> std::io::Result<()> {
+    fn sweep(&self, registry: &Registry) -> io::Result<()> {
         let node = &self.managed.node;
         make_directory(&self.dir)?;
         for entry in std::fs::read_dir(&self.dir)? {
@@ -229,7 +263,7 @@ impl Peers {
             let registry = Arc::clone(&changes.borrow_and_update());
             let addresses = advertised.borrow_and_update().clone();
             if let Err(error) = self.follow(&registry, &addresses).await {
-                return managed.node.fail_store(&describe(&error.into()));
+                return managed.node.fail_store(&describe(&error));
             }
             // The announcement may wait for a quorum, which may in turn need a new address.
             let announce = async {

@@ -5,9 +5,17 @@
 //! own, which cannot be written atomically with the wrapped state machine. The file is therefore never ahead of that
 //! state. After a restart, the node replays the log from the file's index; entries that the state already includes only
 //! update the table, and their replies are unknown.
+//!
+//! The table is bounded, so a retry can outlive the session of its first attempt. Each command therefore comes with an
+//! index that precedes all its attempts, and is rejected if sessions from after that index may have been evicted. The
+//! proposing store checks that, which leaves a gap: two attempts that are in flight together may commit a whole table
+//! apart. Replicas close the gap by checking again, once the group has a version. Until then, they must apply exactly
+//! what 0.2.0 applies.
+//!
+//! The table also holds the group's version, because it is the store's part of the replicated state.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::hash_map::Entry as Slot;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,6 +24,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use pontoon_platform::hash::RandomState;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
+use super::entry::{Entry, REPLIED, REPLY_LOST, RequestId, expired_reply};
 use super::snapshot_file::SnapshotFile;
 use crate::state_machine::{
     Admitted, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
@@ -27,42 +36,19 @@ use crate::state_machine::{
 const SESSIONS_MAX: usize = 1 << 16;
 /// The largest reply that is kept for a retry.
 const REPLY_BYTES_MAX: usize = 4 << 10;
-/// The last bytes of a command that has a request id.
-const TAG: &[u8; 4] = b"PNS1";
-const TRAILER_BYTES: usize = 16 + TAG.len();
-/// The last byte of a reply to such a command.
-const REPLIED: u8 = 0;
-const REPLY_LOST: u8 = 1;
 /// The encoded length of an unknown reply.
 const NO_REPLY: u32 = u32::MAX;
+/// The size of the version and the horizon, which follow the sessions if the group has a version. They are shorter than
+/// a session, so 0.2.0 refuses such a table.
+const TRAILER_BYTES: usize = 12;
 
-/// Identifies a command across retries, for [`GroupHandle::propose_once`](crate::GroupHandle::propose_once).
-///
-/// A client has one command in flight per group, and gives each a higher sequence number than the last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct RequestId {
-    /// The client's unique id, for example a random number.
-    pub client: u64,
-    /// The command's number among those of the client.
-    pub sequence: u64,
-}
-
-impl RequestId {
-    /// Appends this id to a command.
-    pub(super) fn attach(self, command: &[u8]) -> Bytes {
-        [command, &self.client.to_le_bytes(), &self.sequence.to_le_bytes(), TAG].concat().into()
-    }
-
-    fn detach(command: &Bytes) -> Option<(Self, Bytes)> {
-        let at = command.len().checked_sub(TRAILER_BYTES).filter(|_| command.ends_with(TAG))?;
-        let mut trailer = &command[at..];
-        Some((Self { client: trailer.get_u64_le(), sequence: trailer.get_u64_le() }, command.slice(..at)))
-    }
-}
-
-/// Returns the state machine's reply to a command with a request id, or `None` if it is no longer known.
-pub(super) fn open_reply(reply: &Bytes) -> Option<Bytes> {
-    (reply.last() == Some(&REPLIED)).then(|| reply.slice(..reply.len() - 1))
+/// The part of a replica's table that requests consult without waiting for the apply worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Summary {
+    /// The group's version; `None` until its first upgrade is finalized.
+    pub(super) version: Option<u32>,
+    /// Every evicted session was last used before this index.
+    pub(super) horizon: LogIndex,
 }
 
 #[derive(Debug)]
@@ -75,31 +61,43 @@ struct Session {
 }
 
 #[derive(Debug, Default)]
-struct Table(HashMap<u64, Session, RandomState>);
+struct Table {
+    sessions: HashMap<u64, Session, RandomState>,
+    summary: Summary,
+}
 
 impl Table {
     /// Records a command, and returns `false` if it is a duplicate.
     fn admit(&mut self, id: RequestId, index: LogIndex) -> bool {
-        match self.0.entry(id.client) {
-            Entry::Occupied(last) if id.sequence <= last.get().sequence => return false,
-            Entry::Occupied(last) => {
+        match self.sessions.entry(id.client) {
+            Slot::Occupied(last) if id.sequence <= last.get().sequence => return false,
+            Slot::Occupied(last) => {
                 let last = last.into_mut();
                 (last.sequence, last.index) = (id.sequence, index);
                 last.reply.clear();
             }
-            Entry::Vacant(new) => _ = new.insert(Session { sequence: id.sequence, index, reply: Vec::new() }),
+            Slot::Vacant(new) => _ = new.insert(Session { sequence: id.sequence, index, reply: Vec::new() }),
         }
-        if self.0.len() > SESSIONS_MAX {
-            let mut indexes: Vec<_> = self.0.values().map(|session| session.index).collect();
+        if self.sessions.len() > SESSIONS_MAX {
+            let mut indexes: Vec<_> = self.sessions.values().map(|session| session.index).collect();
             let (_, oldest_kept, _) = indexes.select_nth_unstable(SESSIONS_MAX / 4);
-            self.0.retain(|_, session| session.index >= *oldest_kept);
+            self.sessions.retain(|_, session| session.index >= *oldest_kept);
+            self.summary.horizon = *oldest_kept;
         }
         true
     }
 
+    /// Sets the horizon from the sessions alone, because a table without a version does not record it. The result is
+    /// the same on every replica, and never too low.
+    fn derive_horizon(&mut self) {
+        let may_have_evicted = self.sessions.len() > SESSIONS_MAX - SESSIONS_MAX / 4;
+        let oldest = self.sessions.values().map(|session| session.index).min();
+        self.summary.horizon = oldest.filter(|_| may_have_evicted).unwrap_or_default();
+    }
+
     /// Keeps the reply of a command that was just executed, if it is the client's latest.
     fn record(&mut self, id: RequestId, reply: &[u8]) {
-        if let Some(session) = self.0.get_mut(&id.client)
+        if let Some(session) = self.sessions.get_mut(&id.client)
             && session.sequence == id.sequence
             && reply.len() <= REPLY_BYTES_MAX
         {
@@ -111,12 +109,13 @@ impl Table {
 
     /// Returns the reply to a duplicate, including its last byte.
     fn recorded(&self, id: RequestId) -> Bytes {
-        let session = self.0.get(&id.client).filter(|it| it.sequence == id.sequence && !it.reply.is_empty());
+        let session =
+            self.sessions.get(&id.client).filter(|it| it.sequence == id.sequence && !it.reply.is_empty());
         Bytes::copy_from_slice(session.map_or(&[REPLY_LOST], |session| &session.reply))
     }
 
     fn encode(&self) -> Vec<u8> {
-        let (mut out, mut sessions) = (Vec::new(), Vec::from_iter(&self.0));
+        let (mut out, mut sessions) = (Vec::new(), Vec::from_iter(&self.sessions));
         sessions.sort_unstable_by_key(|(client, _)| **client);
         for (client, session) in sessions {
             out.put_u64_le(*client);
@@ -125,18 +124,28 @@ impl Table {
             out.put_u32_le(if session.reply.is_empty() { NO_REPLY } else { session.reply.len() as u32 });
             out.put_slice(&session.reply);
         }
+        if let Some(version) = self.summary.version {
+            out.put_u32_le(version);
+            out.put_u64_le(self.summary.horizon.0);
+        }
         out
     }
 
     fn decode(mut bytes: &[u8]) -> Result<Self, TryGetError> {
         let mut table = Self::default();
-        while !bytes.is_empty() {
+        while !bytes.is_empty() && bytes.len() != TRAILER_BYTES {
             let (client, sequence) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
             let (index, len) = (LogIndex(bytes.try_get_u64_le()?), bytes.try_get_u32_le()?);
             let mut reply =
                 vec![0; if len == NO_REPLY { 0 } else { (len as usize).min(REPLY_BYTES_MAX + 1) }];
             bytes.try_copy_to_slice(&mut reply)?;
-            table.0.insert(client, Session { sequence, index, reply });
+            table.sessions.insert(client, Session { sequence, index, reply });
+        }
+        if bytes.is_empty() {
+            table.derive_horizon();
+        } else {
+            (table.summary.version, table.summary.horizon) =
+                (Some(bytes.get_u32_le()), LogIndex(bytes.get_u64_le()));
         }
         Ok(table)
     }
@@ -164,9 +173,31 @@ fn lock(durable: &Mutex<Durable>) -> MutexGuard<'_, Durable> {
     durable.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn load(file: &SnapshotFile) -> Result<Option<(LogIndex, Table)>, MachineError> {
+/// Fails if the group's version is higher than the one that this build supports.
+fn check_version(version: u32, supported: u32) -> Result<(), MachineError> {
+    if version <= supported {
+        return Ok(());
+    }
+    Err(MachineError::new(format!(
+        "the group has version {version}, and this build supports only {supported}; start a newer build"
+    )))
+}
+
+fn load(file: &SnapshotFile, supported: u32) -> Result<Option<(LogIndex, Table)>, MachineError> {
     let decode = |(index, bytes): (LogIndex, Bytes)| Ok((index, Table::decode(&bytes)?));
-    file.read().and_then(|found| found.map(decode).transpose()).map_err(|error| file.error("read", error))
+    let found = file.read().and_then(|found| found.map(decode).transpose());
+    let found = found.map_err(|error| file.error("read", error))?;
+    check_version(found.as_ref().and_then(|(_, table)| table.summary.version).unwrap_or(0), supported)?;
+    Ok(found)
+}
+
+/// The way in which an entry's reply is produced.
+enum Outcome {
+    /// The wrapped state machine's reply is passed on.
+    Plain,
+    /// The reply is recorded in this session, or comes from it.
+    Session(RequestId),
+    Expired,
 }
 
 /// A state machine that skips duplicates of commands.
@@ -176,48 +207,80 @@ pub(super) struct Deduplicated {
     table: Table,
     durable: Arc<Mutex<Durable>>,
     staged: SnapshotFile,
+    /// The highest version of the group that `inner` supports.
+    supported: u32,
+    published: Arc<Mutex<Summary>>,
 }
 
 impl Deduplicated {
-    /// Wraps `inner`, and keeps the table's files in `dir`.
+    /// Wraps `inner`, which supports versions up to `supported`, and keeps the table's files in `dir`.
     pub(super) fn open(
         dir: &Path,
         group: GroupId,
         inner: Box<dyn StateMachine>,
+        supported: u32,
     ) -> Result<Self, MachineError> {
         let file = SnapshotFile::new(dir.to_owned(), group, "sessions");
         // A table that is ahead belongs to a state that was lost. The node then replays the log or fetches a snapshot.
         let (applied, table) =
-            load(&file)?.filter(|(index, _)| *index <= inner.applied()).unwrap_or_default();
+            load(&file, supported)?.filter(|(index, _)| *index <= inner.applied()).unwrap_or_default();
         let durable = Arc::new(Mutex::new(Durable { file, index: applied, pending: None }));
         Ok(Self {
             inner,
             applied,
+            supported,
+            published: Arc::new(Mutex::new(table.summary)),
             table,
             durable,
             staged: SnapshotFile::new(dir.to_owned(), group, "sessions-staged"),
         })
     }
 
+    /// Returns the summary of the table, which is up to date whenever the node sees a new applied index.
+    pub(super) fn summary(&self) -> Arc<Mutex<Summary>> {
+        Arc::clone(&self.published)
+    }
+
+    fn publish_summary(&self) {
+        *self.published.lock().unwrap_or_else(PoisonError::into_inner) = self.table.summary;
+    }
+
     fn prepare_sync(&self) {
         lock(&self.durable).pending.get_or_insert_with(|| (self.applied, self.table.encode()));
     }
-}
 
-impl StateMachine for Deduplicated {
-    fn applied(&self) -> LogIndex {
-        self.applied
+    fn raise_version(&mut self, version: u32) -> Result<(), MachineError> {
+        check_version(version, self.supported)?;
+        if self.table.summary.version >= Some(version) {
+            return Ok(());
+        }
+        self.table.derive_horizon();
+        self.table.summary.version = Some(version);
+        // Write the table now, so that 0.2.0 refuses this replica instead of passing the store's entries to the
+        // application. After a failure the log still has the version.
+        lock(&self.durable).pending = None;
+        if let Err(error) = self.sync() {
+            tracing::warn!(%error, "cannot sync the state machine after an upgrade; keeping its log");
+        }
+        Ok(())
     }
 
-    fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
+    /// Passes the commands that are neither duplicates nor expired to the wrapped state machine.
+    fn apply_commands(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
         let included = self.inner.applied();
-        let (mut ids, mut entries) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        let (mut outcomes, mut entries) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         for entry in batch {
-            let (id, command) = match entry.command.as_ref().and_then(RequestId::detach) {
-                Some((id, command)) => (Some(id), self.table.admit(id, entry.index).then_some(command)),
-                None => (None, entry.command.clone()),
+            let (outcome, command) = match Entry::of(entry) {
+                Entry::Command { since: Some(since), .. } if since < self.table.summary.horizon => {
+                    (Outcome::Expired, None)
+                }
+                Entry::Command { id, command, .. } => {
+                    (Outcome::Session(id), self.table.admit(id, entry.index).then_some(command))
+                }
+                Entry::Plain(command) => (Outcome::Plain, command),
+                Entry::Version(_) => (Outcome::Plain, None),
             };
-            ids.push(id);
+            outcomes.push(outcome);
             if entry.index > included {
                 // Every replica keeps the reply, because the retry may reach any of them.
                 entries.push(Committed { command, wants_reply: true, ..*entry });
@@ -234,19 +297,49 @@ impl StateMachine for Deduplicated {
         let executed =
             entries.iter().zip(replies).map(|(entry, reply)| entry.command.is_some().then_some(reply));
         let executed = std::iter::repeat_n(None, batch.len() - entries.len()).chain(executed);
-        let reply = |((id, executed), entry): ((Option<RequestId>, Option<Bytes>), &Committed)| match (
-            id, executed,
+        let reply = |((outcome, executed), entry): ((Outcome, Option<Bytes>), &Committed)| match (
+            outcome, executed,
         ) {
-            (None, executed) => executed.unwrap_or_default(),
-            (Some(id), None) => self.table.recorded(id),
-            (Some(id), Some(reply)) => {
+            (Outcome::Plain, executed) => executed.unwrap_or_default(),
+            (Outcome::Expired, _) => expired_reply(entry.index),
+            (Outcome::Session(id), None) => self.table.recorded(id),
+            (Outcome::Session(id), Some(reply)) => {
                 self.table.record(id, &reply);
                 if entry.wants_reply { [&reply[..], &[REPLIED]].concat().into() } else { Bytes::new() }
             }
         };
-        let replies = ids.into_iter().zip(executed).zip(batch).map(reply).collect();
+        let replies = outcomes.into_iter().zip(executed).zip(batch).map(reply).collect();
         self.applied = batch.last().map_or(self.applied, |entry| entry.index);
         Ok(replies)
+    }
+}
+
+impl StateMachine for Deduplicated {
+    fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
+        let mut replies = Vec::new();
+        // The store's own entries need the state as of their index, so each ends a batch.
+        for part in batch.split_inclusive(Entry::is_control) {
+            replies.append(&mut self.apply_commands(part)?);
+            if let Some(Entry::Version(version)) = part.last().map(Entry::of) {
+                self.raise_version(version)?;
+            }
+        }
+        self.publish_summary();
+        Ok(replies)
+    }
+
+    fn is_long_running(&self, batch: &[Committed]) -> bool {
+        let unwrapped = |entry: &Committed| Committed { command: Entry::of(entry).into_command(), ..*entry };
+        batch.iter().any(Entry::is_control)
+            || self.inner.is_long_running(&Vec::from_iter(batch.iter().map(unwrapped)))
+    }
+
+    fn has_slow_snapshots(&self) -> bool {
+        true
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
@@ -286,7 +379,8 @@ impl StateMachine for Deduplicated {
     }
 
     fn activate(&mut self, index: LogIndex) -> Result<(), MachineError> {
-        let Some((_, table)) = load(&self.staged)?.filter(|(staged, _)| *staged == index) else {
+        let Some((_, table)) = load(&self.staged, self.supported)?.filter(|(staged, _)| *staged == index)
+        else {
             return Err(MachineError::new(format!("no snapshot at index {index} is staged")));
         };
         // The store may have crashed between the two writes.
@@ -297,6 +391,7 @@ impl StateMachine for Deduplicated {
         durable.pending = Some((index, table.encode()));
         durable.advance(index)?;
         (self.applied, self.table) = (index, table);
+        self.publish_summary();
         Ok(())
     }
 
@@ -306,6 +401,7 @@ impl StateMachine for Deduplicated {
         durable.file.remove().map_err(|error| durable.file.error("delete", error))?;
         (durable.index, durable.pending) = (LogIndex::ZERO, None);
         (self.applied, self.table) = (LogIndex::ZERO, Table::default());
+        self.publish_summary();
         Ok(())
     }
 
@@ -364,95 +460,4 @@ impl SnapshotSink for Incoming {
 }
 
 #[cfg(test)]
-mod tests {
-    use pontoon_raft_core::types::{EntryId, Term};
-
-    use super::*;
-    use crate::store::memory::{MemoryMachine, MemoryState};
-
-    #[derive(Default)]
-    struct Count(u8);
-
-    impl MemoryState for Count {
-        fn apply(&mut self, _: &[u8]) -> Vec<u8> {
-            self.0 += 1;
-            vec![self.0]
-        }
-        fn snapshot(&self) -> Vec<u8> {
-            vec![self.0]
-        }
-        fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-            Ok(Self(snapshot[0]))
-        }
-    }
-
-    fn open(dir: &Path) -> Deduplicated {
-        let inner = MemoryMachine::<Count>::open(dir.to_owned(), GroupId(2)).unwrap();
-        Deduplicated::open(dir, GroupId(2), Box::new(inner)).unwrap()
-    }
-
-    /// Applies one batch of commands, given as (client, sequence), and returns the counts that they reply.
-    fn apply(machine: &mut Deduplicated, ids: &[(u64, u64)]) -> Vec<Option<u8>> {
-        let entry = |(index, &(client, sequence))| Committed {
-            index: LogIndex(index),
-            term: Term(1),
-            id: EntryId::NONE,
-            command: Some(RequestId { client, sequence }.attach(b"add")),
-            wants_reply: true,
-        };
-        let batch: Vec<_> = (machine.applied().0 + 1..).zip(ids).map(entry).collect();
-        machine.apply(&batch).unwrap().iter().map(|reply| open_reply(reply).map(|reply| reply[0])).collect()
-    }
-
-    #[test]
-    fn a_duplicate_is_skipped_after_a_restart_and_a_snapshot() {
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let mut machine = open(here.path());
-        assert_eq!(apply(&mut machine, &[(7, 1), (7, 1), (8, 1)]), [Some(1), Some(1), Some(2)]);
-        assert_eq!(apply(&mut machine, &[(7, 2), (7, 1)]), [Some(3), None]);
-        assert_eq!(machine.sync().unwrap(), LogIndex(5));
-        let mut machine = open(here.path());
-        assert_eq!(apply(&mut machine, &[(7, 2)]), [Some(3)]);
-
-        let mut other = open(there.path());
-        let (mut reader, mut sink) = (machine.snapshot().unwrap(), other.stage(LogIndex(6)).unwrap());
-        while let Some(chunk) = reader.read().unwrap() {
-            chunk.chunks(5).for_each(|part| sink.write(Bytes::copy_from_slice(part)).unwrap());
-        }
-        sink.finish().unwrap();
-        other.activate(LogIndex(6)).unwrap();
-        assert_eq!(apply(&mut open(there.path()), &[(8, 1), (7, 3)]), [Some(2), Some(4)]);
-    }
-
-    #[test]
-    fn a_replica_without_a_waiting_caller_keeps_the_reply_for_a_retry() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut machine = open(dir.path());
-        let command = Some(RequestId { client: 7, sequence: 1 }.attach(b"add"));
-        let entry =
-            Committed { index: LogIndex(1), term: Term(1), id: EntryId::NONE, command, wants_reply: false };
-        machine.apply(&[entry]).unwrap();
-        assert_eq!(apply(&mut machine, &[(7, 1)]), [Some(1)]);
-    }
-
-    #[test]
-    fn a_state_that_is_ahead_of_the_table_applies_nothing_twice() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut machine = open(dir.path());
-        apply(&mut machine, &[(7, 1), (8, 1)]);
-        machine.inner.sync().unwrap();
-        let mut machine = open(dir.path());
-        assert_eq!(machine.applied(), LogIndex::ZERO);
-        assert!(machine.snapshot().unwrap().read().is_err(), "the state is not that of the applied index");
-        assert_eq!(apply(&mut machine, &[(7, 1), (8, 1), (7, 1), (7, 2)]), [None, None, None, Some(3)]);
-    }
-
-    #[test]
-    fn the_least_recently_active_clients_are_evicted() {
-        let mut table = Table::default();
-        let id = |client| RequestId { client, sequence: 1 };
-        (0..=SESSIONS_MAX as u64).for_each(|n| assert!(table.admit(id(n), LogIndex(n))));
-        assert_eq!(table.0.keys().min(), Some(&(SESSIONS_MAX as u64 / 4)));
-        assert!(!table.admit(id(SESSIONS_MAX as u64), LogIndex(u64::MAX)));
-    }
-}
+mod tests;

@@ -3,19 +3,27 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+use pontoon_raft_core::types::LogIndex;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
+use super::entry::RequestId;
 use super::error::ClusterError;
 use super::handle::GroupHandle;
 use super::memory::MemoryState;
-use super::sessions::RequestId;
+use crate::monitoring::log_digest::LogDigest;
+
+static SKIPPED: LogDigest = LogDigest::new("more commands of Pontoon 0.2.0 were skipped");
 
 /// Replicated state in memory whose commands, queries, replies and snapshots are serialized with serde. It implements
 /// [`MemoryState`].
 ///
-/// The encoding is CBOR with field names, so the types can evolve by serde's rules. A replica skips a command that it
-/// cannot decode: upgrade all stores before proposing a new kind of command.
+/// The encoding is CBOR with field names, so the types can evolve by serde's rules. A store refuses to propose a command
+/// that it cannot decode. A replica that cannot decode a committed command stops, and reports the reason through
+/// [`Store::failed`](crate::Store::failed). It continues once it runs a build that can decode the command.
+///
+/// Pontoon 0.2.0 skipped such commands. To reach the same state from its logs, a build whose [`VERSION`](Self::VERSION)
+/// is 0 still skips the undecodable commands that 0.2.0 proposed, and logs an error for each.
 pub trait TypedState: Default + Serialize + DeserializeOwned + Send + 'static {
     /// A write.
     type Command: Serialize + DeserializeOwned;
@@ -23,6 +31,16 @@ pub trait TypedState: Default + Serialize + DeserializeOwned + Send + 'static {
     type Query: Serialize + DeserializeOwned;
     /// The result of a command or a query.
     type Reply: Serialize + DeserializeOwned;
+
+    /// The highest version of commands that this build can apply, like [`MemoryState::VERSION`].
+    const VERSION: u32 = 0;
+
+    /// Returns the lowest [version](Self::VERSION) whose builds apply this command correctly. A managed store refuses
+    /// the command until its group has that version. The default is 0.
+    fn version_of(command: &Self::Command) -> u32 {
+        let _ = command;
+        0
+    }
 
     /// Applies a committed command. Must be deterministic, like [`MemoryState::apply`].
     fn execute(&mut self, command: Self::Command) -> Self::Reply;
@@ -57,18 +75,49 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, ClusterError> {
     Ok(bytes)
 }
 
-/// Decodes a request, and encodes the reply of `handle`. Returns no bytes if either fails.
-fn serve<T: DeserializeOwned, R: Serialize>(request: &[u8], handle: impl FnOnce(T) -> R) -> Vec<u8> {
-    decode(request).ok().and_then(|request| encode(&handle(request)).ok()).unwrap_or_default()
+/// Describes a command that cannot be decoded as a `T`.
+fn undecodable<T>(error: ciborium::de::Error<std::io::Error>) -> Box<dyn std::error::Error + Send + Sync> {
+    let reason = match error {
+        ciborium::de::Error::Semantic(_, reason) => reason,
+        other => format!("invalid CBOR: {other}"),
+    };
+    format!("this build cannot decode the command as `{}`: {reason}", std::any::type_name::<T>()).into()
 }
 
 impl<S: TypedState> MemoryState for S {
+    const VERSION: u32 = <S as TypedState>::VERSION;
+    /// The suffix proves that some build has decoded the command. The decoder ignores it, in 0.2.0 too.
+    const CHECKED_SUFFIX: &'static [u8] = b"\xffPNTYPE1";
+
+    fn check_command(command: &[u8]) -> Result<u32, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(S::version_of(&decode(command).map_err(undecodable::<S::Command>)?))
+    }
+
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        serve(command, |command| self.execute(command))
+        self.try_apply(command).unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    fn try_apply(&mut self, command: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        let error = match decode(command) {
+            // An empty reply gives the caller `ClusterError::InvalidReply`.
+            Ok(command) => return Ok(encode(&self.execute(command)).unwrap_or_default()),
+            Err(error) => undecodable::<S::Command>(error),
+        };
+        // Without the suffix, 0.2.0 has proposed the command. It has also skipped it, unless the types have changed.
+        let types_have_changed = <S as TypedState>::VERSION > 0;
+        if command.ends_with(Self::CHECKED_SUFFIX)
+            || (types_have_changed && decode::<IgnoredAny>(command).is_ok())
+        {
+            return Err(error);
+        }
+        if SKIPPED.should_log() {
+            tracing::error!(%error, "skipping a command that Pontoon 0.2.0 proposed, as that release does");
+        }
+        Ok(Vec::new())
     }
 
     fn query(&self, query: &[u8]) -> Vec<u8> {
-        serve(query, |query| self.read(query))
+        decode(query).ok().and_then(|query| encode(&self.read(query)).ok()).unwrap_or_default()
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -95,6 +144,12 @@ impl GroupHandle {
 }
 
 impl<S: TypedState> TypedHandle<S> {
+    /// Returns the untyped handle, for the calls that do not depend on `S`.
+    #[must_use]
+    pub fn group(&self) -> &GroupHandle {
+        &self.group
+    }
+
     /// Calls [`GroupHandle::propose`].
     ///
     /// # Errors
@@ -111,6 +166,20 @@ impl<S: TypedState> TypedHandle<S> {
     pub async fn propose_once(&self, id: RequestId, command: S::Command) -> Result<S::Reply, ClusterError> {
         let command = encode(&command)?;
         Self::decode(&self.group.propose_once(id, command).await?)
+    }
+
+    /// Calls [`GroupHandle::propose_since`].
+    ///
+    /// # Errors
+    /// As that method, and [`ClusterError::InvalidReply`].
+    pub async fn propose_since(
+        &self,
+        id: RequestId,
+        since: LogIndex,
+        command: S::Command,
+    ) -> Result<S::Reply, ClusterError> {
+        let command = encode(&command)?;
+        Self::decode(&self.group.propose_since(id, since, command).await?)
     }
 
     /// Calls [`GroupHandle::query`].

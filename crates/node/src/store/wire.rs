@@ -48,13 +48,25 @@ pub(super) struct Request {
     pub(super) cluster: u64,
     #[prost(uint64, tag = "2")]
     pub(super) group: u64,
-    #[prost(oneof = "Call", tags = "3, 4, 5")]
+    #[prost(oneof = "Call", tags = "3, 4, 5, 12, 13")]
     pub(super) call: Option<Call>,
+    /// For a command: an index that precedes the entries of all its attempts.
+    #[prost(uint64, optional, tag = "14")]
+    pub(super) since: Option<u64>,
+    /// For a command: whether an earlier attempt may have been applied.
+    #[prost(bool, tag = "15")]
+    pub(super) is_retry: bool,
+}
+
+impl Request {
+    pub(super) fn new(call: Call) -> Self {
+        Self { call: Some(call), ..Self::default() }
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(super) enum Call {
-    /// A command with its request id.
+    /// An entry for the group's log (`entry.rs`).
     #[prost(bytes, tag = "3")]
     Propose(Bytes),
     #[prost(bytes, tag = "4")]
@@ -62,6 +74,37 @@ pub(super) enum Call {
     /// A new store's request for admission. The response is its [`Roster`].
     #[prost(message, tag = "5")]
     Join(StoreRecord),
+    /// A linearizable read of the store's part of a group's state. The response is an [`Inspected`].
+    #[prost(message, tag = "12")]
+    Inspect(()),
+    /// A request for the state type that the store gives a group of this name. The response is a [`Support`].
+    #[prost(string, tag = "13")]
+    Support(String),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Inspected {
+    #[prost(uint64, tag = "1")]
+    pub(super) applied: u64,
+    /// The group's version; absent until its first upgrade is finalized.
+    #[prost(uint32, optional, tag = "2")]
+    pub(super) version: Option<u32>,
+}
+
+impl Inspected {
+    pub(super) fn of(response: Bytes) -> Result<Self, ClusterError> {
+        Self::decode(response).map_err(|error| ClusterError::unavailable(&error))
+    }
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Support {
+    /// The prefix of group names for which the state type was registered.
+    #[prost(string, tag = "1")]
+    pub(super) prefix: String,
+    /// The highest version that the store's build supports.
+    #[prost(uint32, tag = "2")]
+    pub(super) version: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -1,0 +1,159 @@
+use pontoon_raft_core::types::{EntryId, Term};
+
+use super::*;
+use crate::store::entry::{Reply, expiring_entry, version_entry};
+use crate::store::memory::{MemoryMachine, MemoryState};
+
+#[derive(Default)]
+struct Count(u8);
+
+impl MemoryState for Count {
+    fn apply(&mut self, _: &[u8]) -> Vec<u8> {
+        self.0 += 1;
+        vec![self.0]
+    }
+    fn snapshot(&self) -> Vec<u8> {
+        vec![self.0]
+    }
+    fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(Self(snapshot[0]))
+    }
+}
+
+fn open(dir: &Path) -> Deduplicated {
+    let inner = MemoryMachine::<Count>::open(dir.to_owned(), GroupId(2)).unwrap();
+    Deduplicated::open(dir, GroupId(2), Box::new(inner), 1).unwrap()
+}
+
+/// Applies one batch of commands, given as (client, sequence), and returns the counts that they reply.
+fn apply(machine: &mut Deduplicated, ids: &[(u64, u64)]) -> Vec<Option<u8>> {
+    let entry = |(index, &(client, sequence))| Committed {
+        index: LogIndex(index),
+        term: Term(1),
+        id: EntryId::NONE,
+        command: Some(RequestId { client, sequence }.attach(b"add", b"")),
+        wants_reply: true,
+    };
+    let batch: Vec<_> = (machine.applied().0 + 1..).zip(ids).map(entry).collect();
+    let count = |reply| if let Reply::Applied(reply) = Reply::of(reply) { Some(reply[0]) } else { None };
+    machine.apply(&batch).unwrap().into_iter().map(count).collect()
+}
+
+#[test]
+fn a_duplicate_is_skipped_after_a_restart_and_a_snapshot() {
+    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut machine = open(here.path());
+    assert_eq!(apply(&mut machine, &[(7, 1), (7, 1), (8, 1)]), [Some(1), Some(1), Some(2)]);
+    assert_eq!(apply(&mut machine, &[(7, 2), (7, 1)]), [Some(3), None]);
+    assert_eq!(machine.sync().unwrap(), LogIndex(5));
+    let mut machine = open(here.path());
+    assert_eq!(apply(&mut machine, &[(7, 2)]), [Some(3)]);
+
+    let mut other = open(there.path());
+    let (mut reader, mut sink) = (machine.snapshot().unwrap(), other.stage(LogIndex(6)).unwrap());
+    while let Some(chunk) = reader.read().unwrap() {
+        chunk.chunks(5).for_each(|part| sink.write(Bytes::copy_from_slice(part)).unwrap());
+    }
+    sink.finish().unwrap();
+    other.activate(LogIndex(6)).unwrap();
+    assert_eq!(apply(&mut open(there.path()), &[(8, 1), (7, 3)]), [Some(2), Some(4)]);
+}
+
+#[test]
+fn a_replica_without_a_waiting_caller_keeps_the_reply_for_a_retry() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path());
+    let command = Some(RequestId { client: 7, sequence: 1 }.attach(b"add", b""));
+    let entry =
+        Committed { index: LogIndex(1), term: Term(1), id: EntryId::NONE, command, wants_reply: false };
+    machine.apply(&[entry]).unwrap();
+    assert_eq!(apply(&mut machine, &[(7, 1)]), [Some(1)]);
+}
+
+#[test]
+fn a_state_that_is_ahead_of_the_table_applies_nothing_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path());
+    apply(&mut machine, &[(7, 1), (8, 1)]);
+    machine.inner.sync().unwrap();
+    let mut machine = open(dir.path());
+    assert_eq!(machine.applied(), LogIndex::ZERO);
+    assert!(machine.snapshot().unwrap().read().is_err(), "the state is not that of the applied index");
+    assert_eq!(apply(&mut machine, &[(7, 1), (8, 1), (7, 1), (7, 2)]), [None, None, None, Some(3)]);
+}
+
+#[test]
+fn the_least_recently_active_clients_are_evicted() {
+    let mut table = Table::default();
+    let id = |client| RequestId { client, sequence: 1 };
+    (0..=SESSIONS_MAX as u64).for_each(|n| assert!(table.admit(id(n), LogIndex(n))));
+    assert_eq!(table.sessions.keys().min(), Some(&(SESSIONS_MAX as u64 / 4)));
+    assert!(!table.admit(id(SESSIONS_MAX as u64), LogIndex(u64::MAX)));
+}
+
+fn batch(first: u64, commands: impl IntoIterator<Item = Bytes>) -> Vec<Committed> {
+    let entry = |(index, command)| Committed {
+        index: LogIndex(index),
+        term: Term(1),
+        id: EntryId::NONE,
+        command: Some(command),
+        wants_reply: true,
+    };
+    (first..).zip(commands).map(entry).collect()
+}
+
+#[test]
+fn replicas_reject_a_late_attempt_alike_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path());
+    let command = |client| RequestId { client, sequence: 1 }.attach(b"add", b"");
+    let attempt = |since| expiring_entry(&command(7), LogIndex(since));
+    let replies = machine.apply(&batch(1, [version_entry(1), attempt(1), attempt(1)])).unwrap();
+    assert_eq!(Reply::of(replies[2].clone()), Reply::Applied(vec![1].into()));
+    (0..SESSIONS_MAX as u64).for_each(|n| {
+        assert!(machine.table.admit(RequestId { client: 100 + n, sequence: 1 }, LogIndex(4 + n)))
+    });
+    machine.sync().unwrap();
+
+    let next = 4 + SESSIONS_MAX as u64;
+    for mut machine in [open(dir.path()), machine] {
+        let mut reply = |index, entry| Reply::of(machine.apply(&batch(index, [entry])).unwrap().remove(0));
+        assert_eq!(reply(next, attempt(1)), Reply::Expired(LogIndex(next)));
+        assert_eq!(reply(next + 1, attempt(next)), Reply::Applied(vec![2].into()), "a new command");
+    }
+}
+
+#[test]
+fn a_table_without_a_version_keeps_its_format_and_implies_a_horizon() {
+    let mut table = Table::default();
+    (0..=SESSIONS_MAX as u64)
+        .for_each(|n| assert!(table.admit(RequestId { client: n, sequence: 1 }, LogIndex(n))));
+    let bytes = table.encode();
+    assert_eq!(bytes.len(), table.sessions.len() * 28);
+    assert_eq!(Table::decode(&bytes).unwrap().summary.horizon, LogIndex(SESSIONS_MAX as u64 / 4));
+    assert_eq!(
+        Table::decode(&bytes[28..]).unwrap().summary.horizon,
+        LogIndex::ZERO,
+        "too few for an eviction"
+    );
+}
+
+#[test]
+fn a_build_stops_at_a_version_that_it_does_not_support() {
+    let dir = tempfile::tempdir().unwrap();
+    let error = open(dir.path()).apply(&batch(1, [version_entry(2)])).unwrap_err();
+    assert!(error.what.contains("has version 2, and this build supports only 1"), "{error}");
+}
+
+#[test]
+fn the_formats_of_a_group_with_a_version_are_stable() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path());
+    let entries =
+        [&b"\x01\0\0\0PNSV"[..], b"add\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0PNS1\x01\0\0\0\0\0\0\0PNS2"];
+    let command = RequestId { client: 7, sequence: 2 }.attach(b"add", b"");
+    assert_eq!([version_entry(1), expiring_entry(&command, LogIndex(1))], entries);
+    machine.apply(&batch(1, entries.map(Bytes::from_static))).unwrap();
+    let session = b"\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02\0\0\0\x01\0";
+    assert_eq!(machine.table.encode(), [&session[..], b"\x01\0\0\0", &[0; 8]].concat());
+}

@@ -1,0 +1,86 @@
+//! The types of state that the groups of a managed cluster hold.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use pontoon_raft_core::types::{GroupId, LogIndex};
+
+use super::blocking::blocking;
+use super::memory::{MemoryMachine, MemoryState};
+use crate::state_machine::{MachineError, StateMachine};
+
+type Answer = BoxFuture<'static, Result<Option<Vec<u8>>, MachineError>>;
+/// Answers a query from a state that must include the given index. Returns `None` if the state was discarded since.
+pub(super) type Query = Box<dyn Fn(LogIndex, Bytes) -> Answer + Send + Sync>;
+type Open =
+    dyn Fn(GroupId, &str, &Path) -> Result<(Box<dyn StateMachine>, Query), MachineError> + Send + Sync;
+type CheckCommand = fn(&[u8]) -> Result<u32, Box<dyn std::error::Error + Send + Sync>>;
+
+/// The type of a group's state, for [`StoreBuilder::manage_groups`](crate::StoreBuilder::manage_groups).
+pub struct StateType {
+    pub(super) open: Box<Open>,
+    /// See [`MemoryState::VERSION`].
+    pub(super) version: u32,
+    pub(super) check_command: CheckCommand,
+    pub(super) checked_suffix: &'static [u8],
+}
+
+impl fmt::Debug for StateType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateType").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+impl StateType {
+    /// Returns the type of groups that hold an `S` each.
+    #[must_use]
+    pub fn in_memory<S: MemoryState>() -> Self {
+        let open: Box<Open> = Box::new(|group, _, dir| {
+            let machine = MemoryMachine::<S>::open(dir.to_owned(), group)
+                .map_err(|error| MachineError::new(error.to_string()))?;
+            let shared = machine.state();
+            let query = move |index, query: Bytes| -> Answer {
+                let shared = Arc::clone(&shared);
+                Box::pin(async move {
+                    let applied = &shared.read().await.applied;
+                    Ok((applied.index >= index).then(|| applied.state.query(&query)))
+                })
+            };
+            Ok((Box::new(machine), Box::new(query)))
+        });
+        Self { open, version: S::VERSION, check_command: S::check_command, checked_suffix: S::CHECKED_SUFFIX }
+    }
+
+    /// Returns the type of groups whose state machines have their own storage.
+    ///
+    /// `open` gets a group's id and name, and an existing directory for its replica, which the store deletes with the
+    /// replica. It returns the state machine, and a function that answers [queries](crate::GroupHandle::query) from its
+    /// latest state. Both functions may block.
+    pub fn on_disk<M, Q>(
+        open: impl Fn(GroupId, &str, &Path) -> Result<(M, Q), MachineError> + Send + Sync + 'static,
+    ) -> Self
+    where
+        M: StateMachine,
+        Q: Fn(&[u8]) -> Result<Vec<u8>, MachineError> + Send + Sync + 'static,
+    {
+        let open: Box<Open> = Box::new(move |group, name, dir| {
+            let (machine, answer) = open(group, name, dir)?;
+            let answer = Arc::new(answer);
+            let query = move |_, query: Bytes| -> Answer {
+                let answer = Arc::clone(&answer);
+                Box::pin(blocking(move || answer(&query).map(Some)))
+            };
+            Ok((Box::new(machine), Box::new(query)))
+        });
+        Self { open, version: 0, check_command: |_| Ok(0), checked_suffix: &[] }
+    }
+
+    /// Sets the equivalents of [`MemoryState::VERSION`] and [`MemoryState::check_command`], for state on disk.
+    #[must_use]
+    pub fn versioned(self, version: u32, check_command: CheckCommand) -> Self {
+        Self { version, check_command, ..self }
+    }
+}

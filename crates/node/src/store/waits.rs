@@ -1,0 +1,113 @@
+//! The waits of management calls. Each has a reason, which is logged while it lasts, and returned when it times out.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_measure::log_limit::LogLimit;
+use tokio::time::Instant;
+
+use super::Store;
+use super::error::ClusterError;
+use super::managed::Managed;
+use crate::meta::{GroupRecord, META_GROUP, Registry};
+use crate::mover::is_settled;
+
+/// The interval at which a call checks whether its change is complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A wait is logged once it has lasted this long.
+const LOG_DELAY: Duration = Duration::from_secs(5);
+
+/// The reason for a wait. A new reason counts as progress, and restarts the timeout.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// Work that may take long. Its timeout is the builder's `management_timeout`.
+    Pending(String),
+    /// A store that is down. Its timeout is that of a request's retries.
+    Blocked(String),
+}
+
+/// Describes a group that has no quorum on the `alive` stores, with the remedies.
+pub(super) fn quorum_loss(group: &GroupRecord, alive: &BTreeSet<u64>) -> Option<String> {
+    let down = Vec::from_iter(group.voters().map(|voter| voter.store).filter(|store| !alive.contains(store)));
+    let (name, remedy) = match group.id() {
+        META_GROUP => ("the registry".to_owned(), ""),
+        _ => (format!("the group {:?}", group.name), " or delete the group"),
+    };
+    (!group.has_quorum(alive))
+        .then(|| format!("{name} has no quorum, because the stores {down:?} are down; start them{remedy}"))
+}
+
+/// Returns the reason why the selected groups are still changing. `is_selected` sees one group of each placement.
+pub(super) fn groups_wait(
+    registry: &Registry,
+    alive: &BTreeSet<u64>,
+    is_selected: impl Fn(&GroupRecord) -> bool,
+) -> Option<Wait> {
+    let selected = || registry.group_sorts().filter(|group| is_selected(group));
+    let moving = || selected().find(|group| !group.replicas.iter().all(is_settled));
+    match registry.meta.iter().chain(selected()).find_map(|group| quorum_loss(group, alive)) {
+        Some(reason) => Some(Wait::Blocked(reason)),
+        None => moving().map(move_wait),
+    }
+}
+
+/// Describes the replicas that a group is adding or removing.
+pub(super) fn move_wait(group: &GroupRecord) -> Wait {
+    let moving = group.replicas.iter().filter(|replica| !is_settled(replica));
+    let moving =
+        Vec::from_iter(moving.map(|replica| format!("{:?} on store {}", replica.state(), replica.store)));
+    Wait::Pending(format!("the group {:?} is changing its replicas ({})", group.name, moving.join(", ")))
+}
+
+impl Store {
+    /// Waits until the registry's replica is open.
+    pub(super) async fn ready(&self) -> Result<&Arc<Managed>, ClusterError> {
+        let managed = self.managed.as_ref().ok_or(ClusterError::NotManaged)?;
+        let is_open = |_: &Registry| {
+            self.node.progress(META_GROUP).ok_or_else(|| {
+                let (own, accepted_by) = (self.node.store(), self.node.lineages().accepted_by());
+                let missing = self.stores().into_keys().filter(|it| *it != own && !accepted_by.contains(it));
+                Wait::Pending(format!(
+                    "the stores {:?} have not accepted this one yet; start them with the same member list",
+                    Vec::from_iter(missing.map(|store| store.0))
+                ))
+            })
+        };
+        self.until(managed, is_open).await?;
+        Ok(managed)
+    }
+
+    /// Polls the registry until `check` returns a value, the wait times out, or the store fails.
+    pub(super) async fn until<T>(
+        &self,
+        managed: &Managed,
+        check: impl Fn(&Registry) -> Result<T, Wait>,
+    ) -> Result<T, ClusterError> {
+        let (began, limit) = (Instant::now(), LogLimit::with_backoff());
+        let (mut last, mut changed_at) = (None, began);
+        let reason = loop {
+            let wait = match check(&managed.registry()) {
+                Ok(value) => return Ok(value),
+                Err(wait) => wait,
+            };
+            if last.replace(wait.clone()).as_ref() != Some(&wait) {
+                changed_at = Instant::now();
+            }
+            let (reason, timeout) = match wait {
+                Wait::Pending(reason) => (reason, managed.management_timeout),
+                Wait::Blocked(reason) => (reason, managed.management_timeout.min(managed.retry_timeout())),
+            };
+            if changed_at.elapsed() >= timeout {
+                break format!("no progress for {timeout:?}: {reason}; a recorded change continues");
+            }
+            if began.elapsed() >= LOG_DELAY && limit.allow().is_some() {
+                tracing::warn!(reason, "a management call is waiting");
+            }
+            if let Ok(error) = tokio::time::timeout(POLL_INTERVAL, self.store_failed()).await {
+                break error.to_string();
+            }
+        };
+        Err(ClusterError::Unavailable { reason, outcome_is_unknown: true })
+    }
+}
