@@ -126,6 +126,8 @@ pub(crate) enum Work {
     Sync(GroupId, Option<LogIndex>),
     /// Take a snapshot of the group's state machine, to be sent to this replica.
     Snapshot(GroupId, ReplicaId),
+    /// Take a snapshot of the group's state machine, and send it with its index to the caller.
+    Export(GroupId, tokio::sync::oneshot::Sender<(LogIndex, Box<dyn SnapshotReader>)>),
     /// Open a staging area for a received snapshot.
     Stage(GroupId, LogIndex, Sender<Result<Box<dyn SnapshotSink>, MachineError>>),
     /// Activate the staged snapshot; the log has been reset to it.
@@ -151,6 +153,7 @@ impl Work {
             Self::Apply(group, _)
             | Self::Sync(group, _)
             | Self::Snapshot(group, _)
+            | Self::Export(group, _)
             | Self::Stage(group, ..)
             | Self::Activate(group, _)
             | Self::GiveUp(group, _)
@@ -391,6 +394,10 @@ impl Worker {
                 let reader = applier.machine.snapshot()?;
                 let meta = applier.meta.clone();
                 (applier.report)(Done::SnapshotMade { to, meta, reader });
+                Ok(())
+            }),
+            Work::Export(group, answer) => self.with_snapshot(group, |_, applier| {
+                let _ = answer.send((applier.machine.applied(), applier.machine.snapshot()?));
                 Ok(())
             }),
             Work::Stage(group, index, answer) => {

@@ -39,6 +39,7 @@
 //! | define state on disk | [`StateMachine`] |
 //! | run several types of state in one cluster | [`StateType`], [`StoreBuilder::manage_groups`] |
 //! | change the types of commands and state | [`MemoryState::VERSION`], [`GroupHandle::finalize_upgrade`] |
+//! | back up and restore a group | [`Store::export_group`], [`Store::import_group`] |
 //! | follow leaders, members and failures | [`Store::watch`], [`Store::failed`] |
 //! | place replicas yourself | [`Store::replicate`], [`Replica`], [`Node`] |
 //!

@@ -7,6 +7,7 @@ mod bootstrap;
 mod builder;
 mod entry;
 mod error;
+mod export;
 mod handle;
 mod managed;
 mod memory;

@@ -1,5 +1,6 @@
 //! Integration tests of the node. They share one binary, which saves compiling and linking one per file.
 
+mod backups;
 mod catch_up;
 mod destroyed;
 mod disk;

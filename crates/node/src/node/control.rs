@@ -2,12 +2,14 @@
 //!
 //! Each `try_` method returns a [`ControlError`]. The method without the prefix returns that error's message.
 
-use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use tokio::sync::oneshot;
 
 use super::Node;
+use crate::apply::Work;
 use crate::error::ControlError;
 use crate::shard::Input;
+use crate::state_machine::SnapshotReader;
 
 impl Node {
     /// Transfers leadership to the replica on `to`, or to the most up-to-date follower. Returns once the transfer has
@@ -142,6 +144,13 @@ impl Node {
     #[doc(hidden)]
     pub async fn replace_state(&self, group: GroupId, reason: impl Into<String>) -> Result<(), String> {
         self.try_replace_state(group, reason).await.map_err(|error| error.to_string())
+    }
+
+    /// Returns a snapshot of this store's replica with its index, or `None` if the replica is not running.
+    pub(crate) async fn snapshot(&self, group: GroupId) -> Option<(LogIndex, Box<dyn SnapshotReader>)> {
+        let (answer, snapshot) = oneshot::channel();
+        self.inner.apply.send(self.shared(group)?.worker, Work::Export(group, answer));
+        snapshot.await.ok()
     }
 
     /// Sends a request to the group's shard and waits for the result.

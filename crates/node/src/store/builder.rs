@@ -351,6 +351,7 @@ impl Store {
             state_types: management.state_types,
             management_timeout: management.timeout,
             readers: RwLock::default(),
+            importing: Mutex::default(),
             idle_clients: Mutex::default(),
             unopened: watch::Sender::default(),
         });

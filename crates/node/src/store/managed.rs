@@ -54,6 +54,8 @@ pub(super) struct Managed {
     pub(super) state_types: BTreeMap<String, Arc<StateType>>,
     pub(super) management_timeout: Duration,
     pub(super) readers: RwLock<BTreeMap<GroupId, Arc<Reader>>>,
+    /// The names of the groups that this store is importing.
+    pub(super) importing: Mutex<BTreeSet<String>>,
     /// The last request ids of this process's clients that have no command in flight.
     pub(super) idle_clients: Mutex<Vec<RequestId>>,
     /// The groups whose replicas cannot be opened or destroyed, with the reasons.

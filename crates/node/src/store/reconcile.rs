@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
+use pontoon_raft_core::types::{Configuration, GroupId, HardState, ReplicaId, SnapshotMeta, StoreId, Term};
 use pontoon_storage::disk::make_directory;
+use pontoon_storage::{Batch, GroupWrite};
 use tokio::time::Instant;
 
 use super::Store;
@@ -24,16 +25,23 @@ use super::wire::Roster;
 use crate::error::describe;
 use crate::meta::meta_command::{Change, MoveReplica, RemoveStore, Step};
 use crate::meta::{
-    GroupRecord, META_GROUP, Observed, Registry, RegistryMachine, ReplicaRecord, ReplicaState, StoreRecord,
-    StoreState, plan,
+    GroupKind, GroupRecord, META_GROUP, Observed, Registry, RegistryMachine, ReplicaRecord, ReplicaState,
+    StoreRecord, StoreState, plan,
 };
 use crate::mover::{Mover, StepThrottle, change_registry, has_more_members, is_busy};
 use crate::node::Creation;
+use crate::state_machine::StateMachine;
 
 /// The polling interval while nothing changes, and the delay before a failed step is retried.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The kind of a group that starts from an imported state (`export.rs`). A managed store has no keyspaces, so it has no
+/// other use for this kind.
+pub(super) const IMPORTED: GroupKind = GroupKind::Kv;
+
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
+/// Loads the initial state of an imported group.
+type Seed<'a> = &'a dyn Fn(&mut dyn StateMachine) -> io::Result<()>;
 
 /// Returns the next registry changes: the removal of a store whose replacement has joined, or else the planner's steps.
 pub(super) fn next_steps(registry: &Registry, observed: &Observed) -> Vec<Change> {
@@ -136,7 +144,7 @@ impl Replicas {
             }
             for group in registry.groups.values().filter(|group| this.should_open(group)) {
                 let (replicas, record) = (Arc::clone(&this), group.clone());
-                let opened = tokio::task::spawn_blocking(move || replicas.open(&record)).await;
+                let opened = tokio::task::spawn_blocking(move || replicas.open(&record, None)).await;
                 if let Err(error) = opened.unwrap_or_else(|panicked| Err(panicked.into())) {
                     errors.insert(group.id(), describe(&*error));
                 }
@@ -188,7 +196,11 @@ impl Replicas {
     fn should_open(&self, group: &GroupRecord) -> bool {
         let (node, id) = (&self.managed.node, group.id());
         let Some(own) = group.on(node.store().0).map(ReplicaRecord::id) else { return false };
-        node.progress(id).is_none()
+        // Check this first: an import opens the replica before it releases the name.
+        let is_importing = group.kind() == IMPORTED
+            && self.managed.importing.lock().unwrap_or_else(PoisonError::into_inner).contains(&group.name);
+        !is_importing
+            && node.progress(id).is_none()
             && node.log().replica(id).is_none_or(|present| present == own)
             && !self.is_destroyed(id, own)
     }
@@ -197,22 +209,52 @@ impl Replicas {
         self.managed.node.log().tombstone(group).is_some_and(|destroyed| replica.number <= destroyed.number)
     }
 
-    /// Opens this store's replica of a group. Blocks.
-    pub(super) fn open(&self, record: &GroupRecord) -> Result<(), AnyError> {
+    /// Opens this store's replica of a group. With `seed`, creates it from the state that `seed` loads. Blocks.
+    pub(super) fn open(&self, record: &GroupRecord, seed: Option<Seed<'_>>) -> Result<(), AnyError> {
         let _opening = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
         let (node, group, voters) = (&self.managed.node, record.id(), record.founder_ids());
         let own = record.on(node.store().0).ok_or("the cluster's stores have changed; repeat the call")?.id();
         if node.is_stopping() {
             return Ok(());
         }
-        let dir = self.dir.join(format!("{group}-{}", own.number));
+        let (dir, is_imported) =
+            (self.dir.join(format!("{group}-{}", own.number)), record.kind() == IMPORTED);
+        if is_imported && node.log().replica(group).is_none() && dir.exists() {
+            // A crash has interrupted the import.
+            std::fs::remove_dir_all(&dir)?;
+        }
         make_directory(&dir.join("state"))?;
         let (_, state_type) = self.managed.state_type(&record.name)?;
         let (machine, query) = (state_type.open)(group, &record.name, &dir.join("state"))?;
-        let machine = Box::new(Deduplicated::open(&dir, group, machine, state_type.version)?);
+        let mut machine = Box::new(Deduplicated::open(&dir, group, machine, state_type.version)?);
         let reader = Arc::new(Reader { query, summary: machine.summary() });
-        let creation =
-            if voters.contains(&own) { Creation::Bootstrap(&voters) } else { Creation::Joining(own) };
+        if let Some(seed) = seed {
+            if let Err(error) = seed(&mut *machine) {
+                drop((machine, reader));
+                std::fs::remove_dir_all(&dir)?;
+                return Err(error.into());
+            }
+            let (term, election_timer_ms) = (Term(1), node.config().election_timer_ms);
+            let configuration = Configuration::of_voters(voters.iter().copied());
+            let write = GroupWrite {
+                group,
+                create: Some(own),
+                hard_state: Some(HardState { term, voted_for: Some(own) }),
+                snapshot: Some(SnapshotMeta {
+                    index: machine.applied(),
+                    term,
+                    configuration,
+                    election_timer_ms,
+                }),
+                ..GroupWrite::default()
+            };
+            node.log().commit(Batch { groups: vec![write] })?;
+        }
+        let creation = if voters.contains(&own) && !is_imported {
+            Creation::Bootstrap(&voters)
+        } else {
+            Creation::Joining(own)
+        };
         node.open_replica(group, creation, machine)?;
         self.managed.readers.write().unwrap_or_else(PoisonError::into_inner).insert(group, reader);
         Ok(())
