@@ -39,7 +39,7 @@
 //! | define state on disk | [`StateMachine`] |
 //! | run several types of state in one cluster | [`StateType`], [`StoreBuilder::manage_groups`] |
 //! | change the types of commands and state | [`MemoryState::VERSION`], [`GroupHandle::finalize_upgrade`] |
-//! | back up and restore a group | [`Store::export_group`], [`Store::import_group`] |
+//! | back up and restore a group, or recover from quorum loss | [`Store::export_group`], [`Store::import_group`], [`Recovery`] |
 //! | follow leaders, members and failures | [`Store::watch`], [`Store::failed`] |
 //! | place replicas yourself | [`Store::replicate`], [`Replica`], [`Node`] |
 //!
@@ -137,8 +137,8 @@ pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, S
 #[doc(inline)]
 pub use status::GroupStatus;
 pub use store::{
-    COMMAND_BYTES_MAX, ClusterError, CommandError, GroupHandle, MemoryState, Replica, ReplicaStatus,
-    RequestId, StateType, Store, StoreBuilder, StoreError, StoreStatus,
+    COMMAND_BYTES_MAX, ClusterError, CommandError, GroupHandle, MemoryState, RecoveredGroup, Recovery,
+    Replica, ReplicaStatus, RequestId, StateType, Store, StoreBuilder, StoreError, StoreStatus,
 };
 #[cfg(feature = "serde")]
 pub use store::{TypedHandle, TypedState};

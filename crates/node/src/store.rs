@@ -14,6 +14,7 @@ mod memory;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod reconcile;
+mod recover;
 mod replica;
 mod sessions;
 mod snapshot_file;
@@ -44,6 +45,7 @@ pub use entry::RequestId;
 pub use error::{ClusterError, CommandError, StoreError};
 pub use handle::GroupHandle;
 pub use memory::MemoryState;
+pub use recover::{RecoveredGroup, Recovery};
 pub use replica::{COMMAND_BYTES_MAX, Replica};
 pub use state_type::StateType;
 pub use status::{ReplicaStatus, StoreStatus};

@@ -1,10 +1,11 @@
-//! Export and import of groups.
+//! Export and import of groups, and recovery from quorum loss.
 
-use pontoon_node::{RequestId, StateType, StoreId};
+use pontoon_node::{GroupId, Recovery, RequestId, StateType, StoreError, StoreId};
 
-use crate::managed::{builder, found, in_time};
+use crate::managed::{address, builder, found, in_time, start};
 use crate::state_types::Sum;
 use crate::store::{Setup, shutdown};
+use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_is_exported_and_imported_into_a_cluster_of_five() {
@@ -54,5 +55,55 @@ async fn a_group_is_exported_and_imported_into_a_cluster_of_five() {
     let group = in_time(stores[0].create_group("a", 3)).await.unwrap();
     assert_eq!(group.propose_once(request, "again").await.unwrap(), reply);
     assert_eq!(group.propose("y").await.unwrap(), ((600 << 10) + 1).to_string());
+    shutdown(stores).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_survivors_of_five_recover_and_grow() {
+    let setup = Setup::new(6);
+    let stores = found(&setup, &[1, 2, 3, 4, 5]).await;
+    let id = in_time(stores[4].create_group("a", 5)).await.unwrap().id();
+    for store in &stores[3..] {
+        in_time(store.group("a")).await.unwrap().propose("x").await.unwrap();
+    }
+    let in_use = Recovery::plan([setup.dir(5)], [StoreId(1)]).unwrap_err();
+    assert!(matches!(in_use, StoreError::Log(_)), "{in_use:?}");
+    shutdown(stores).await;
+
+    let plan = |dirs: &'static [u64]| async {
+        let plan = || Recovery::plan(dirs.iter().map(|id| setup.dir(*id)), [1, 2, 3].map(StoreId));
+        until("the lock", || async { Some(plan()).filter(|plan| !matches!(plan, Err(StoreError::Log(_)))) })
+            .await
+    };
+    let mistakes: [(&[u64], _); 3] =
+        [(&[5], "also has voters on the stores [4]"), (&[3, 4], "listed as lost"), (&[4, 4], "same store")];
+    for (dirs, message) in mistakes {
+        let error = plan(dirs).await.unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+    }
+    let (recovery, stale) = (plan(&[4, 5]).await.unwrap(), plan(&[4, 5]).await.unwrap());
+    let groups = recovery.groups();
+    assert!(groups.keys().eq(&[GroupId(0), id]));
+    assert!(groups[&id].may_lose_writes && groups[&id].voters == [4, 5].map(StoreId).into());
+    recovery.apply().unwrap();
+    assert!(stale.apply().unwrap_err().to_string().contains("plan again"));
+    let repeated = plan(&[4, 5]).await.unwrap();
+    assert!(repeated.groups().is_empty());
+    repeated.apply().unwrap();
+
+    let mut stores = Vec::new();
+    for id in [4, 5, 1] {
+        stores.push(start(|| builder(&setup, id, &[id])).await.unwrap());
+    }
+    let returned = stores.pop().unwrap();
+    assert!(matches!(in_time(returned.failed()).await, StoreError::Removed | StoreError::Fenced { .. }));
+    returned.shutdown().await;
+    let group = in_time(stores[0].group("a")).await.unwrap();
+    assert_eq!(group.propose("x").await.unwrap(), "3");
+    stores[0].add_store(StoreId(6), &address(&setup, 6)).await.unwrap();
+    stores.push(start(|| builder(&setup, 6, &[4, 6]).join()).await.unwrap());
+    in_time(stores[0].settled()).await.unwrap();
+    assert!(stores[0].stores().into_keys().eq([4, 5, 6].map(StoreId)));
+    assert_eq!(group.stores(), [4, 5, 6].map(StoreId));
     shutdown(stores).await;
 }

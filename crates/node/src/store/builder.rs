@@ -19,6 +19,7 @@ use super::error::StoreError;
 use super::managed::Managed;
 use super::memory::MemoryState;
 use super::reconcile::{Peers, Replicas, move_replicas};
+use super::recover::is_lost;
 use super::state_type::StateType;
 use super::wire::Roster;
 use super::{Store, bootstrap};
@@ -287,7 +288,8 @@ impl StoreBuilder {
                 }
             }
             None => {
-                store.members.iter().for_each(|(id, address)| store.node.transport().set_peer(*id, address));
+                let peers = store.members.iter().filter(|(id, _)| !is_lost(&store.node, **id));
+                peers.for_each(|(id, address)| store.node.transport().set_peer(*id, address));
             }
         }
 
@@ -334,6 +336,7 @@ impl Store {
         let opened =
             blocking(open).await.map_err(|source| OpenGroupError::Machine { group: META_GROUP, source });
         let (machine, registry) = opened?;
+        roster.stores.retain(|store| !is_lost(&node, store.id()));
         for store in &mut roster.stores {
             // The member list can supply new addresses when all stores have moved at once.
             if let Some(address) = self.members.get(&store.id()) {

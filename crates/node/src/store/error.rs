@@ -111,6 +111,12 @@ pub enum StoreError {
         /// The reason that a member gave.
         reason: String,
     },
+    /// A [`Recovery`](crate::Recovery) cannot be planned or applied.
+    #[error("cannot recover: {reason}")]
+    Recovery {
+        /// The cause and its remedy.
+        reason: String,
+    },
     /// A state machine has failed, has panicked, or cannot be opened. The store's other groups keep running.
     #[error("the replica of group {group} has stopped: {reason}; fix the cause and restart the process")]
     ReplicaFailed {

@@ -20,6 +20,7 @@ use super::address::{host, is_loopback};
 use super::blocking::blocking;
 use super::error::StoreError;
 use super::managed::{Managed, Reader, replacement_of};
+use super::recover::is_lost;
 use super::sessions::Deduplicated;
 use super::wire::Roster;
 use crate::error::describe;
@@ -84,6 +85,11 @@ pub(super) async fn move_replicas(managed: Arc<Managed>) {
         down_since.retain(|store, _| registry.stores.contains_key(store) && !alive.contains(store));
         for store in registry.stores.values().filter(|store| !alive.contains(&store.store)) {
             down_since.entry(store.store).or_insert_with(Instant::now);
+            // A `Recovery` has declared the store lost. A failure is retried in the next iteration.
+            if store.state() != StoreState::Kicked && is_lost(node, store.id()) {
+                let _ =
+                    managed.change(Change::RemoveStore(RemoveStore { store: store.store, kick: true })).await;
+            }
         }
         let is_down = |store| {
             down_since.get(&store).is_some_and(|since| since.elapsed() >= node.config().propose_timeout)
@@ -338,7 +344,7 @@ impl Peers {
                 stores.insert(record.store, record.clone());
             }
         }
-        stores.retain(|id, _| !registry.removed.contains_key(id));
+        stores.retain(|id, _| !registry.removed.contains_key(id) && !is_lost(&node, StoreId(*id)));
         for store in stores.values_mut() {
             let is_valid = |address: &&String| {
                 host(address).is_some() && (self.managed.allows_remote || is_loopback(address))

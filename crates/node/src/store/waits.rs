@@ -32,10 +32,13 @@ pub(super) fn quorum_loss(group: &GroupRecord, alive: &BTreeSet<u64>) -> Option<
     let down = Vec::from_iter(group.voters().map(|voter| voter.store).filter(|store| !alive.contains(store)));
     let (name, remedy) = match group.id() {
         META_GROUP => ("the registry".to_owned(), ""),
-        _ => (format!("the group {:?}", group.name), " or delete the group"),
+        _ => (format!("the group {:?}", group.name), ", delete the group,"),
     };
-    (!group.has_quorum(alive))
-        .then(|| format!("{name} has no quorum, because the stores {down:?} are down; start them{remedy}"))
+    (!group.has_quorum(alive)).then(|| {
+        format!(
+            "{name} has no quorum, because the stores {down:?} are down; start them{remedy} or use `Recovery`"
+        )
+    })
 }
 
 /// Returns the reason why the selected groups are still changing. `is_selected` sees one group of each placement.
