@@ -110,6 +110,16 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Returns a hash of the state as of `applied()`, with which a managed store
+    /// [compares replicas](crate::GroupHandle::compare_replicas). Equal states must have equal hashes on every store.
+    /// The default, `None`, disables the comparison.
+    ///
+    /// # Errors
+    /// The state cannot be read. The replica stops.
+    fn state_hash(&mut self) -> Result<Option<u64>, MachineError> {
+        Ok(None)
+    }
+
     /// Makes the current state, or a recent one, durable, and returns its applied index. The log may then be
     /// compacted up to that index. State machines that share a disk can share a sync.
     ///

@@ -5,6 +5,7 @@ mod admin;
 mod blocking;
 mod bootstrap;
 mod builder;
+mod compare;
 mod entry;
 mod error;
 mod export;

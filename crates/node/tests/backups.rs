@@ -28,7 +28,7 @@ async fn a_group_is_exported_and_imported_into_a_cluster_of_five() {
     let mut stores = Vec::new();
     for id in 1..=5 {
         let builder = builder(&target, id, &[1, 2, 3, 4, 5]);
-        stores.push(builder.manage_groups("sum", StateType::in_memory::<Sum>()).start().await.unwrap());
+        stores.push(builder.manage_groups("sum", StateType::in_memory::<Sum<0>>()).start().await.unwrap());
     }
     let (content, damaged) = (std::fs::read(&file).unwrap(), source.root.path().join("damaged"));
     for (content, message) in

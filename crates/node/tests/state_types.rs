@@ -1,17 +1,24 @@
-//! Groups with different types of state.
+//! Groups with different types of state, and the comparison of replicas.
 
-use pontoon_node::{MemoryState, StateType};
+use std::time::Duration;
+
+use pontoon_node::{ClusterError, MemoryState, StateType};
 
 use crate::managed::{builder, in_time};
 use crate::store::{Setup, Text, shutdown};
+use crate::support::until;
 
+/// A sum whose replicas add `ERROR` to the command 0, as a non-deterministic `apply` would.
 #[derive(Default)]
-pub(crate) struct Sum(u8);
+pub(crate) struct Sum<const ERROR: u8>(u8);
 
-impl MemoryState for Sum {
+impl<const ERROR: u8> MemoryState for Sum<ERROR> {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        self.0 += command[0];
+        self.0 += if command == [0] { ERROR } else { command[0] };
         vec![self.0]
+    }
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.0.into())
     }
     fn snapshot(&self) -> Vec<u8> {
         vec![self.0]
@@ -22,13 +29,14 @@ impl MemoryState for Sum {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_have_different_types() {
+async fn groups_have_different_types_and_their_replicas_are_compared() {
     let (setup, mut stores) = (Setup::new(3), Vec::new());
     for id in 1..=3 {
-        let builder = builder(&setup, id, &[1, 2, 3]).manage_groups("sum-", StateType::in_memory::<Sum>());
+        let sums = if id == 3 { StateType::in_memory::<Sum<1>>() } else { StateType::in_memory::<Sum<0>>() };
+        let builder = builder(&setup, id, &[1, 2, 3]).manage_groups("sum-", sums);
         let builder =
             if id == 1 { builder.manage_groups("new-", StateType::in_memory::<Text>()) } else { builder };
-        stores.push(builder.start().await.unwrap());
+        stores.push(builder.compare_interval(Duration::from_millis(200)).start().await.unwrap());
     }
     let text = in_time(stores[0].create_group("text", 3)).await.unwrap();
     let sum = stores[0].create_group("sum-1", 3).await.unwrap();
@@ -37,7 +45,20 @@ async fn groups_have_different_types() {
     let too_early = stores[0].create_group("new-1", 3).await.unwrap_err().to_string();
     assert!(too_early.contains("another state type"), "{too_early}");
 
+    assert!(sum.compare_replicas().await.unwrap_err().to_string().contains("finalize_upgrade"));
     assert_eq!((text.finalize_upgrade().await, sum.finalize_upgrade().await), (Ok(0), Ok(0)));
+    assert_eq!(text.compare_replicas().await, Ok([].into()), "it has no hash");
+    until("all hashes", || async { (sum.compare_replicas().await.unwrap().len() == 3).then_some(()) }).await;
+
+    sum.propose([0]).await.unwrap();
+    until("the periodic comparison", || async {
+        let leader = stores.iter().find(|store| store.node().leads(sum.id()))?;
+        leader.watch().await.borrow().replicas.get(&sum.id())?.divergence.clone()
+    })
+    .await;
+    let diverged = until("the difference", || async { sum.compare_replicas().await.err() }).await;
+    let ClusterError::Diverged { hashes, .. } = diverged else { panic!("{diverged:?}") };
+    assert!(hashes.iter().all(|(store, hash)| *hash == if store.0 == 3 { 8 } else { 7 }), "{hashes:?}");
     assert_eq!(text.query("").await.unwrap()[..], [7], "the store's entries do not reach the state");
     shutdown(stores).await;
 }

@@ -15,6 +15,7 @@ use tokio::sync::{OnceCell, watch};
 
 use super::address::{host, is_loopback};
 use super::blocking::blocking;
+use super::compare::compare_periodically;
 use super::error::StoreError;
 use super::managed::Managed;
 use super::memory::MemoryState;
@@ -42,6 +43,7 @@ struct Management {
     /// The state types, by the prefix of their groups' names. Empty if the store is not managed.
     state_types: BTreeMap<String, Arc<StateType>>,
     timeout: Duration,
+    compare_interval: Duration,
 }
 
 impl Management {
@@ -55,11 +57,13 @@ impl Management {
                 "a prefix of `manage_groups` must be the start of a group's name: lower-case letters, digits and hyphens",
             );
         }
-        self.timeout.is_zero().then_some("`management_timeout` must be above zero")
+        (self.timeout.is_zero() || self.compare_interval.is_zero())
+            .then_some("`management_timeout` and `compare_interval` must be above zero")
     }
 }
 
 const MANAGEMENT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(600);
+const COMPARE_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 
 /// Configures and starts a [`Store`]. Created by [`Store::builder`].
 ///
@@ -99,7 +103,11 @@ impl StoreBuilder {
             log: Options::default(),
             log_disk: None,
             allow_plaintext: false,
-            management: Management { state_types: BTreeMap::new(), timeout: MANAGEMENT_TIMEOUT_DEFAULT },
+            management: Management {
+                state_types: BTreeMap::new(),
+                timeout: MANAGEMENT_TIMEOUT_DEFAULT,
+                compare_interval: COMPARE_INTERVAL_DEFAULT,
+            },
             joins: false,
             #[cfg(feature = "tls")]
             tls: None,
@@ -140,6 +148,13 @@ impl StoreBuilder {
     /// cover the transfer of the largest group, and the start of a new store. Default: 10 minutes.
     pub fn management_timeout(mut self, timeout: Duration) -> Self {
         self.management.timeout = timeout;
+        self
+    }
+
+    /// Sets the pause between two [comparisons](crate::GroupHandle::compare_replicas) of the groups that this store
+    /// leads. A group applies no commands while it hashes its state. Default: 10 minutes.
+    pub fn compare_interval(mut self, interval: Duration) -> Self {
+        self.management.compare_interval = interval;
         self
     }
 
@@ -363,6 +378,7 @@ impl Store {
             tokio::spawn(replicas.run(roster.clone(), machine)),
             tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),
             tokio::spawn(move_replicas(Arc::clone(&managed))),
+            tokio::spawn(compare_periodically(Arc::clone(&managed), management.compare_interval)),
         ]);
         self.managed = Some(managed);
         Ok(())

@@ -6,6 +6,7 @@
 //! | a command | the command, the client (8 bytes), the sequence number (8), `PNS1` |
 //! | a command that can expire | a command's entry, an index that precedes all its attempts (8), `PNS2` |
 //! | the group's version | the version (4), `PNSV` |
+//! | a request to hash the state | `PNSH` |
 //!
 //! Pontoon 0.2.0 knows only the first kind. The others are written only after every store has confirmed that it knows
 //! them (`versions.rs`).
@@ -18,6 +19,7 @@ use crate::state_machine::Committed;
 const COMMAND: &[u8; 4] = b"PNS1";
 const EXPIRING: &[u8; 4] = b"PNS2";
 const VERSION: &[u8; 4] = b"PNSV";
+pub(super) const HASH: &[u8; 4] = b"PNSH";
 
 /// The last byte of the reply to a command.
 pub(super) const REPLIED: u8 = 0;
@@ -64,6 +66,7 @@ pub(super) enum Entry {
         command: Bytes,
     },
     Version(u32),
+    Hash,
     /// An entry without a command, or one that was proposed through [`Node`](crate::Node).
     Plain(Option<Bytes>),
 }
@@ -80,13 +83,14 @@ impl Entry {
         }
         match split(bytes, VERSION) {
             Some(([], version)) => Self::Version(u32::from_le_bytes(*version)),
+            _ if bytes[..] == *HASH => Self::Hash,
             _ => Self::Plain(Some(bytes.clone())),
         }
     }
 
     /// Returns whether the entry is the store's own, rather than the application's.
     pub(super) fn is_control(entry: &Committed) -> bool {
-        entry.command.as_ref().is_some_and(|bytes| bytes.ends_with(VERSION))
+        entry.command.as_ref().is_some_and(|bytes| bytes.ends_with(VERSION) || bytes.ends_with(HASH))
     }
 
     /// Returns the application's command, if the entry has one.
@@ -94,7 +98,7 @@ impl Entry {
         match self {
             Self::Command { command, .. } => Some(command),
             Self::Plain(command) => command,
-            Self::Version(_) => None,
+            Self::Version(_) | Self::Hash => None,
         }
     }
 }

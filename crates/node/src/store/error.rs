@@ -1,9 +1,10 @@
 //! Errors of [`Store`](crate::Store) and its handles.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 
 use crate::error::{OpenGroupError, ProposeError, ReplicaProblem, StartError};
 use crate::lineage::LineageError;
@@ -234,12 +235,27 @@ pub enum ClusterError {
         /// The group's version.
         current: u32,
     },
+    /// The replicas of a group have applied the same entries, but their states differ.
+    #[error(
+        "the replicas differ at entry {index}, with the hashes {}; make `apply` deterministic",
+        list(hashes)
+    )]
+    Diverged {
+        /// The last entry that the compared states include.
+        index: LogIndex,
+        /// The hash of each compared store's state.
+        hashes: BTreeMap<StoreId, u64>,
+    },
     /// A typed reply cannot be decoded, because the replica has other types than the caller.
     #[error("cannot decode the reply: {reason}; check that all stores use the same command and reply types")]
     InvalidReply {
         /// The decoder's error.
         reason: String,
     },
+}
+
+fn list(hashes: &BTreeMap<StoreId, u64>) -> String {
+    Vec::from_iter(hashes.iter().map(|(store, hash)| format!("{hash:016x} on store {}", store.0))).join(", ")
 }
 
 impl ClusterError {

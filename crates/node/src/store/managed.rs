@@ -35,6 +35,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 pub(super) struct Reader {
     pub(super) query: Query,
     pub(super) summary: Arc<Mutex<Summary>>,
+    /// The highest version that the state machine supports.
+    pub(super) supported: u32,
 }
 
 impl Reader {
@@ -235,7 +237,10 @@ impl Managed {
             }
             Call::Inspect(()) => {
                 let (reader, applied) = self.current_reader(group).await?;
-                Ok(Inspected { applied: applied.0, version: reader.summary().version }.encode_to_vec().into())
+                let Summary { version, hash: (LogIndex(hash_index), hash), .. } = reader.summary();
+                let inspected =
+                    Inspected { applied: applied.0, version, supported: reader.supported, hash_index, hash };
+                Ok(inspected.encode_to_vec().into())
             }
             Call::Support(name) => {
                 let (prefix, state_type) = self.state_type(&name)?;

@@ -64,6 +64,12 @@ pub trait MemoryState: Default + Send + 'static {
         Vec::new()
     }
 
+    /// Returns a hash of the state, like [`StateMachine::state_hash`]. The default, `None`, disables the comparison of
+    /// replicas.
+    fn state_hash(&self) -> Option<u64> {
+        None
+    }
+
     /// Serializes the whole state.
     fn snapshot(&self) -> Vec<u8>;
 
@@ -200,6 +206,10 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
 
     fn has_slow_snapshots(&self) -> bool {
         true
+    }
+
+    fn state_hash(&mut self) -> Result<Option<u64>, MachineError> {
+        Ok(self.shared.lock().applied.state.state_hash())
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {

@@ -41,6 +41,7 @@ impl Collector for Metrics {
             ("groups_led", "Groups that this store leads", node.groups_led()),
             ("groups_without_leader", "Groups without a leader for three election timeouts", leaderless),
             ("replica_problems", "Replicas that have failed, were removed, or refuse a peer", problems),
+            ("replicas_differ", "Groups whose replicas had different hashes", node.diverged_groups().len()),
             (
                 "unapplied_entries",
                 "Committed entries that are not applied yet",

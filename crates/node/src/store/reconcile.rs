@@ -233,7 +233,7 @@ impl Replicas {
         let (_, state_type) = self.managed.state_type(&record.name)?;
         let (machine, query) = (state_type.open)(group, &record.name, &dir.join("state"))?;
         let mut machine = Box::new(Deduplicated::open(&dir, group, machine, state_type.version)?);
-        let reader = Arc::new(Reader { query, summary: machine.summary() });
+        let reader = Arc::new(Reader { query, summary: machine.summary(), supported: state_type.version });
         if let Some(seed) = seed {
             if let Err(error) = seed(&mut *machine) {
                 drop((machine, reader));

@@ -49,6 +49,8 @@ pub(super) struct Summary {
     pub(super) version: Option<u32>,
     /// Every evicted session was last used before this index.
     pub(super) horizon: LogIndex,
+    /// The index of the latest [`Entry::Hash`], and the hash of the state at that index. Not replicated.
+    pub(super) hash: (LogIndex, Option<u64>),
 }
 
 #[derive(Debug)]
@@ -278,7 +280,7 @@ impl Deduplicated {
                     (Outcome::Session(id), self.table.admit(id, entry.index).then_some(command))
                 }
                 Entry::Plain(command) => (Outcome::Plain, command),
-                Entry::Version(_) => (Outcome::Plain, None),
+                Entry::Version(_) | Entry::Hash => (Outcome::Plain, None),
             };
             outcomes.push(outcome);
             if entry.index > included {
@@ -324,8 +326,12 @@ impl StateMachine for Deduplicated {
         // The store's own entries need the state as of their index, so each ends a batch.
         for part in batch.split_inclusive(Entry::is_control) {
             replies.append(&mut self.apply_commands(part)?);
-            if let Some(Entry::Version(version)) = part.last().map(Entry::of) {
-                self.raise_version(version)?;
+            match part.last().map(Entry::of) {
+                Some(Entry::Version(version)) => self.raise_version(version)?,
+                Some(Entry::Hash) if self.inner.applied() == self.applied => {
+                    self.table.summary.hash = (self.applied, self.inner.state_hash()?);
+                }
+                _ => {}
             }
         }
         self.publish_summary();

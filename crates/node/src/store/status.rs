@@ -41,6 +41,9 @@ pub struct ReplicaStatus {
     pub learners: BTreeSet<StoreId>,
     /// The replica's problem, if it has one.
     pub problem: Option<ReplicaProblem>,
+    /// The hashes of the group's replicas, if they differed when this store last
+    /// [compared](crate::GroupHandle::compare_replicas) them.
+    pub divergence: Option<String>,
 }
 
 struct Watcher {
@@ -65,13 +68,22 @@ impl Watcher {
                 let leader = core.leader.map(|leader| leader.store);
                 status.replicas.insert(
                     group,
-                    ReplicaStatus { term: core.term, leader, voters, learners, problem: None },
+                    ReplicaStatus {
+                        term: core.term,
+                        leader,
+                        voters,
+                        learners,
+                        problem: None,
+                        divergence: None,
+                    },
                 );
             }
         }
         let (problems, stopped) =
             (node.problems().borrow().clone(), node.stopped_replicas().borrow().clone());
+        let mut diverged = node.diverged_groups();
         status.replicas.retain(|group, replica| {
+            replica.divergence = diverged.remove(group);
             replica.problem = stopped
                 .contains(group)
                 .then_some(ReplicaProblem::MachineFailed)

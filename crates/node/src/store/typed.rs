@@ -47,6 +47,11 @@ pub trait TypedState: Default + Serialize + DeserializeOwned + Send + 'static {
 
     /// Answers a query.
     fn read(&self, query: Self::Query) -> Self::Reply;
+
+    /// Returns a hash of the state, like [`MemoryState::state_hash`].
+    fn state_hash(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The size up to which a message is encoded and decoded in a buffer on the stack.
@@ -118,6 +123,10 @@ impl<S: TypedState> MemoryState for S {
 
     fn query(&self, query: &[u8]) -> Vec<u8> {
         decode(query).ok().and_then(|query| encode(&self.read(query)).ok()).unwrap_or_default()
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        TypedState::state_hash(self)
     }
 
     fn snapshot(&self) -> Vec<u8> {

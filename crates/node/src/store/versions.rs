@@ -62,7 +62,8 @@ impl GroupHandle {
     /// version. The group accepts the commands of that version from then on, and earlier builds refuse to run it. Call
     /// it after a rolling upgrade, when a rollback is no longer needed, and after creating a group. It is safe to repeat.
     ///
-    /// The first call, even with version 0, also ends the group's compatibility with Pontoon 0.2.0.
+    /// The first call, even with version 0, also ends the group's compatibility with Pontoon 0.2.0, and enables
+    /// [`compare_replicas`](Self::compare_replicas).
     ///
     /// # Errors
     /// A store of the cluster is down or runs an earlier build. Every store counts, because replicas move.

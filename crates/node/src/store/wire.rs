@@ -89,6 +89,14 @@ pub(super) struct Inspected {
     /// The group's version; absent until its first upgrade is finalized.
     #[prost(uint32, optional, tag = "2")]
     pub(super) version: Option<u32>,
+    /// The highest version that the store's build supports.
+    #[prost(uint32, tag = "3")]
+    pub(super) supported: u32,
+    /// The index at which the replica last hashed its state.
+    #[prost(uint64, tag = "4")]
+    pub(super) hash_index: u64,
+    #[prost(fixed64, optional, tag = "5")]
+    pub(super) hash: Option<u64>,
 }
 
 impl Inspected {
