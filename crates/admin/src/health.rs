@@ -224,6 +224,10 @@ impl AdminService {
         let groups = node.groups();
         let mut without_leader = dormant::without_quorum(node, &registry);
         without_leader.extend(groups.iter().filter(|group| node.lacks_leader(**group)));
+        if groups.is_empty() {
+            // The store still waits for its start-up handshake, and serves nothing.
+            without_leader = registry.all_groups().map(GroupRecord::id).collect();
+        }
         without_leader.sort_unstable();
         let (unwell, unwell_total) = self.unwell(&registry);
         let history = restart::history();

@@ -1,8 +1,9 @@
 //! Starts a store's components in order, and stops them. `pontoon-server` adds listeners, the gateway and the admin API
 //! to this; `pontoon-store-sim` runs it on simulated machines.
 //!
-//! The order is: [`DataDir::prepare_join`] and [`DataDir::join`], [`DataDir::open`], [`Runtime::start`], the peer
-//! listener with [`Runtime::peer_routes`], [`Runtime::participate`], and [`Runtime::stop`].
+//! The order is: [`DataDir::prepare_join`] and [`DataDir::join`], [`DataDir::open`], [`Runtime::start`],
+//! [`Runtime::discover_peers`], the peer listener with [`Runtime::peer_routes`], [`Runtime::participate`], and
+//! [`Runtime::stop`].
 
 mod open;
 
@@ -15,7 +16,7 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use pontoon_kv::{Engine, EtcdServices, Limits, MaintenanceStats, Retention};
-use pontoon_node::lineage::Fenced;
+use pontoon_node::lineage::{Fenced, awaits_introduction};
 use pontoon_node::meta::{GroupRecord, META_GROUP, Registry, RegistryMachine, Site, StoreRecord, StoreState};
 use pontoon_node::{Node, NodeConfig};
 use pontoon_platform::task::{in_order, spawn_blocking};
@@ -32,7 +33,7 @@ use tonic::service::Routes;
 pub use self::open::{DataDir, Identity, Opened};
 use crate::consensus::NodeConsensus;
 use crate::membership::driver::Members;
-use crate::membership::join::{Granted, MembershipService};
+use crate::membership::join::{AwaitedPeers, Granted, MembershipService};
 use crate::net::address::{HostPort, NamedAddress};
 use crate::net::address_book::{AddressBook, alternate_addresses};
 use crate::placement::{Downtime, SiteReporter, follow_clients};
@@ -120,6 +121,7 @@ pub struct Runtime {
     settings: Settings,
     downtime: Downtime,
     positions: Positions,
+    awaited: AwaitedPeers,
 }
 
 /// The inputs of [`Runtime::participate`].
@@ -200,6 +202,7 @@ impl Runtime {
                 settings.transport.tls.clone(),
             ),
             downtime: Downtime::new(settings.rebuild_after),
+            awaited: AwaitedPeers::default(),
             tasks: Tasks::new(stop.clone()),
             data_dir: dir.path,
             node,
@@ -218,6 +221,20 @@ impl Runtime {
         let joins_as =
             granted.map(|granted| ReplicaId { store: this.header.store, number: granted.replica_number });
         Ok((this, Pending { reconciler, machine, registry_lost, known, others, joins_as }))
+    }
+
+    /// Starts looking for stores that the local registry does not list. A new directory founds its cluster only after
+    /// each of `peers` has asked to join, and no store of an existing cluster has dialled it for `founding_delay`.
+    pub fn discover_peers(&self, founding_delay: Duration, peers: &[String]) {
+        self.node.set_founding_delay(founding_delay);
+        if awaits_introduction(self.node.log()) {
+            self.awaited.set(peers);
+        }
+        let dial = self.settings.dial.clone();
+        self.background(self.node.clone().discover_peers(self.registry.clone(), move |name, advertised| {
+            let address = dial.get(name).cloned().or_else(|| advertised.parse().ok())?;
+            (!address.is_unspecified()).then(|| address.to_string())
+        }));
     }
 
     /// Spawns a task that is cancelled at shutdown.
@@ -257,7 +274,8 @@ impl Runtime {
     pub fn peer_routes(&self, secure: impl FnOnce(MembershipService) -> MembershipService) -> Routes {
         let (node, cluster) = (&self.node, self.header.cluster);
         let membership = MembershipService::new(node.clone(), self.registry.clone(), cluster);
-        let membership = secure(membership.replacing(self.downtime.clone()));
+        let membership =
+            secure(membership.replacing(self.downtime.clone()).reporting_to(self.awaited.clone()));
         let replicas = ReplicasService::new(node.clone(), self.engine.clone(), cluster);
         node.transport()
             .peer_routes()
@@ -290,6 +308,7 @@ impl Runtime {
     ) -> BoxFuture<'a, anyhow::Result<()>> {
         let Pending { mut reconciler, machine, registry_lost, known, others, joins_as } = pending;
         async move {
+            self.awaited.wait(&self.node, self.settings.transport.tls.as_ref()).await;
             // The handshake lets the peers reject a wiped, rolled-back or cloned data directory
             // (`pontoon_node::lineage`), so no replica may vote or acknowledge entries before it.
             self.node.handshake(&others).await?;

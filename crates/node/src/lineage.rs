@@ -31,7 +31,7 @@
 //! **First-start handshake.** A new directory opens no group, and so neither votes nor acknowledges, until every
 //! other store of its initial configuration has accepted it once ([`Node::handshake`](crate::Node::handshake)). Until
 //! then, its own rejections are not final. An existing directory opens its groups once every other store has accepted
-//! it or is unreachable.
+//! it or is unreachable. Stores that joined later are not in that configuration; `node/discovery.rs` covers them.
 //!
 //! # Why this is sufficient
 //! - *Wiped directory.* Suppose that two lineages of one store both passed the first-start handshake. Every other
@@ -557,9 +557,9 @@ impl Lineages {
         let this = Arc::clone(self);
         let noted = pontoon_platform::task::spawn_blocking(move || {
             let mut own = this.own();
-            own.introduced = true;
+            own.introduced = !this.is_fenced();
             write_own(&this.log, &own)?;
-            this.introduced.store(true, Ordering::Release);
+            this.introduced.store(own.introduced, Ordering::Release);
             Ok(())
         });
         // Joining the blocking task fails only while the tokio runtime shuts down.
@@ -569,6 +569,26 @@ impl Lineages {
     /// Marks this store as permanently rejected, and records that in its data directory so that it never
     /// starts again.
     pub(crate) fn fence(self: &Arc<Self>, fenced: Fenced) {
+        let mark = FenceMark { reason: fenced.reason.clone(), removed: fenced.removed };
+        self.stop(fenced, |own| own.fenced = Some(mark));
+    }
+
+    /// Stops this store, because a store that is not one of its members shows that its cluster existed before. An unused
+    /// directory is fenced. One with data only repeats its first-start handshake at the next start, because the
+    /// operator must choose between the two histories.
+    pub(crate) fn dispute(self: &Arc<Self>, by: Option<StoreId>, mut reason: String) {
+        let is_unused = self.log.groups().is_empty();
+        if !is_unused {
+            reason.push_str(
+                "; this directory has a history of its own, and can start again once the other cluster's stores are stopped",
+            );
+        }
+        let mark = is_unused.then(|| FenceMark { reason: reason.clone(), removed: false });
+        self.stop(Fenced { by, reason, removed: false }, |own| (own.introduced, own.fenced) = (false, mark));
+    }
+
+    /// Applies `change` to the directory's record, and then reports `fenced`.
+    fn stop(self: &Arc<Self>, fenced: Fenced, change: impl FnOnce(&mut OwnRecord) + Send + 'static) {
         self.is_fenced.store(true, Ordering::Release);
         let this = Arc::clone(self);
         let note = move || {
@@ -577,7 +597,7 @@ impl Lineages {
                 if own.fenced.is_some() {
                     return;
                 }
-                own.fenced = Some(FenceMark { reason: fenced.reason.clone(), removed: fenced.removed });
+                change(&mut own);
                 write_own(&this.log, &own)
             };
             if let Err(error) = noted {
@@ -617,6 +637,11 @@ impl Lineages {
             return Some(lost_stores::REASON.to_owned());
         }
         self.removed.lock().unwrap_or_else(PoisonError::into_inner).get(&store).cloned()
+    }
+
+    /// Returns whether this directory has been through a recovery from quorum loss.
+    pub(crate) fn was_recovered(&self) -> bool {
+        !self.given_up.is_empty()
     }
 
     /// Records the address that a peer advertises; see [`pontoon_transport::Inbound::advertised`].

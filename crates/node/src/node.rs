@@ -1,7 +1,9 @@
 //! [`Node`], the handle through which the application proposes commands, reads, and manages groups.
 
 mod bulk_open;
+mod cluster_time;
 mod control;
+mod discovery;
 mod failures;
 mod handshake;
 mod lazy_loading;
@@ -11,7 +13,7 @@ mod start;
 mod stats;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,6 +41,7 @@ use crate::meta::{ClusterVersion, META_GROUP, Registry};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::latency::{NodeTimes, Timed};
 use crate::monitoring::rejections::{Limiter, PENDING_READS, PENDING_WRITES};
+use crate::peers::callers::Callers;
 use crate::peers::features::{Features, Lacking};
 use crate::repair::doubts::DoubtTracker;
 use crate::repair::failure_monitor::FailureMonitor;
@@ -84,6 +87,9 @@ struct Inner {
     /// Counts leader and membership changes across all groups.
     news: Arc<AtomicU64>,
     lineages: Arc<Lineages>,
+    callers: Arc<Callers>,
+    /// Set by [`Node::set_founding_delay`].
+    founding_delay: OnceLock<Duration>,
     ids: Arc<EntryIds>,
     shards: Arc<[UnboundedSender<Input>]>,
     apply: ApplyHandle,

@@ -1,5 +1,6 @@
 //! The node's side of its connections to other stores.
 
+pub(crate) mod callers;
 pub(crate) mod features;
 pub(crate) mod inbound;
 pub(crate) mod link_timers;

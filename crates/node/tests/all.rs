@@ -6,6 +6,7 @@ mod destroyed;
 mod disk;
 mod doubt;
 mod flow;
+mod identity;
 mod in_place;
 mod initial_voters;
 mod introduction;

@@ -71,6 +71,7 @@ impl Setup {
         socket.set_nonblocking(true).unwrap();
         Store::builder(StoreId(id), dir, members)
             .listener(TcpListener::from_std(socket).unwrap())
+            .founding_delay(Duration::ZERO)
             .configure_log(|log| {
                 log.segment_bytes = 1 << 20;
                 log.space_reserve_bytes = 1 << 20;

@@ -22,7 +22,7 @@ use pontoon_gateway::{
     RequestTimes, Stages, StartupStage, Tls, Traces, health, keep_secret,
 };
 use pontoon_kv::MaintenanceStats;
-use pontoon_node::lineage::{Fenced, LineageError};
+use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
 use pontoon_node::meta::{AUDIT_NAME, Registry, StoreRecord, StoreState};
 use pontoon_node::{DriverStep, NodeConfig, StartError};
 use pontoon_proto::v1::console_server::ConsoleServer;
@@ -307,6 +307,8 @@ impl Store {
     async fn report_ready(&self, joins: bool) {
         if joins {
             self.runtime.until_member().await;
+        } else if awaits_introduction(self.runtime.node.log()) {
+            self.stages.reached(StartupStage::Opening, self.config.founding_delay).await;
         }
         let (_, met) =
             tokio::join!(self.announced(), self.stages.reached(StartupStage::Opening, ANNOUNCE_TIMEOUT));
@@ -407,6 +409,7 @@ fn start_runtime(
         placement::begin_rejoin(config, &log).unwrap_or_else(|| fenced(config, &header, &why))
     })?;
     runtime.node.transport().set_snapshot_rate(config.snapshot_rate);
+    runtime.discover_peers(config.founding_delay, &config.peers);
     Ok((runtime, pending))
 }
 

@@ -92,6 +92,15 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "STATE", default_value = "new", value_parser = ["new", "existing", "auto"])]
     pub(crate) initial_cluster_state: String,
 
+    /// Peer addresses of the stores that join a cluster with one founder. With an empty data directory, the founder
+    /// bootstraps only after all of them have asked to join, and never if one of them is already a member
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub(crate) peers: Vec<HostPort>,
+
+    /// With an empty data directory, listen for this long before bootstrapping, and stop if an existing cluster dials this store
+    #[arg(long, value_name = "D", default_value = "2s", value_parser = units::duration)]
+    pub(crate) founding_delay: Duration,
+
     /// Dial the named peer at this address instead of its advertised address; repeatable
     #[arg(long, value_name = "NAME=HOST:PORT", value_delimiter = ',')]
     pub(crate) dial: Vec<NamedAddress>,
@@ -227,6 +236,10 @@ pub(crate) struct Config {
     /// The peers through which to join as a new member, if this store is in `--initial-cluster` but the running
     /// cluster rejects its empty data directory. Without such peers, the rejected store exits.
     pub(crate) rejoin: Vec<String>,
+    /// The peers that must ask to join before a new data directory bootstraps a cluster of one.
+    pub(crate) peers: Vec<String>,
+    /// The time for which a new data directory listens for an existing cluster before it bootstraps.
+    pub(crate) founding_delay: Duration,
     /// The store's zone, and the delay after which a lost store's replicas are rebuilt.
     pub(crate) placement: placement::PlacementArgs,
     /// Overrides of the peers' advertised addresses, by store name.
@@ -363,14 +376,15 @@ impl Config {
             args.advertise_client.clone().unwrap_or_else(|| args.listen_client[0].address.clone());
         let advertise_peer = args.advertise_peer.clone().unwrap_or_else(|| args.listen_peer.clone());
         let join = joined(&args, &advertise_peer)?;
-        let others = args.initial_cluster.iter().filter(|entry| entry.address != advertise_peer);
-        let rejoin = others
-            .filter(|_| args.initial_cluster_state == "auto")
-            .map(|entry| entry.address.to_string())
-            .collect();
+        let others = |address: &HostPort| (*address != advertise_peer).then(|| address.to_string());
+        let peers = args.peers.iter().filter_map(others).collect();
+        let known = args.initial_cluster.iter().map(|entry| &entry.address).chain(&args.peers);
+        let rejoin = known.filter(|_| args.initial_cluster_state == "auto").filter_map(others).collect();
         let memory = args.memory.pools(args.answers_bytes_max, args.etcd.max_request_bytes);
         let config = Self {
             rejoin,
+            peers,
+            founding_delay: args.founding_delay,
             placement: args.placement,
             data_dir: args.data_dir,
             name: args.name,
@@ -552,9 +566,19 @@ fn joined(args: &ServeArgs, own: &HostPort) -> Result<Vec<HostPort>, UsageError>
              or say --initial-cluster-state existing",
         ));
     }
+    if !args.peers.is_empty() && args.initial_cluster.len() > 1 {
+        return Err(UsageError::new(
+            "--peers is given, but --initial-cluster has several stores; it applies only to a cluster with one founder; \
+             leave it out",
+        ));
+    }
     let mut join = args.join.clone();
     if existing {
         join.extend(args.initial_cluster.iter().map(|entry| entry.address.clone()).filter(|a| a != own));
+        // Other joining stores do not respond, so only the founder asks `--peers`.
+        if join.is_empty() {
+            join.extend(args.peers.iter().filter(|address| *address != own).cloned());
+        }
         if join.is_empty() {
             return Err(UsageError::new(
                 "--initial-cluster-state existing needs the address of another store in --initial-cluster or \

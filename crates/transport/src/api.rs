@@ -385,6 +385,20 @@ pub trait Inbound: Send + Sync + 'static {
         None
     }
 
+    /// Reports a rejected handshake of a process that is not a peer, or that expects another store or cluster at this
+    /// address. No field is validated.
+    #[doc(hidden)]
+    fn unexpected_hello(&self, from: StoreId, name: String, address: String, is_same_cluster: bool) {
+        let _ = (from, name, address, is_same_cluster);
+    }
+
+    /// Returns whether a permanent rejection by `by` stops this store. If not, it counts as a failed connection attempt.
+    #[doc(hidden)]
+    fn may_fence(&self, by: StoreId) -> bool {
+        let _ = by;
+        true
+    }
+
     /// Reports the peer address that an accepted process of `from` advertises. The address is not validated.
     fn advertised(&self, from: StoreId, address: &str) {
         let _ = (from, address);

@@ -3,9 +3,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::UNIX_EPOCH;
 
 use pontoon_measure::log_limit::LogLimit;
-use pontoon_platform::time::Instant;
+use pontoon_platform::time::{Instant, wall_clock};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::runtime::Handle;
@@ -32,6 +33,11 @@ pub(crate) const FRAME_SLACK_BYTES: usize = 64 << 10;
 /// The bytes by which an append message with one entry may be larger than that entry's command, to cover headers.
 pub(crate) const ENTRY_SLACK_BYTES: usize = 1 << 10;
 
+/// Returns this store's wall clock, in milliseconds since 1970.
+pub(crate) fn wall_clock_ms() -> u64 {
+    u64::try_from(wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
 /// The state shared by all tasks of a transport.
 pub(crate) struct Shared {
     pub(crate) config: TransportConfig,
@@ -48,6 +54,8 @@ pub(crate) struct Shared {
     pub(crate) started: Instant,
     /// Whether a peer has permanently rejected this store.
     pub(crate) fenced: AtomicBool,
+    /// Set by [`Transport::redial_every_second`](crate::Transport::redial_every_second).
+    pub(crate) redials_every_second: AtomicBool,
     pub(crate) queue_limits: Arc<QueueLimits>,
     pub(crate) budget: Arc<ReceiveBudget>,
     /// The flow-control credit granted to peers.
@@ -150,7 +158,7 @@ impl Shared {
     /// Stops all sending and receiving, because `by` has permanently rejected this store or reports that it was
     /// `removed`.
     pub(crate) fn fence(&self, by: StoreId, reason: String, removed: bool) {
-        if self.fenced.swap(true, Ordering::AcqRel) {
+        if !self.inbound.may_fence(by) || self.fenced.swap(true, Ordering::AcqRel) {
             return;
         }
         self.stop.cancel();

@@ -31,7 +31,7 @@ use crate::inbound::service::PeerService;
 use crate::outbound::lane::{OutboundLane, lock};
 use crate::outbound::lane_task;
 use crate::send_queue::{Item, QueueLimits};
-use crate::shared::{ENTRY_SLACK_BYTES, FRAME_SLACK_BYTES, Peer, Shared};
+use crate::shared::{ENTRY_SLACK_BYTES, FRAME_SLACK_BYTES, Peer, Shared, wall_clock_ms};
 use crate::snapshot::pacer::Pacer;
 use crate::snapshot::{self, SMALL_SNAPSHOTS_MAX};
 use crate::snapshot_io::SnapshotReader;
@@ -65,6 +65,7 @@ impl Transport {
             hellos: AtomicU64::new(0),
             started: Instant::now(),
             fenced: AtomicBool::new(false),
+            redials_every_second: AtomicBool::new(false),
             queue_limits: Arc::new(QueueLimits {
                 messages: AtomicUsize::new(limits.queue_messages_max),
                 bytes: AtomicUsize::new(limits.queue_bytes_max),
@@ -330,6 +331,25 @@ impl Transport {
     pub fn round_trip(&self, store: StoreId) -> Option<Duration> {
         let peers = self.shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         lock(&peers.get(&store)?.control.published).round_trip
+    }
+
+    /// Returns the wall clock of `store`, which may be this one, in milliseconds since 1970. A peer's is extrapolated
+    /// from its latest probe. It is `None` while the control connection is down, or if the peer does not report it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn clock_ms(&self, store: StoreId) -> Option<u64> {
+        if store == self.shared.config.store {
+            return Some(wall_clock_ms());
+        }
+        let (clock_ms, at) = lock(&self.shared.peer(store)?.control.published).clock?;
+        Some(clock_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    /// Limits the back-off of a control connection to one second while no process listens at the peer's address. A
+    /// process that starts there then receives a handshake within that time.
+    #[doc(hidden)]
+    pub fn redial_every_second(&self) {
+        self.shared.redials_every_second.store(true, Ordering::Relaxed);
     }
 
     /// Returns the round-trip times of the probes on each outbound connection, ordered by store. A busy log

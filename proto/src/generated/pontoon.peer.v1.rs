@@ -624,6 +624,10 @@ pub struct LaneReply {
     /// plus 16 bytes per replica in its configuration.
     #[prost(uint64, optional, tag = "4")]
     pub credit: ::core::option::Option<u64>,
+    /// The acceptor's wall clock, in milliseconds since 1970. Set with `hello_ack` and with `pong`; earlier releases do
+    /// not set it.
+    #[prost(uint64, optional, tag = "5")]
+    pub clock_ms: ::core::option::Option<u64>,
 }
 /// A message between two replicas of one group. The store ids come from the hello, so a message cannot claim others.
 #[derive(Clone, PartialEq, ::prost::Message)]

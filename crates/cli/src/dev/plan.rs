@@ -99,7 +99,8 @@ impl Plan {
         let stores = (0..args.nodes).map(|i| {
             let (client, peer, metrics) = (port(i, 0), port(i, 1), port(i, 2));
             let data_dir = home.join(name(i));
-            let mut arguments: Vec<String> = vec!["serve".into(), "--exit-with-parent".into()];
+            let mut arguments: Vec<String> =
+                vec!["serve".into(), "--founding-delay=0s".into(), "--exit-with-parent".into()];
             let mut flag = |flag: &str, value: String| arguments.extend([format!("--{flag}"), value]);
             flag("name", name(i));
             flag("data-dir", data_dir.to_str().context("the data directory's path is not UTF-8")?.to_owned());

@@ -246,6 +246,47 @@ impl Setup<'_> {
         write(&path, &text.replacen(&old, &format!("endpoints = {}", toml::Value::from(endpoints)), 1))
     }
 
+    /// Lists the other stores in the configuration file of a sole founder, so that it joins them if it loses its data
+    /// directory. Returns the founder if there is one.
+    fn add_founder_peers<'s>(&self, running: &'s [Store]) -> anyhow::Result<Option<&'s Store>> {
+        let config = |store: &Store| Self::store_dir(self.dir, &store.name).join(CONFIG);
+        let is_sole_founder = |store: &&Store| {
+            let founders = existing::setting(&config(store), "initial_cluster");
+            founders.is_some_and(|founders| founders.as_array().is_some_and(|all| all.len() == 1))
+        };
+        let Some(founder) = running.iter().find(is_sole_founder) else { return Ok(None) };
+        let path = config(founder);
+        let data_dir = existing::setting(&path, "data_dir");
+        let has_data = data_dir.is_some_and(|dir| dir.as_str().is_some_and(|dir| Path::new(dir).exists()));
+        // A founder on this machine that has not started yet need not wait for the others.
+        if founder.client.is_loopback() && !has_data {
+            return Ok(None);
+        }
+        let others = running.iter().chain(self.stores).filter(|store| store.name != founder.name);
+        let peers: Vec<_> = others.map(|store| self.peer_address(store)).collect();
+        let mut text = read(&path)?;
+        let old = existing::setting(&path, "peers").map(|old| format!("peers = {old}\n"));
+        if let Some(old) = old {
+            let manual =
+                format!("{} has an edited `peers`; remove that setting, and run this again", path.display());
+            anyhow::ensure!(text.contains(&old), UsageError::new(manual));
+            text = text.replacen(&old, "", 1);
+        }
+        let mut lines = vec![text.trim_end().to_owned()];
+        if existing::setting(&path, "initial_cluster_state").is_none() {
+            lines.push("initial_cluster_state = \"auto\"".to_owned());
+        }
+        lines.push(format!("peers = {}\n", toml::Value::from(peers)));
+        write(&path, &lines.join("\n"))?;
+        Ok(Some(founder))
+    }
+
+    /// Returns the peer address in a store's configuration file, or else its default.
+    fn peer_address(&self, store: &Store) -> toml::Value {
+        let config = Self::store_dir(self.dir, &store.name).join(CONFIG);
+        quoted(existing::address(&config, "advertise_peer").unwrap_or_else(|| store.port(1)))
+    }
+
     /// The security settings of a store whose files are in `dir`, as flags of `serve` with their values.
     pub(crate) fn settings(dir: &Path) -> Vec<(&'static str, Option<String>)> {
         let file = |name: &str| Some(dir.join(name).display().to_string());
@@ -289,10 +330,7 @@ impl Setup<'_> {
 
     /// Writes the stores' configuration files. The stores join through `running`, or found a cluster if that is empty.
     fn write_store_configs(&self, running: &[Store]) -> anyhow::Result<()> {
-        let peer = |store: &Store| {
-            let config = Self::store_dir(self.dir, &store.name).join(CONFIG);
-            quoted(existing::address(&config, "advertise_peer").unwrap_or_else(|| store.port(1)))
-        };
+        let peer = |store: &Store| self.peer_address(store);
         let members: Vec<_> =
             self.stores.iter().map(|s| quoted(format!("{}={}", s.name, s.port(1)))).collect();
         let token = format!("{:016x}", random_u64()?);
@@ -446,10 +484,12 @@ pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> 
         crate::online(step.check_stores(&dir.join("ca"), global))?;
         step.apply(&dir.join("ca"))?;
     }
+    let mut founder = None;
     if args.add {
         setup.write_store_certificates()?;
         setup.write_store_configs(&others)?;
         setup.add_admin_endpoints()?;
+        founder = setup.add_founder_peers(&others)?.filter(|founder| !founder.client.is_loopback());
     } else {
         setup.write_certificates()?;
         if !args.renews() {
@@ -482,11 +522,15 @@ pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> 
             let stores: String = written.stores.iter().map(step).collect();
             return format!("The stores:\n{stores}\nWait 5 seconds for the reload. {}", rotated.next());
         }
+        let founder = founder.map(|Store { name, client }| {
+            let from = Setup::store_dir(&dir, name).join(CONFIG);
+            format!("  {name}: copy {} to {INSTALL_DIR} on {}; it lists the new stores\n", from.display(), client.host())
+        });
         format!(
             "Keep {} private: its keys can issue any credential.\n\nThe stores:\n{}\nThen, as the admin:\n  export PONTOON_CONFIG={}\n  \
              pontoon status",
             written.ca_dir.display(),
-            written.stores.iter().map(step).collect::<String>(),
+            written.stores.iter().map(step).chain(founder).collect::<String>(),
             written.admin_config.display()
         )
     })?;

@@ -26,9 +26,11 @@ use crate::net::address::HostPort;
 use crate::net::rpc;
 use crate::operator_token::OperatorToken;
 
+mod founding;
 mod note;
 mod service;
 
+pub(crate) use founding::AwaitedPeers;
 pub use note::{Granted, JoinNote, Peer};
 use service::{FEATURES_METADATA, PROTOCOL_VERSION, TOKEN_METADATA};
 pub use service::{JoinAttempt, JoinAudit, MembershipService};

@@ -13,7 +13,7 @@ use crate::node::Node;
 /// If peers reject a restarted store's handshake, it keeps trying for an election timeout plus this margin.
 /// That is long enough for them to drop the dead connection of its previous process, and for one more
 /// attempt.
-const PEER_WAIT_MARGIN: Duration = Duration::from_secs(3);
+pub(super) const PEER_WAIT_MARGIN: Duration = Duration::from_secs(3);
 /// Caps the election timeout from which a restarted store computes how long it waits for its peers. After
 /// this long, a peer's keep-alive has detected that the store's previous process is dead.
 const PEER_WAIT_TIMER_MAX: Duration = Duration::from_secs(12);
@@ -44,6 +44,7 @@ impl Node {
             let _ = tokio::time::timeout(timeout, self.wait_for_peers(to)).await;
             self.wait_for_lease_expiry().await;
         } else {
+            self.wait_for_founding_delay(to.is_empty()).await;
             lineages.introduce(to).await?;
         }
         if lineages.is_fenced() {
@@ -55,7 +56,7 @@ impl Node {
     }
 
     /// Waits until every store has accepted this one or has failed a connection attempt.
-    async fn wait_for_peers(&self, to: &BTreeMap<StoreId, String>) {
+    pub(super) async fn wait_for_peers(&self, to: &BTreeMap<StoreId, String>) {
         loop {
             let accepted_by = self.lineages().accepted_by();
             let links = self.transport().links();

@@ -1,7 +1,7 @@
 //! Starts a node: its apply workers, its transport and its shards.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use pontoon_platform::sync::Mutex;
@@ -24,6 +24,7 @@ use crate::group_host::EVENTS_MAX;
 use crate::lineage::Lineages;
 use crate::monitoring::activity::Activity;
 use crate::monitoring::latency::NodeTimes;
+use crate::peers::callers::Callers;
 use crate::peers::features::Features;
 use crate::peers::inbound::{Delivery, LogEntries};
 use crate::peers::link_timers::LinkTimers;
@@ -83,10 +84,12 @@ impl Node {
         let leases = Arc::new(Leases::new(Arc::clone(&features)));
         let failures = Arc::clone(&config.failures);
         let full_disks = Arc::new(FullDisks::new(log.space_reserve_bytes()));
+        let callers = Arc::<Callers>::default();
         let delivery = Delivery {
             shards: Arc::clone(&shards),
             apply: apply.clone(),
             lineages: Arc::clone(&lineages),
+            callers: Arc::clone(&callers),
             flow: Arc::clone(&flow),
             features: Arc::clone(&features),
             full_disks: Arc::clone(&full_disks),
@@ -165,6 +168,8 @@ impl Node {
             leads,
             news,
             lineages,
+            callers,
+            founding_delay: OnceLock::new(),
             ids,
             shards,
             apply,

@@ -23,6 +23,7 @@ use crate::apply::{ApplyHandle, Work};
 use crate::elections::full_disks::FullDisks;
 use crate::flow::Flow;
 use crate::lineage::{Fenced, Lineages};
+use crate::peers::callers::{Callers, Role};
 use crate::peers::features::Features;
 use crate::shard::Input;
 
@@ -31,6 +32,7 @@ pub(crate) struct Delivery {
     pub(crate) shards: Arc<[UnboundedSender<Input>]>,
     pub(crate) apply: ApplyHandle,
     pub(crate) lineages: Arc<Lineages>,
+    pub(crate) callers: Arc<Callers>,
     pub(crate) flow: Arc<Flow>,
     pub(crate) features: Arc<Features>,
     pub(crate) full_disks: Arc<FullDisks>,
@@ -67,6 +69,14 @@ impl Delivery {
             if !part.is_empty() {
                 self.send(shard, input(part));
             }
+        }
+    }
+
+    /// Stops this store, because `by` has rejected it permanently.
+    fn rejected(&self, by: StoreId, reason: String, removed: bool) {
+        match self.callers.role(by) {
+            None => self.lineages.fence(Fenced { by: Some(by), reason, removed }),
+            Some(_) => self.lineages.dispute(Some(by), reason),
         }
     }
 
@@ -142,6 +152,11 @@ impl Inbound for Delivery {
     }
 
     fn admit(&self, from: StoreId, claim: Option<Claim>) -> Result<(), PeerRejected> {
+        let is_trusted = |role| role == Role::Provisional && self.lineages.accepted_by().contains(&from);
+        if !self.callers.role(from).is_none_or(is_trusted) {
+            let reason = format!("store {from} is not in this store's registry");
+            return Err(PeerRejected { final_: false, reason });
+        }
         self.lineages.admit(from, claim)
     }
 
@@ -162,7 +177,15 @@ impl Inbound for Delivery {
     }
 
     fn fenced(&self, by: StoreId, reason: String) {
-        self.lineages.fence(Fenced { by: Some(by), reason, removed: false });
+        self.rejected(by, reason, false);
+    }
+
+    fn may_fence(&self, by: StoreId) -> bool {
+        self.callers.role(by).is_none_or(|role| role == Role::Witness)
+    }
+
+    fn unexpected_hello(&self, from: StoreId, name: String, address: String, is_same_cluster: bool) {
+        self.callers.record(from, name, address, is_same_cluster);
     }
 
     fn removed(&self, store: StoreId) -> Option<String> {
@@ -174,7 +197,7 @@ impl Inbound for Delivery {
     }
 
     fn removed_by(&self, by: StoreId, reason: String) {
-        self.lineages.fence(Fenced { by: Some(by), reason, removed: true });
+        self.rejected(by, reason, true);
     }
 
     fn snapshot_begin(

@@ -79,6 +79,7 @@ pub struct StoreBuilder {
     dir: PathBuf,
     members: Vec<(StoreId, String)>,
     cluster_id: Option<u64>,
+    founding_delay: Duration,
     listener: Option<TcpListener>,
     node: NodeConfig,
     log: Options,
@@ -98,6 +99,7 @@ impl StoreBuilder {
             dir,
             members,
             cluster_id: None,
+            founding_delay: Node::FOUNDING_DELAY,
             listener: None,
             node: NodeConfig::new(id),
             log: Options::default(),
@@ -178,6 +180,13 @@ impl StoreBuilder {
     /// directory afterwards, so addresses may change between restarts.
     pub fn cluster_id(mut self, id: u64) -> Self {
         self.cluster_id = Some(id);
+        self
+    }
+
+    /// Sets how long an empty data directory listens before it founds a cluster; 2 s by default. If a store of an
+    /// existing cluster dials it meanwhile, it stops with [`StoreError::Fenced`]. Zero suits tests.
+    pub fn founding_delay(mut self, delay: Duration) -> Self {
+        self.founding_delay = delay;
         self
     }
 
@@ -282,6 +291,7 @@ impl StoreBuilder {
             Ok::<_, StoreError>((node, cluster_id, roster, has_first_members))
         })
         .await?;
+        node.set_founding_delay(self.founding_delay);
         let mut store = Store {
             node,
             dir: self.dir,
@@ -379,6 +389,10 @@ impl Store {
             tokio::spawn(Peers { managed: Arc::clone(&managed), roster, own }.run()),
             tokio::spawn(move_replicas(Arc::clone(&managed))),
             tokio::spawn(compare_periodically(Arc::clone(&managed), management.compare_interval)),
+            tokio::spawn(self.node.clone().discover_peers(managed.registry.clone(), move |_, address| {
+                (host(address).is_some() && (allows_remote || is_loopback(address)))
+                    .then(|| address.to_owned())
+            })),
         ]);
         self.managed = Some(managed);
         Ok(())

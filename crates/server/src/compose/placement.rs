@@ -31,7 +31,7 @@ pub(super) fn site(config: &Config) -> Site {
 /// Called when the cluster has rejected this data directory. If the store is configured to rejoin as a new
 /// member, records that and returns the error that makes the process restart.
 pub(super) fn begin_rejoin(config: &Config, log: &LogStore) -> Option<anyhow::Error> {
-    if config.rejoin.is_empty() {
+    if config.rejoin.is_empty() || config.name.is_none() {
         return None;
     }
     match rejoin::begin(&config.data_dir, log) {

@@ -285,7 +285,7 @@ impl Cluster {
     /// Returns `pontoon serve` with the profile's settings for store `i`.
     fn serve(&self, i: usize) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        command.arg("serve");
+        command.arg("serve").env("PONTOON_FOUNDING_DELAY", "0s");
         if let Ok(profile) = &self.profile {
             profile.configure_store(&mut command, i);
         }

@@ -40,6 +40,7 @@ mod golden;
 mod grpc_rules;
 mod healing;
 mod health;
+mod identity;
 mod keyspace_lists;
 mod keyspaces;
 mod kubernetes;

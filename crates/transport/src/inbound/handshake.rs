@@ -234,8 +234,13 @@ pub(crate) async fn accept_hello(
     lanes: &[Lane],
     is_concurrent: bool,
 ) -> Result<AcceptedStream, Refusal> {
-    let lane = check_hello(shared, &hello, lanes)?;
     let store = StoreId(hello.store);
+    let lane = check_hello(shared, &hello, lanes).inspect_err(|(refusal, _)| {
+        if matches!(refusal, pb::Refusal::Cluster | pb::Refusal::Destination | pb::Refusal::UnknownStore) {
+            let (name, address) = (cut(hello.name.clone()), cut(hello.advertise.clone()));
+            shared.inbound.unexpected_hello(store, name, address, hello.cluster == shared.config.cluster);
+        }
+    })?;
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
     if let Err(refusal) = check_no_duplicate(shared, store, claim) {
         // Another process is already connected as this store, which normally causes only a temporary

@@ -24,7 +24,7 @@ use crate::inbound::reassembly::{Added, Assembler, ChargeAccounts};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, ReceivePermit, charge_bytes};
 use crate::outbound::dial::PROTOCOL_VERSION;
 use crate::send_queue::Item;
-use crate::shared::Shared;
+use crate::shared::{Shared, wall_clock_ms};
 use crate::status::Lane;
 use crate::wire::fragments::Reassembled;
 use crate::wire::{self, Endpoints, Frame};
@@ -118,6 +118,7 @@ async fn hello(
     }
     let reply = pb::LaneReply {
         hello_ack: Some(ack),
+        clock_ms: Some(wall_clock_ms()),
         credit: credit.as_mut().map(|credit| *credit.borrow_and_update()),
         ..pb::LaneReply::default()
     };
@@ -364,6 +365,7 @@ impl Reader {
             pong: self.pong,
             received_frames: self.frames,
             credit: self.credit,
+            clock_ms: self.pong.map(|_| wall_clock_ms()),
         };
         // If the reply channel is full, the ping response, the flow-control grant and the acknowledgement
         // stay pending and go into a later reply.

@@ -108,6 +108,8 @@ pub(crate) struct Session {
     pub(crate) features: u64,
     /// The initial flow-control credit that the peer granted, in bytes; `None` if unlimited.
     pub(crate) credit: Option<u64>,
+    /// The peer's wall clock at the handshake, if it reports that.
+    pub(crate) clock_ms: Option<u64>,
     /// What the peer reported in the handshake: the id of its data directory, its start counter and the
     /// durable position of its log. Used to detect a wiped, outdated or cloned directory.
     pub(crate) claim: Option<Claim>,
@@ -188,7 +190,7 @@ pub(crate) async fn open_lane(
     let no_frames = tokio_stream::empty::<pb::LaneFrame>();
     let mut replies = grpc.streaming(Request::new(no_frames), path, DialCodec).await?.into_inner();
     let first = replies.message().await?.ok_or(DialError::NoAnswer)?;
-    let credit = first.credit;
+    let (credit, clock_ms) = (first.credit, first.clock_ms);
     let ack = first.hello_ack.ok_or(DialError::NoAnswer)?;
     let expected_one = ack.cluster == config.cluster && ack.store == expected.0;
     if ack.refusal() == pb::Refusal::Fenced && expected_one {
@@ -213,6 +215,7 @@ pub(crate) async fn open_lane(
         incarnation: ack.incarnation,
         features: ack.features,
         credit,
+        clock_ms,
         claim: Claim::from_wire(ack.lineage, ack.incarnation),
         _channel: channel,
         _kill: kill,

@@ -50,6 +50,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) last_error: Option<(LinkErrorKind, String)>,
     /// The round-trip time of the latest probe on the current stream.
     pub(crate) round_trip: Option<Duration>,
+    /// The peer's wall clock in its latest report on the current stream, and the time at which that arrived.
+    pub(crate) clock: Option<(u64, Instant)>,
 }
 
 /// The state of one outbound peer connection that is shared between its task and the senders.
@@ -93,6 +95,7 @@ impl OutboundLane {
                 connected_before: Duration::ZERO,
                 last_error: None,
                 round_trip: None,
+                clock: None,
             }),
             round_trips: Histogram::default(),
             log_failed: LogLimit::default(),

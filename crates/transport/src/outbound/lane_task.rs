@@ -5,6 +5,7 @@ use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -30,6 +31,9 @@ const ATTEMPTS_WITHOUT_BACKOFF: u64 = 10;
 /// Minimum time between the starts of two connection attempts. Otherwise a port that refuses connections
 /// would use up all attempts without back-off within a millisecond.
 const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_millis(150);
+
+/// The longest back-off under [`Transport::redial_every_second`](crate::Transport::redial_every_second).
+const REDIAL_BACKOFF_MAX_MS: u64 = 1000;
 
 /// A connection that has lasted this long counts as stable. The first few reconnection attempts skip the
 /// back-off only after a stable connection breaks.
@@ -268,9 +272,9 @@ impl Driver {
                 self.lane.queue.opened(session.features, session.credit);
                 self.session_started = Instant::now();
                 self.reports_refusal = false;
-                let name = session.name.clone();
+                let (name, clock) = (session.name.clone(), session.clock_ms.map(|ms| (ms, Instant::now())));
                 self.session = Some(session);
-                self.publish(|published| published.name = name);
+                self.publish(|published| (published.name, published.clock) = (name, clock));
                 tracing::debug!(store = %self.lane.store, lane = %self.lane.lane, "link up");
                 if self.lane.lane == Lane::Control {
                     self.shared.inbound.link_up(self.lane.store);
@@ -291,6 +295,16 @@ impl Driver {
     }
 
     fn attempt_failed(&mut self, error: &DialError) {
+        let is_vacant = matches!(error.kind(), LinkErrorKind::Refused | LinkErrorKind::Unreachable);
+        if is_vacant
+            && self.lane.lane == Lane::Control
+            && self.shared.redials_every_second.load(Ordering::Relaxed)
+        {
+            // This shortens only the current back-off. After other errors it must grow, because it is also the connect
+            // timeout.
+            self.machine.set_backoff(0, REDIAL_BACKOFF_MAX_MS);
+            self.machine.set_backoff(0, 0);
+        }
         self.lane.queue.close();
         self.report();
         if matches!(error, DialError::ConnectionRefused { .. }) && std::mem::take(&mut self.reports_refusal) {
@@ -313,6 +327,9 @@ impl Driver {
         self.lane.queue.acknowledged(reply.received_frames);
         if let Some(credit) = reply.credit {
             self.lane.queue.credited(credit);
+        }
+        if let Some(clock_ms) = reply.clock_ms {
+            lock(&self.lane.published).clock = Some((clock_ms, Instant::now()));
         }
         if let Some((_, at)) = self.probed.take_if(|(ping, _)| reply.pong.is_some_and(|pong| pong >= *ping)) {
             let round_trip = at.elapsed();
@@ -373,6 +390,7 @@ impl Driver {
         self.publish(|published| {
             published.disconnections += 1;
             published.round_trip = None;
+            published.clock = None;
             published.last_error = Some((kind, why));
         });
         // Report lost messages only after publishing the status. An application that reacts by waiting for

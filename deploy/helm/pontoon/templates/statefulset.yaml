@@ -3,6 +3,21 @@
 {{- end }}
 {{- $name := include "pontoon.name" . }}
 {{- $zones := .Values.zones | default (list "") }}
+{{- if eq (int .Values.founders) 1 }}
+# The stores that a sole founder with an empty volume asks first. A ConfigMap holds them, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-peers
+  labels: {{- include "pontoon.labels" . | nindent 4 }}
+data:
+  {{- $peers := list }}
+  {{- range $store := untilStep 1 (int .Values.replicas) 1 }}
+  {{- $set := include "pontoon.set" (dict "root" $ "index" (mod $store (len $zones))) }}
+  {{- $peers = append $peers (printf "%s-%d.%s:2380" $set (div $store (len $zones)) (include "pontoon.domain" $)) }}
+  {{- end }}
+  peers: {{ join "," $peers | quote }}
+{{- end }}
 {{- range $index, $zone := $zones }}
 {{- $set := include "pontoon.set" (dict "root" $ "index" $index) }}
 {{- with $ }}
@@ -107,6 +122,11 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
               {{- end }}
+            {{- if eq (int .Values.founders) 1 }}
+            - name: PONTOON_PEERS
+              valueFrom:
+                configMapKeyRef: { name: {{ $name }}-peers, key: peers }
+            {{- end }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .Values.backup.credentialsSecret }}
           envFrom:

@@ -22,6 +22,7 @@ use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
+use super::founding::AwaitedPeers;
 use crate::membership::driver::{now_ms, observed};
 use crate::net::address::{HostPort, check_store_name};
 use crate::operator_token::OperatorToken;
@@ -79,6 +80,7 @@ pub struct MembershipService {
     client_tls: Option<ServerTls>,
     audit: Option<Arc<dyn JoinAudit>>,
     downtime: Downtime,
+    awaited: AwaitedPeers,
 }
 
 impl MembershipService {
@@ -94,6 +96,7 @@ impl MembershipService {
             client_tls: None,
             audit: None,
             downtime: Downtime::new(None),
+            awaited: AwaitedPeers::default(),
         }
     }
 
@@ -115,6 +118,11 @@ impl MembershipService {
     #[must_use]
     pub fn replacing(self, downtime: Downtime) -> Self {
         Self { downtime, ..self }
+    }
+
+    /// Reports the addresses of the stores that ask to join to `awaited`.
+    pub(crate) fn reporting_to(self, awaited: AwaitedPeers) -> Self {
+        Self { awaited, ..self }
     }
 
     fn has_peer_certificate(&self, connection: Option<&ConnectionInfo>) -> bool {
@@ -172,6 +180,7 @@ impl MembershipService {
         if !is_authorized() {
             return unauthorized();
         }
+        self.awaited.has_asked_to_join(&request.peer_address);
         let Ok(_place) = self.asking.try_acquire() else {
             return answer(JoinOutcome::Retry, "too many concurrent join requests".to_owned());
         };

@@ -51,7 +51,7 @@ fn an_added_store_joins_the_running_cluster() {
     let home = tempfile::tempdir().expect("a directory");
     let (dir, init) = (home.path(), init(home.path()));
     init.run(&[&format!("n1=127.0.0.1:{}", three_ports())]);
-    let _first = Process::serve(&dir.join("stores/n1/pontoon.toml"));
+    let first = Process::serve(&dir.join("stores/n1/pontoon.toml"));
     let admin = with_config(&dir.join("admin/pontoon.toml"));
     admin.run(&["put", "k", "kept"]);
     let second = format!("127.0.0.1:{}", three_ports());
@@ -62,4 +62,19 @@ fn an_added_store_joins_the_running_cluster() {
     assert!(admin.run(&["get", "k", &format!("--endpoints={second}")]).contains("kept"));
     let config = std::fs::read_to_string(dir.join("admin/pontoon.toml")).expect("written");
     assert_eq!(config.matches(&second).count(), 1, "{config}");
+
+    // The founder's configuration lists the new store, so that it does not found the cluster again.
+    let founder = dir.join("stores/n1/pontoon.toml");
+    let config = std::fs::read_to_string(&founder).expect("written");
+    let peer = format!(
+        "127.0.0.1:{}",
+        second.rsplit(':').next().and_then(|port| port.parse::<u16>().ok()).expect("a port") + 1
+    );
+    assert!(
+        config.ends_with(&format!("\ninitial_cluster_state = \"auto\"\npeers = [\"{peer}\"]\n")),
+        "{config}"
+    );
+    drop(first);
+    let _first = Process::serve(&founder);
+    assert!(admin.run(&["get", "k"]).contains("kept"));
 }

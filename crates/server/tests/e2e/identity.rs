@@ -1,0 +1,102 @@
+//! One cluster stays one cluster: a wiped founder does not found it again, and a stale store learns its new members.
+
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::keyspaces::pontoon_at;
+use crate::members::until;
+
+/// Adds the next store through store `via`.
+fn join(cluster: &mut Cluster, via: usize) {
+    let new = cluster.stores.len();
+    cluster.add(new);
+    cluster.spawn_joining(new, &[via]);
+    cluster.wait_ready(new);
+}
+
+/// Waits until `default` has this many voters and no other replicas, as store `i` sees it.
+fn until_voters(cluster: &Cluster, i: usize, voters: usize) {
+    cluster.run_until(i, &["status", "--group", "default"], |status| {
+        let servers = status.and_then(|status| status["servers"].as_array());
+        servers.is_some_and(|all| all.len() == voters && all.iter().all(|it| it["role"] == "voter"))
+    });
+}
+
+fn wipe(cluster: &Cluster, i: usize) {
+    std::fs::remove_dir_all(cluster.data_dir(i)).expect("removes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_sole_founder_stops_waits_or_joins() {
+    let mut cluster = Cluster::start(1, &["--rebuild-after=1s"]);
+    join(&mut cluster, 0);
+    join(&mut cluster, 0);
+    until_voters(&cluster, 1, 3);
+    cluster.put(0, "k", "kept").await;
+    let old_id = cluster.store_id(0).await;
+
+    // Its flags name only itself, and the others dial it. The delay is long, so that the machine's speed does not matter.
+    cluster.kill(0);
+    wipe(&cluster, 0);
+    cluster.environment = vec![("PONTOON_FOUNDING_DELAY", "10m")];
+    cluster.spawn(0);
+    assert_eq!(cluster.wait_exit(0), Some(2));
+    assert!(cluster.log(0).contains("belongs to one that already exists"), "{}", cluster.log(0));
+
+    // With --peers it needs no delay, and waits while it reaches no store.
+    cluster.environment.clear();
+    wipe(&cluster, 0);
+    cluster.kill(1);
+    cluster.kill(2);
+    let peers = format!("--peers={},{}", cluster.stores[1].peer_address(), cluster.stores[2].peer_address());
+    cluster.extra_mut().extend([peers, "--initial-cluster-state=auto".to_owned()]);
+    cluster.spawn(0);
+    until("it waits", || cluster.log(0).contains("waiting until all of --peers")).await;
+    let run = |args: &[&str]| {
+        let mut command = cluster.command();
+        command.args(args).args(["--endpoints", &cluster.endpoint(0)]).output().expect("runs")
+    };
+    assert!(!run(&["put", "k", "second", "--timeout=2s"]).status.success());
+    let status = String::from_utf8(run(&["status", "--timeout=30s"]).stdout).expect("UTF-8");
+    assert!(status.starts_with("2 groups have no leader"), "{status}");
+
+    // It replaces its predecessor when the others return.
+    cluster.extra_mut().truncate(1);
+    cluster.spawn(1);
+    cluster.spawn(2);
+    cluster.run_until(1, &["store", "list"], |list| {
+        let stores = list.and_then(|list| list["stores"].as_array()).map_or(&[][..], Vec::as_slice);
+        let is_new = |store: &Value| store["state"] == "member" && store["store"] != format!("{old_id:016x}");
+        stores.len() == 3 && stores.iter().all(is_new)
+    });
+    assert_eq!(cluster.range(0, "k", false).await.kvs[0].value, "kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_founder_founds_its_cluster_when_all_its_peers_ask_to_join() {
+    let mut cluster = Cluster::new(1, &[]);
+    cluster.add(1);
+    cluster.spawn_joining(1, &[0]);
+    let peers = format!("--peers={}", cluster.stores[1].peer_address());
+    cluster.extra_mut().extend([peers, "--founding-delay=100ms".to_owned()]);
+    cluster.spawn(0);
+    cluster.wait_ready(1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_missed_a_replacement_serves_with_the_new_store() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.put(0, "k", "before").await;
+    cluster.kill(2);
+    join(&mut cluster, 1);
+    let (code, _, error) = pontoon_at(&cluster, 1, &["kick", "n1", "--yes"]);
+    assert_eq!(code, Some(0), "{error}");
+    cluster.wait_exit(0);
+    until_voters(&cluster, 3, 3);
+    cluster.kill(1);
+
+    cluster.restart(2);
+    cluster.put(2, "k", "after").await;
+    assert_eq!(cluster.range(3, "k", false).await.kvs[0].value, "after");
+    cluster.kill_and_check_of(&[2, 3]);
+}
