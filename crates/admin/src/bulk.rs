@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
-use pontoon_cluster::now_ms;
 use pontoon_gateway::Caller;
 use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, meta_command, stored_definition};
 use pontoon_proto::v1 as api;
@@ -146,7 +145,7 @@ impl AdminService {
         check_count(request.names.len())?;
         self.catch_up().await;
         let grace_ms = self.grace(request.grace_ms)?;
-        let at_ms = now_ms();
+        let at_ms = self.node.time_not_passed_ms(&self.registry());
         let retirement =
             (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
         let deleted = stream::iter(request.names).map(|name| self.retire_one(name, retirement));

@@ -87,7 +87,9 @@ impl AdminService {
         if records.is_empty() {
             return Ok(());
         }
-        let put = PutCertificates { group, records, from_backup, at_ms: now_ms() };
+        // The registry drops the certificates and revocations that have expired by this time.
+        let at_ms = self.node.time_reached_ms(&self.registry());
+        let put = PutCertificates { group, records, from_backup, at_ms };
         self.change_operators(Change::PutCertificates(put)).await
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pontoon_cluster::now_ms;
 use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
 use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
@@ -124,7 +123,7 @@ impl Keyspaces for AdminService {
         }
         let id = self.id_or_named(GroupKind::Kv, &name, id)?;
         self.check_kind(GroupKind::Kv, &name, id)?;
-        let at_ms = now_ms();
+        let at_ms = self.node.time_not_passed_ms(&self.registry());
         let retirement = Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) };
         let retire = meta_command::RetireGroup { name, group: id, retirement };
         let reply = self.change(meta_command::Change::RetireGroup(retire)).await?;

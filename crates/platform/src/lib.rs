@@ -28,6 +28,17 @@ pub use native::*;
 #[cfg(feature = "simulation")]
 pub use simulated::*;
 
+/// Returns the system's wall clock. A debug build adds `PONTOON_CLOCK_SHIFT_SECONDS`, with which tests give one process a
+/// wrong clock.
+fn system_time() -> std::time::SystemTime {
+    static SHIFT_SECONDS: std::sync::LazyLock<i64> = std::sync::LazyLock::new(|| {
+        std::env::var("PONTOON_CLOCK_SHIFT_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(0)
+    });
+    let seconds = if cfg!(debug_assertions) { *SHIFT_SECONDS } else { 0 };
+    let (now, shift) = (std::time::SystemTime::now(), std::time::Duration::from_secs(seconds.unsigned_abs()));
+    if seconds < 0 { now - shift } else { now + shift }
+}
+
 /// Returns whether to use system calls that only Linux has: `O_DIRECT`, `fadvise`, `getrandom` and per-thread
 /// priorities. Setting the environment variable `PONTOON_PORTABLE` selects the portable fallbacks on Linux too, so that
 /// they can be tested there.

@@ -124,6 +124,6 @@ pub mod time {
     /// Calls [`SystemTime::now`](std::time::SystemTime::now).
     #[must_use]
     pub fn wall_clock() -> std::time::SystemTime {
-        std::time::SystemTime::now()
+        crate::system_time()
     }
 }

@@ -150,9 +150,9 @@ impl Archivist {
     }
 
     /// The pruning cutoff: the oldest time to which the backup must be able to restore, in milliseconds since
-    /// 1970.
+    /// 1970. One fast clock cannot advance it.
     fn oldest_ms(&self) -> u64 {
-        now_ms().saturating_sub(millis(self.keep))
+        now_ms().min(self.node.time_reached_ms(&self.registry.borrow())).saturating_sub(millis(self.keep))
     }
 
     /// Whether a group is due for a new full copy, because restoring its latest state needs batches of

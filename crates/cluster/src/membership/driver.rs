@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::membership::change_detector::ChangeDetector;
 use crate::membership::leader_balance::LeaderBalancer;
+use crate::membership::purge::PurgeClock;
 use crate::net::liveness::reached;
 use crate::placement::Downtime;
 use crate::placement::leaders::{LeaderPlacement, has_slow_disk};
@@ -58,6 +59,7 @@ impl Members {
         let mut balancer = LeaderBalancer::default();
         let mover = Mover { node: self.node.clone(), registry: self.registry.clone() };
         let mut pace = StepThrottle::default();
+        let mut purge_clock = PurgeClock::default();
         let mut detector = ChangeDetector::new(&self.node);
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
@@ -68,7 +70,13 @@ impl Members {
                 .await;
             downtime.observe(&registry, &observed(&self.node).alive, Instant::now());
             let lost = |registry: &Registry| downtime.lost(registry, Instant::now());
-            mover.plan(|registry| plan_rebuilding(registry, &observed(&self.node), &lost(registry))).await;
+            purge_clock.observe(&registry, Instant::now());
+            let steps = |registry: &Registry| {
+                let now_ms =
+                    purge_clock.now_ms(registry, self.node.time_reached_ms(registry), Instant::now());
+                plan_rebuilding(registry, &Observed { now_ms, ..observed(&self.node) }, &lost(registry))
+            };
+            mover.plan(steps).await;
             if has_changed || leader_placement.is_pending() || has_slow_disk(&self.node) {
                 leader_placement.step(&self.node, &registry).await;
             }

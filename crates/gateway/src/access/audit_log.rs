@@ -247,8 +247,9 @@ impl AuditLogWriter {
                     self.log.write(class, &audited.into()).await;
                 }
                 () = self.log.trim.notified() => {
+                    let now_ms = self.log.node.time_reached_ms(&self.log.registry.borrow());
                     if let Some(mut client) = self.log.client()
-                        && let Err(status) = keyspace::trim(&mut client).await
+                        && let Err(status) = keyspace::trim(&mut client, now_ms).await
                     {
                         tracing::debug!(%status, "retention of the audit log is postponed");
                     }

@@ -39,7 +39,7 @@ const STEPS_MAX: usize = 64;
 pub struct Observed {
     /// The stores that the meta group's leader can reach, including its own.
     pub alive: BTreeSet<u64>,
-    /// The leader's clock, in milliseconds since 1970. It decides when soft-deleted groups expire.
+    /// The time up to which soft-deleted groups have expired, in milliseconds since 1970.
     pub now_ms: u64,
 }
 

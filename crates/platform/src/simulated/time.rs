@@ -32,7 +32,7 @@ fn simulated_now() -> std::time::Instant {
 pub fn wall_clock() -> SystemTime {
     match context::BEGAN.get().filter(|_| context::is_active()) {
         Some(began) => UNIX_EPOCH + WALL_CLOCK_START + began.elapsed(),
-        None => SystemTime::now(),
+        None => crate::system_time(),
     }
 }
 

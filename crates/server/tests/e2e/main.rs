@@ -9,6 +9,7 @@ mod backup;
 mod blocking;
 #[path = "../cli.rs"]
 mod cli;
+mod clocks;
 mod cluster;
 #[path = "../conformance/mod.rs"]
 mod conformance;

@@ -79,10 +79,11 @@ fn range(class: Class, age_min: Duration, now: SystemTime) -> [String; 3] {
     [format!("{prefix}0"), format!("{prefix}g"), cutoff]
 }
 
-/// Deletes the records that retention no longer covers.
-pub(super) async fn trim(client: &mut KvClient<InternalKv>) -> Result<(), Status> {
+/// Deletes the records that retention no longer covers at `now_ms`.
+pub(super) async fn trim(client: &mut KvClient<InternalKv>, now_ms: u64) -> Result<(), Status> {
     for (class, kept, age_min) in RETENTION {
-        let [start, end, cutoff] = range(class, age_min, SystemTime::now());
+        let [start, end, cutoff] =
+            range(class, age_min, SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms));
         let all = RangeRequest { key: start.into(), range_end: end.into(), ..RangeRequest::default() };
         let counted = client.range(RangeRequest { count_only: true, ..all.clone() }).await?.into_inner();
         if counted.count <= kept {

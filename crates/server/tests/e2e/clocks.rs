@@ -1,0 +1,39 @@
+//! One store with a wrong wall clock causes no irreversible step.
+
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+
+/// Runs a command at store `i` until it succeeds.
+fn run(cluster: &Cluster, i: usize, args: &[&str]) -> Value {
+    cluster.run_until(i, args, |output| output.is_some())
+}
+
+#[test]
+fn a_clock_that_is_two_days_off_does_not_end_a_grace_period() {
+    if !pontoon_testing::require(cfg!(debug_assertions), "a debug build") {
+        return;
+    }
+    let mut cluster = Cluster::new(3, &[]);
+    cluster.spawn(1);
+    cluster.spawn(2);
+    // A fast clock matters on the leader of the registry, and a slow one on the store that records the deletion.
+    for (name, shift, leader) in [("fast", "172800", "n1"), ("slow", "-172800", "n2")] {
+        cluster.environment = vec![("PONTOON_CLOCK_SHIFT_SECONDS", shift)];
+        cluster.restart(0);
+        let names = cluster.beside("names");
+        std::fs::write(&names, format!("{name}\nbrief")).expect("writes");
+        run(&cluster, 1, &["keyspace", "create", "--from", names.to_str().expect("UTF-8")]);
+        run(&cluster, 1, &["transfer-leadership", "meta", leader]);
+        run(&cluster, usize::from(name == "fast"), &["keyspace", "delete", name, "--yes"]);
+
+        // The purge of a later deletion shows that the leader has seen the first one.
+        run(&cluster, 1, &["keyspace", "delete", "brief", "--yes", "--grace=1s"]);
+        let list = cluster.run_until(1, &["keyspace", "list", "--deleted"], |list| {
+            list.is_some_and(|list| !list.to_string().contains("brief"))
+        });
+        assert_eq!(list["deleted"][0]["name"], name, "{list}");
+        run(&cluster, 1, &["keyspace", "undelete", name]);
+        cluster.kill(0);
+    }
+}
