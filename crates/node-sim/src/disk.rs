@@ -63,6 +63,11 @@ impl Drive {
         }
     }
 
+    /// Removes all directories, as if the drive were replaced. No process may be running on it.
+    pub fn wipe(&self) {
+        lock(&self.state).directories.clear();
+    }
+
     /// Makes the next process find the last record of the log corrupt. A power cut must follow.
     pub(crate) fn damage_log_at_next_start(&self) {
         lock(&self.state).is_damage_pending = true;

@@ -48,6 +48,12 @@ impl Files {
         Path::new(ROOT).join((mounts.len() - 1).to_string())
     }
 
+    /// Forgets a store's directories, after its drive was wiped.
+    pub(crate) fn wipe(&self, store: StoreId) {
+        lock(&self.directories).remove(&store);
+        lock(&self.unreadable).retain(|(of, _), _| *of != store);
+    }
+
     /// Makes the reads of one byte of a file fail. `path` is relative to the store's data directory.
     pub(crate) fn make_unreadable(&self, store: StoreId, path: &str, offset: u64) {
         lock(&self.unreadable).insert((store, path.into()), offset);

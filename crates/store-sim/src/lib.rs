@@ -30,7 +30,11 @@
 //!   down. Stopping the stores that get one must cost no keyspace its quorum.
 //! - Files are damaged on several stores at once, leaving a good copy of each keyspace. The cluster must repair itself.
 //!   A store whose log has lost acknowledged data must refuse to run, and is replaced.
-//! - With more than three stores, one is destroyed. Its replicas must be rebuilt, and the checks must pass again.
+//! - With more than three stores, one is wiped and restarted. Two stores never serve one cluster id with different
+//!   histories. Its replicas must be rebuilt, and the checks must pass again.
+//!
+//! [`Scenario::Wipes`] wipes stores of a cluster that has grown from its founders. [`Scenario::MissedChanges`] keeps a
+//! store down while another is replaced, and then needs it for a quorum.
 //!
 //! # Limits
 //! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway, the admin API,
@@ -39,7 +43,7 @@
 //! never evicts. A restore is assembled and parsed, but not loaded into a cluster.
 //!
 //! Only one log is damaged at a time, and never by a read error. The operator replaces a store that has lost its log;
-//! the store's own quarantine and rejoin do not run.
+//! the store's own quarantine and rejoin do not run. The same holds for a wiped store.
 //!
 //! No zone fails during a procedure that changes the number of voters of the registry by two. While a store joins, the
 //! registry need not survive the loss of a zone.
@@ -51,8 +55,10 @@ mod clients;
 mod cluster;
 mod damage;
 mod files;
+mod growth;
 mod history;
 mod host;
+mod identity;
 mod impairments;
 mod ledger;
 mod liveness;

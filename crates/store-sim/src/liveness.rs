@@ -8,15 +8,14 @@ use futures_util::future::BoxFuture;
 use pontoon_archive::Until;
 use pontoon_node::StoreId;
 use pontoon_node::meta::DEFAULT_GROUP;
-use pontoon_node_sim::machines::{Exit, Machines as _};
-use pontoon_node_sim::world::lock;
+use pontoon_node_sim::machines::Machines as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::{leases, maintenance, reads, writes};
 use crate::cluster::Cluster;
 use crate::operator::{Operator, REPLICAS};
 use crate::tenant::Tenant;
-use crate::{backup, placement};
+use crate::{backup, identity, placement};
 
 /// The time that the cluster gets for each step of its recovery.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,13 +34,12 @@ pub(crate) async fn eventually<'a, T>(
     }
 }
 
-/// If the cluster has a store to spare, destroys one and checks that the cluster recovers.
+/// If the cluster has a store to spare, wipes one and checks that the cluster recovers.
 pub(crate) async fn check_lost_store(cluster: &Cluster, operator: &mut Operator) -> anyhow::Result<()> {
     let stores = cluster.stores();
     let Some(lost) = cluster.world().pick(&stores).filter(|_| stores.len() > REPLICAS) else { return Ok(()) };
     cluster.world().event("store destroyed", format_args!("store {lost}"));
-    lock(&cluster.site.stores).remove(lost);
-    cluster.end(*lost, Exit::PowerCut);
+    identity::wipe(cluster, &[*lost]).await;
     eventually(|| async { is_rebuilt(cluster, *lost) }.boxed()).await?;
     let kick = timeout(RECOVERY_TIMEOUT, operator.remove_store(*lost, true));
     kick.await.context("the destroyed store cannot be removed")?;

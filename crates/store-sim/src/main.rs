@@ -23,14 +23,21 @@ struct Arguments {
     /// Stop a store whenever all stores are ready, to test the check of the scenario `permits`.
     #[arg(long)]
     trust_readiness: bool,
+    /// Make the stores ignore stores that are not in their registries, to test the scenarios wipes and missed-changes.
+    #[arg(long)]
+    ignore_callers: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { sweep, duration, scenario, discard_engines, trust_readiness } = Arguments::parse();
+    let Arguments { sweep, duration, scenario, discard_engines, trust_readiness, ignore_callers } =
+        Arguments::parse();
     sweep.run(|seed| {
         let simulation = Simulation::new(seed).seconds(duration).trace(sweep.trace);
-        let simulation =
-            simulation.scenario(scenario).discard_engines(discard_engines).trust_readiness(trust_readiness);
+        let simulation = simulation
+            .scenario(scenario)
+            .discard_engines(discard_engines)
+            .trust_readiness(trust_readiness)
+            .ignore_callers(ignore_callers);
         simulation.run().map_err(|failure| (failure.at, format!("seed {seed}: {failure}")))
     })
 }

@@ -1,5 +1,7 @@
-//! A deliberate fault of the stores, with which a test shows that the availability check works: a store that finds one
-//! damaged page restarts, and discards the states of all its keyspaces.
+//! Deliberate faults of the stores, with which tests show that the checks work.
+//! - A store that finds one damaged page restarts, and discards the states of all its keyspaces.
+//! - Stores ignore callers that are not in their registries. That needs no code here: `process.rs` skips
+//!   `Runtime::discover_peers`.
 
 use std::sync::Arc;
 use std::time::Duration;

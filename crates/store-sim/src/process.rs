@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use pontoon_cluster::lost_log;
@@ -16,7 +17,7 @@ use pontoon_platform::task::{in_order, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 use crate::site::{Site, client_address, store_name};
-use crate::startup::Startup;
+use crate::startup::{FOUNDING_DELAY, Startup};
 use crate::store::{Services, serve_peers};
 
 pub(crate) struct Process {
@@ -155,6 +156,12 @@ impl Process {
                 return self.fenced(*removed, reason);
             }
         };
+        if site.profile.discovers_peers {
+            let peers = lock(&site.wiped).get(&store).cloned();
+            let delay =
+                if peers.is_some() || site.profile.delays_founding { FOUNDING_DELAY } else { Duration::ZERO };
+            runtime.discover_peers(delay, &peers.unwrap_or_default());
+        }
         if runtime.node.dormant_count() > 0 {
             site.world.event("dormant keyspaces", format_args!("store {store}"));
         }

@@ -26,6 +26,10 @@ pub enum Scenario {
     DamagedValues,
     /// Only stops with a maintenance permit, during lasting faults.
     Permits,
+    /// Only wiped stores, founders included, in a cluster that has grown.
+    Wipes,
+    /// Only a store that misses a replacement, and is then needed for a quorum.
+    MissedChanges,
 }
 
 #[derive(Debug)]
@@ -47,6 +51,10 @@ pub(crate) struct Profile {
     /// Whether the files of one store are damaged while the other faults go on.
     pub(crate) has_damage: bool,
     pub(crate) has_zones: bool,
+    /// Whether the stores handle callers that are not in their registries; see `mutation.rs`.
+    pub(crate) discovers_peers: bool,
+    /// Whether the first start has the founding delay. The start of a wiped store always has it.
+    pub(crate) delays_founding: bool,
 }
 
 impl Profile {
@@ -75,6 +83,8 @@ impl Profile {
             has_bucket_outages: rng.chance(700),
             has_damage: rng.chance(400),
             has_zones: rng.chance(600) || scenario == Scenario::Procedures,
+            discovers_peers: true,
+            delays_founding: scenario == Scenario::Wipes,
         };
         // As in the server.
         profile.runtime.log.repair = true;
@@ -83,6 +93,13 @@ impl Profile {
             // Small segments make the stores compact their logs early.
             (profile.runtime.log.segment_bytes, profile.runtime.log.live_segments_max) = (16 << 10, 2);
             profile.runtime.node.keep_bytes_for_slow_follower = 0;
+        }
+        if scenario == Scenario::Wipes {
+            profile.founders = one_of(rng, [1, 1, 2, 3]);
+        }
+        if scenario == Scenario::MissedChanges {
+            // The stopped store must keep its replicas.
+            (profile.founders, profile.rebuild_after) = (3, Duration::from_secs(3600));
         }
         profile
     }

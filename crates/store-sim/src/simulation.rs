@@ -23,7 +23,7 @@ use crate::operator::Operator;
 use crate::outcome::Failure;
 use crate::profile::Scenario;
 use crate::site::Site;
-use crate::{damage, mutation, nemesis, permits, procedures};
+use crate::{damage, growth, mutation, nemesis, permits, procedures};
 
 /// The number of procedures, or of rounds of damage, in a scenario that has nothing else.
 const ROUNDS: usize = 3;
@@ -38,6 +38,7 @@ pub struct Simulation {
     scenario: Scenario,
     discards_engines: bool,
     trusts_readiness: bool,
+    ignores_callers: bool,
 }
 
 impl Simulation {
@@ -50,6 +51,7 @@ impl Simulation {
             scenario: Scenario::All,
             discards_engines: false,
             trusts_readiness: false,
+            ignores_callers: false,
         }
     }
 
@@ -76,6 +78,12 @@ impl Simulation {
         Self { trusts_readiness, ..self }
     }
 
+    /// Makes the stores ignore stores that are not in their registries. [`Scenario::Wipes`] must then find a second
+    /// history, and [`Scenario::MissedChanges`] an outage.
+    pub fn ignore_callers(self, ignores_callers: bool) -> Self {
+        Self { ignores_callers, ..self }
+    }
+
     /// Prints the run's events and the stores' log messages to standard output. The run itself does not change.
     pub fn trace(self, trace: bool) -> Self {
         Self { trace, ..self }
@@ -89,8 +97,11 @@ impl Simulation {
     /// # Panics
     /// The caller runs on a tokio runtime.
     pub fn run(self) -> Result<Report, Failure> {
-        let Self { seed, seconds, trace, scenario, discards_engines, trusts_readiness } = self;
-        let cluster = Cluster::new(Site::new(seed, scenario));
+        let Self { seed, seconds, trace, scenario, discards_engines, trusts_readiness, ignores_callers } =
+            self;
+        let mut site = Site::new(seed, scenario);
+        site.profile.discovers_peers = !ignores_callers;
+        let cluster = Cluster::new(site);
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
         let _subscriber = trace.then(|| print_trace(Arc::clone(world)));
@@ -102,10 +113,11 @@ impl Simulation {
             let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
             let scenario = scenario.to_possible_value().expect("no scenario is hidden");
             let replay = format!(
-                "cargo run -p pontoon-store-sim -- --scenario {}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
+                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
                 scenario.get_name(),
                 if discards_engines { " --discard-engines" } else { "" },
                 if trusts_readiness { " --trust-readiness" } else { "" },
+                if ignores_callers { " --ignore-callers" } else { "" },
             );
             outcome.map_err(|Violation { property, detail, at }| Failure { property, detail, at, replay })
         })
@@ -153,6 +165,8 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
             }
         }
         Scenario::DamagedValues => damage::check_values(&cluster, &operator).await?,
+        Scenario::Wipes => growth::check_wipes(&cluster, &mut operator).await?,
+        Scenario::MissedChanges => growth::check_missed_changes(&cluster, &mut operator).await?,
     }
     Ok(())
 }

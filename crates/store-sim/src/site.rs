@@ -35,6 +35,8 @@ pub(crate) struct Site {
     pub(crate) damaged_log: Mutex<Option<StoreId>>,
     /// The stores that discard their engines at the next start; see `mutation.rs`.
     pub(crate) discarding: Mutex<BTreeSet<StoreId>>,
+    /// The stores that were wiped, each with its `--peers`.
+    pub(crate) wiped: Mutex<BTreeMap<StoreId, Vec<String>>>,
     /// The zones of the stores that were added to a particular zone.
     pub(crate) zones: Mutex<BTreeMap<StoreId, &'static str>>,
     pub(crate) impairments: Impairments,
@@ -56,6 +58,7 @@ impl Site {
             damaged: Mutex::default(),
             damaged_log: Mutex::default(),
             discarding: Mutex::default(),
+            wiped: Mutex::default(),
             zones: Mutex::default(),
             impairments: Impairments::default(),
             world,

@@ -15,6 +15,8 @@ use pontoon_node::{NodeConfig, StoreId, TransportConfig};
 use crate::site::{CLUSTER_ID, Site, client_address, peer_address, store_name};
 
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The server's default.
+pub(crate) const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]

@@ -46,3 +46,24 @@ fn the_permit_check_finds_the_outage_of_an_operator_who_goes_by_readiness() {
     let report = simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
     assert!(report.events.contains_key("stop refused"), "{report:?}");
 }
+
+/// Returns the property that the first failing seed violates if stores ignore unknown callers. That seed must pass
+/// otherwise.
+fn violation_by_ignoring_callers(scenario: Scenario) -> &'static str {
+    let simulation = |seed| Simulation::new(seed).seconds(0).scenario(scenario);
+    let failure = |seed| simulation(seed).ignore_callers(true).run().err().map(|failure| (seed, failure));
+    let (seed, failure) = (1..=5).find_map(failure).expect("a check finds the fault");
+    simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
+    failure.property
+}
+
+#[test]
+fn the_history_check_finds_a_wiped_founder_that_founds_its_cluster_again() {
+    assert_eq!(violation_by_ignoring_callers(Scenario::Wipes), "one cluster id has one history");
+}
+
+#[test]
+fn the_availability_check_finds_a_store_that_rejects_members_that_joined_while_it_was_down() {
+    let property = violation_by_ignoring_callers(Scenario::MissedChanges);
+    assert_eq!(property, "a procedure keeps the tolerance of failures");
+}
