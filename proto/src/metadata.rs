@@ -28,6 +28,9 @@ pub const LAST_ENTRY_ID: &str = "pontoon-last-eid";
 /// Between stores: the request's hop count, which prevents forwarding loops between stores that disagree.
 pub const FORWARDED: &str = "pontoon-forwarded";
 
+/// In an error response: another cluster has taken the keyspace over. The store then ends the client's connection.
+pub const FENCED: &str = "pontoon-fenced";
+
 /// Between stores: the request is only for the keyspace's leader. Any other store rejects it.
 pub const AS_LEADER: &str = "pontoon-as-leader";
 

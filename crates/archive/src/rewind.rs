@@ -1,22 +1,16 @@
 //! Writes an earlier state of a live keyspace as new revisions, so that watchers stay correct.
 //!
-//! An operator's rewind is one revision, so that no client sees a part of it.
+//! An operator's rewind is one revision, so that no client sees a part of it (`rewind/edits.rs`).
 //!
 //! Keys with a lease, then or now, are left alone: they belong to sessions and locks, which a rewind must not revive or break.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use pontoon_cluster::UsageError;
-use pontoon_kv::archive::{LiveKeys, RevisionAt};
-use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_proto::etcdserverpb::request_op::Request;
-use pontoon_proto::etcdserverpb::response_op::Response;
-use pontoon_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use pontoon_kv::archive::{LiveKeys, RevisionAt, SavedVersions};
+use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::mvccpb::KeyValue;
 use serde::Serialize;
 use tonic::Code;
@@ -26,23 +20,24 @@ use crate::format::Hex;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Query, Selection, check_not_future, select};
 use crate::session::Session;
+use crate::snapshot::Scratch;
 use crate::snapshot::download::SnapshotStream;
 use crate::{Until, format_time};
 use client::Keyspace;
+use edits::Edit;
+use old_state::OldState;
 use scope::RewindScope;
 
 mod client;
+mod edits;
+mod old_state;
 pub(crate) mod scope;
 
-/// Keys per range request.
-const PAGE_KEYS: i64 = 256;
-/// The most keys and bytes in one transaction through the etcd API, well below the stores' default limits.
-const TXN_KEYS_MAX: usize = 64;
-const TXN_BYTES_MAX: usize = 256 * 1024;
-/// The most bytes in one transaction of an operator's rewind.
-const REWRITE_BYTES_MAX: usize = 32 << 20;
-/// An upper bound on the bytes that frame one key's change in a transaction.
-const EDIT_OVERHEAD_BYTES: usize = 64;
+/// The keys of the first range request, and the most of any. A range request has no limit in bytes, so the size of a page's
+/// values decides the limit of the next one.
+const FIRST_PAGE_KEYS: i64 = 16;
+const PAGE_KEYS_MAX: i64 = 256;
+const PAGE_BYTES: usize = 8 << 20;
 /// The time for which a rewind waits for the backup to reach the requested time, and the polling interval.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const UPLOAD_POLL: Duration = Duration::from_millis(500);
@@ -95,18 +90,8 @@ pub struct RewindReport {
     pub leased: Vec<String>,
     /// Keys that were skipped because a client changed them during the rewind.
     pub conflicts: Vec<String>,
-    /// The number of transactions. With more than one, clients can see a part of the rewind.
+    /// The number of revisions that the rewind writes. With more than one, clients can see a part of the rewind.
     pub steps: usize,
-}
-
-/// A put or deletion that rewinds one key. It is applied only if no client has changed the key since it was
-/// read.
-struct Edit {
-    key: Bytes,
-    /// The key's mod revision when it was read; 0 if the key did not exist.
-    mod_revision: i64,
-    /// `None` deletes the key.
-    value: Option<Bytes>,
 }
 
 fn shown(key: &[u8]) -> String {
@@ -116,7 +101,8 @@ fn shown(key: &[u8]) -> String {
 /// Writes an earlier state of a live keyspace as new revisions. The rewind is incomplete if the report has conflicts.
 ///
 /// # Errors
-/// The old state is compacted or not in the backup, or a store rejects a call. Calling again continues a partial rewind.
+/// The old state is compacted or not in the backup, or a store rejects a call. Calling again with the same
+/// [`RewindOptions::to`] continues a partial rewind.
 pub async fn rewind(session: &Session, name: &str, options: &RewindOptions) -> Result<RewindReport, Error> {
     rewind_scope(session, name, options, &RewindScope::default()).await
 }
@@ -149,51 +135,40 @@ async fn run(
     let (to_revision, mut old) = old_state(args, scope, &keyspace, revision).await?;
     // Log in again, because the auth token may have expired during the download. Reuse the connection, because a second
     // one could exceed the keyspace's connection limit.
-    let (keyspace, current_revision) = Keyspace::log_in(keyspace.store, name, user).await?;
+    let (mut keyspace, current_revision) = Keyspace::log_in(keyspace.store, name, user).await?;
     let from_revision = args.from_revision.unwrap_or(current_revision);
-    let (mut edits, mut leased) = (Vec::new(), Vec::new());
-    let mut compare = |then: Option<KeyValue>, now: Option<KeyValue>| {
-        let sides = || then.iter().chain(&now);
-        let [a, b] = [&then, &now].map(|pair| pair.as_ref().map(|pair| (&pair.value, pair.lease)));
-        let Some(key) = sides().next().map(|pair| Bytes::copy_from_slice(&pair.key)).filter(|_| a != b)
-        else {
-            return;
-        };
-        if sides().any(|pair| pair.lease != 0) {
-            leased.push(shown(&key));
-        } else {
-            edits.push(Edit {
-                key,
-                mod_revision: now.map_or(0, |now| now.mod_revision),
-                value: then.map(|then| then.value),
-            });
-        }
-    };
-    scan(&keyspace, args, scope, from_revision, |now| compare(old.remove(&now.key), Some(now))).await?;
-    old.into_values().for_each(|then| compare(Some(then), None));
-    edits.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    let steps = split(&edits, keyspace.is_operator);
-    if steps.len() > 1 {
+    let (mut edits, leased) = compare(&keyspace, args, scope, from_revision, &mut old).await?;
+    let parts = edits::split(&edits, &keyspace);
+    let steps = if keyspace.rewinds.is_some() { parts.len().min(1) } else { parts.len() };
+    if steps > 1 {
         let why = if keyspace.is_operator {
-            "it changes more than 32 MiB"
+            "it changes more than 8 MiB, and the cluster's upgrade is not finalized"
         } else {
             "only an operator can write it as one"
         };
-        session.note(&format!("warning: clients see this rewind in {} steps, because {why}", steps.len()));
+        session.note(&format!("warning: clients see this rewind in {steps} steps, because {why}"));
     }
-    let conflicts = if args.dry_run {
-        Vec::new()
-    } else {
+    let mut skipped = Vec::new();
+    if !args.dry_run && !edits.is_empty() {
+        if scope.is_relative {
+            check_relative(&keyspace, &edits, to_revision)?;
+        }
         let deletions = edits.iter().filter(|edit| edit.value.is_none()).count();
         session.note(&format!(
             "rewinding keyspace {name} of cluster {} to revision {to_revision}: changing {} keys, of which {deletions} are deleted; \
-             `--at {from_revision}` undoes that",
+             `--at {to_revision}` repeats that, and `--at {from_revision}` undoes it",
             Hex(keyspace.cluster),
             edits.len()
         ));
-        apply(&keyspace, &steps).await.context("the rewind is incomplete; run it again to continue")?
-    };
-    let steps = steps.len();
+        let written = match keyspace.rewinds {
+            Some(_) => edits::stage_and_publish(&mut keyspace, &parts, &mut old, to_revision).await,
+            None => edits::transact(&keyspace, &parts, &mut old).await,
+        };
+        skipped = written
+            .with_context(|| format!("the rewind is incomplete; run it again with --at {to_revision}"))?;
+    }
+    let conflicts: Vec<_> =
+        skipped.iter().filter_map(|at| Some(edits.get(*at as usize)?.key.clone())).collect();
     edits.retain(|edit| conflicts.binary_search(&edit.key).is_err());
     let keys = |is_put| {
         edits.iter().filter(|edit| edit.value.is_some() == is_put).map(|edit| shown(&edit.key)).collect()
@@ -211,22 +186,74 @@ async fn run(
     })
 }
 
+/// Compares the old state with the keyspace at `revision`. Returns the edits, sorted by key, and the keys that differ but have a
+/// lease.
+async fn compare(
+    keyspace: &Keyspace<'_>,
+    args: &RewindOptions,
+    scope: &RewindScope,
+    revision: i64,
+    old: &mut OldState,
+) -> anyhow::Result<(Vec<Edit>, Vec<String>)> {
+    let (mut edits, mut leased) = (Vec::new(), Vec::new());
+    let mut add = |edit: Edit, lease: i64| match lease != 0 || edit.value.is_some_and(|then| then.lease != 0)
+    {
+        true => leased.push(shown(&edit.key)),
+        false => edits.push(edit),
+    };
+    let add_if_changed = |now: KeyValue| {
+        let value = old.keys.remove(&now.key);
+        if !value.map_or(Ok(false), |then| old.is_unchanged(then, &now))? {
+            add(
+                Edit { key: Bytes::copy_from_slice(&now.key), mod_revision: now.mod_revision, value },
+                now.lease,
+            );
+        }
+        Ok(())
+    };
+    scan(keyspace, args, scope, revision, add_if_changed).await?;
+    for (key, then) in std::mem::take(&mut old.keys) {
+        add(Edit { key, mod_revision: 0, value: Some(then) }, 0);
+    }
+    edits.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    Ok((edits, leased))
+}
+
+/// Refuses a rewind to a relative time if it may undo an earlier run of the same command. The time is later in each run, and
+/// can then fall after the damage that the first run has repaired.
+fn check_relative(keyspace: &Keyspace<'_>, edits: &[Edit], to_revision: i64) -> Result<(), UsageError> {
+    let why = match &keyspace.rewinds {
+        Some(known) if to_revision < known.last_revision && to_revision != known.last_to_revision => {
+            format!("that would undo the last rewind, which `--at {}` repeats", known.last_to_revision)
+        }
+        // The keyspace has no record of rewinds that were written as transactions.
+        None if edits.iter().any(|edit| edit.mod_revision != 0) => {
+            "that would overwrite or delete keys, which an earlier run may have recovered".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(UsageError::new(format!(
+        "a relative time is later in each run, and is now revision {to_revision}; {why}; nothing was changed; check it with \
+         --dry-run, and give the revision with --at"
+    )))
+}
+
 /// Returns the revision to rewind to, and its keys. `current_revision` is the live keyspace's.
 async fn old_state(
     args: &RewindOptions,
     scope: &RewindScope,
     keyspace: &Keyspace<'_>,
     current_revision: i64,
-) -> anyhow::Result<(i64, BTreeMap<Bytes, KeyValue>)> {
+) -> anyhow::Result<(i64, OldState)> {
+    let mut old = OldState::new(args.memory_bytes_max);
     let Some(location) = &args.backup else {
         let revision = match args.to {
             Until::Revision(revision) => revision,
             Until::Time(ms) => revision_at(ms, keyspace, args.user.as_deref()).await?,
             Until::Now => return Err(UsageError::new("name the revision or time to rewind to").into()),
         };
-        let mut keys = BTreeMap::new();
-        scan(keyspace, args, scope, revision, |pair| _ = keys.insert(pair.key.clone(), pair)).await?;
-        return Ok((revision, keys));
+        scan(keyspace, args, scope, revision, |pair| old.set(&pair.key, Some(&pair))).await?;
+        return Ok((revision, old));
     };
     let backup = select_complete(args, location, keyspace, current_revision).await?;
     let (group, data) = &backup.groups[0];
@@ -237,10 +264,13 @@ async fn old_state(
         );
         return Err(unusable(location, &why));
     }
-    let keys = LiveKeys::new(scope.common_prefix()).limited_to(args.memory_bytes_max.unwrap_or(u64::MAX));
-    let mut keys = data.copy_to(group, keys).await?.finish()?;
-    keys.retain(|key, _| scope.covers(key));
-    Ok((revision, keys))
+    let versions = SavedVersions::new(
+        |key: &[u8], pair: Option<KeyValue>| {
+            if scope.covers(key) { old.set(key, pair.as_ref()) } else { Ok(()) }
+        },
+    );
+    data.copy_to(group, versions).await?.finish()?;
+    Ok((revision, old))
 }
 
 /// Selects the restore point, and makes sure that the backup has every write before it. A backup that ends earlier looks like
@@ -317,7 +347,7 @@ async fn scan(
     args: &RewindOptions,
     scope: &RewindScope,
     revision: i64,
-    mut take: impl FnMut(KeyValue),
+    mut take: impl FnMut(KeyValue) -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
     let mut bytes = 0;
     for prefix in scope.ranges().into_iter().map(str::as_bytes) {
@@ -328,7 +358,7 @@ async fn scan(
             None => ("\0".into(), "\0".into()),
         };
         let mut range =
-            RangeRequest { key, range_end, revision, limit: PAGE_KEYS, ..RangeRequest::default() };
+            RangeRequest { key, range_end, revision, limit: FIRST_PAGE_KEYS, ..RangeRequest::default() };
         loop {
             let mut page = match keyspace.range(&range).await {
                 Ok(page) => page,
@@ -337,80 +367,29 @@ async fn scan(
                 {
                     bail!("revision {revision} is compacted; take it from a backup with --backup DIR|URL")
                 }
-                // The page exceeds a limit on the size of responses.
-                Err(status) if status.code() == Code::ResourceExhausted && range.limit > 1 => {
+                // The page exceeds a limit on the size of responses, or the store has reset the stream for lack of memory.
+                Err(status)
+                    if matches!(status.code(), Code::ResourceExhausted | Code::Internal)
+                        && range.limit > 1 =>
+                {
                     range.limit /= 2;
                     continue;
                 }
                 Err(status) => return Err(keyspace.refusal(&status)),
             };
             let next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
+            let largest = page.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).max().unwrap_or(0);
+            let fitting = i64::try_from(PAGE_BYTES / largest.max(1)).unwrap_or(i64::MAX);
+            range.limit = fitting.clamp(1, PAGE_KEYS_MAX.min(2 * range.limit));
             page.kvs.retain(|pair| scope.covers(&pair.key));
             bytes += page.kvs.iter().map(LiveKeys::footprint).sum::<u64>();
             if let Some(bytes_max) = args.memory_bytes_max.filter(|bytes_max| bytes > *bytes_max) {
                 return Err(LiveKeys::too_large(bytes_max).into());
             }
-            page.kvs.into_iter().for_each(&mut take);
+            page.kvs.into_iter().try_for_each(&mut take).map_err(Scratch::write_error)?;
             let Some(next) = next else { break };
             range.key = next.into();
         }
     }
     Ok(())
-}
-
-/// Splits edits into the fewest transactions that the caller may send.
-fn split(mut edits: &[Edit], is_operator: bool) -> Vec<&[Edit]> {
-    let (keys_max, bytes_max) =
-        if is_operator { (usize::MAX, REWRITE_BYTES_MAX) } else { (TXN_KEYS_MAX, TXN_BYTES_MAX) };
-    let mut steps = Vec::new();
-    while !edits.is_empty() {
-        let mut bytes = 0;
-        let fits = |edit: &&Edit| {
-            bytes += EDIT_OVERHEAD_BYTES + 2 * edit.key.len() + edit.value.as_ref().map_or(0, Bytes::len);
-            bytes <= bytes_max
-        };
-        let step;
-        (step, edits) = edits.split_at(edits.iter().take(keys_max).take_while(fits).count().max(1));
-        steps.push(step);
-    }
-    steps
-}
-
-/// Writes each step atomically. Returns the keys that were left out because a client has changed them meanwhile, in order.
-async fn apply(keyspace: &Keyspace<'_>, steps: &[&[Edit]]) -> anyhow::Result<Vec<Bytes>> {
-    let mut conflicts = Vec::new();
-    for step in steps {
-        let txn = TxnRequest { success: step.iter().map(if_unchanged).collect(), ..TxnRequest::default() };
-        let response = keyspace.txn(&txn).await.map_err(|status| keyspace.refusal(&status))?;
-        for (edit, outcome) in step.iter().zip(response.responses) {
-            if !matches!(outcome.response, Some(Response::ResponseTxn(nested)) if nested.succeeded) {
-                conflicts.push(edit.key.clone());
-            }
-        }
-    }
-    Ok(conflicts)
-}
-
-/// Returns the nested transaction that makes an edit unless its key has changed.
-fn if_unchanged(edit: &Edit) -> RequestOp {
-    let is_unchanged = Compare {
-        key: edit.key.clone(),
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(edit.mod_revision)),
-        ..Compare::default()
-    };
-    let key = edit.key.clone();
-    let write = match edit.value.clone() {
-        Some(value) => Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }),
-        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
-    };
-    let success = vec![RequestOp { request: Some(write) }];
-    RequestOp {
-        request: Some(Request::RequestTxn(TxnRequest {
-            compare: vec![is_unchanged],
-            success,
-            failure: Vec::new(),
-        })),
-    }
 }

@@ -219,6 +219,10 @@ impl Consensus for NodeConsensus {
         self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
+    fn all_stage_rewinds(&self) -> Result<(), Lacking> {
+        self.node.require(&self.registry.borrow(), pontoon_node::meta::ClusterVersion::V0_3)
+    }
+
     fn restore_source(&self, group: GroupId) -> Option<u64> {
         let registry = self.registry.borrow();
         let is_first_copy =

@@ -8,6 +8,7 @@ use pontoon_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     TxnRequest,
 };
+use pontoon_proto::v1::RewindStep;
 use prost::Message;
 
 pub(crate) use self::deletions::Deletions;
@@ -39,6 +40,9 @@ const KIND_RESTORE: u8 = 14;
 /// command, which may itself be wrapped in [`KIND_OF_USER`]. Proposed only if all stores can decode it
 /// (`FEATURE_AUTHORS`).
 const KIND_AUTHORED: u8 = 20;
+
+/// The first byte of [`RestoreStep::Rewind`].
+const STEP_REWIND: u8 = 7;
 
 const REPLY_OK: u8 = 0;
 const REPLY_ERROR: u8 = 1;
@@ -81,7 +85,7 @@ pub enum Command {
     },
     /// Changes users or roles.
     Auth(AuthChange),
-    /// Restores a saved keyspace into a new one.
+    /// Restores a saved keyspace into a new one, or recovers a live one.
     Restore(RestoreStep),
 }
 
@@ -174,8 +178,8 @@ impl Command {
     }
 }
 
-/// One step of restoring a saved keyspace into a new one. Each step is one Raft log entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// One step of restoring a saved keyspace into a new one, or of recovering a live one. Each step is one Raft log entry.
+#[derive(Clone, Debug, PartialEq)]
 pub enum RestoreStep {
     /// The first step. Only a keyspace that has never been written to accepts it.
     Begin {
@@ -214,6 +218,16 @@ pub enum RestoreStep {
     },
     /// Live changes from the source of an import, as an encoded `pontoon.v1.FollowRequest`.
     Follow(Bytes),
+    /// A step of a live keyspace's rewind (`mvcc/rewind.rs`). Needs the cluster version 0.3.
+    Rewind(RewindStep),
+    /// Raises a live keyspace's revision above those that another cluster has used, and compacts to it. Needs the cluster
+    /// version 0.3.
+    Raise {
+        /// The step has no effect unless this exceeds the id of the keyspace's last raise.
+        id: u64,
+        /// The number of revisions to skip.
+        by: u64,
+    },
 }
 
 impl RestoreStep {
@@ -247,12 +261,26 @@ impl RestoreStep {
                 out.put_u8(6);
                 out.put_slice(changes);
             }
+            Self::Rewind(step) => {
+                out.put_u8(STEP_REWIND);
+                step.encode_raw(out);
+            }
+            Self::Raise { id, by } => {
+                out.put_u8(8);
+                out.put_u64_le(*id);
+                out.put_u64_le(*by);
+            }
         }
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, EtcdError> {
         if bytes.first() == Some(&6) {
             return Ok(Self::Follow(bytes.slice(1..)));
+        }
+        if bytes.first() == Some(&STEP_REWIND) {
+            return RewindStep::decode(bytes.slice(1..))
+                .map(Self::Rewind)
+                .map_err(|_| EtcdError::UnknownCommand);
         }
         if bytes.len() < 9 {
             return Err(EtcdError::UnknownCommand);
@@ -270,6 +298,7 @@ impl RestoreStep {
                 Ok(Self::GiveUp { attempt: bytes.get_u64_le(), pieces: bytes.get_u64_le() })
             }
             5 if bytes.len() == 8 => Ok(Self::GoOn { pieces: bytes.get_u64_le() }),
+            8 if bytes.len() == 16 => Ok(Self::Raise { id: bytes.get_u64_le(), by: bytes.get_u64_le() }),
             _ => Err(EtcdError::UnknownCommand),
         }
     }
@@ -396,6 +425,8 @@ mod tests {
             Command::Restore(RestoreStep::GiveUp { attempt: 7, pieces: 1 }),
             Command::Restore(RestoreStep::GoOn { pieces: 2 }),
             Command::Restore(RestoreStep::Follow("changes".into())),
+            Command::Restore(RestoreStep::Rewind(RewindStep { attempt: 7, ..Default::default() })),
+            Command::Restore(RestoreStep::Raise { id: 7, by: 9 }),
         ] {
             assert_eq!(Command::decode(&command.encode()), Ok(command));
         }

@@ -179,6 +179,14 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Checks that the cluster version allows staged rewinds.
+    ///
+    /// # Errors
+    /// The upgrade is not finalized.
+    fn all_stage_rewinds(&self) -> Result<(), Lacking> {
+        Ok(())
+    }
+
     /// The id of the data from which a keyspace was, or is about to be, restored. Such a keyspace rejects clients while it
     /// is blank.
     fn restore_source(&self, _group: GroupId) -> Option<u64> {

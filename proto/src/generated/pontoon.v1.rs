@@ -416,18 +416,120 @@ pub struct ScanResponse {
     /// An encoded `etcdserverpb.RangeResponse`.
     #[prost(bytes = "bytes", tag = "1")]
     pub range: ::prost::bytes::Bytes,
+    /// Present if the cluster version allows `RewriteRequest.step`.
+    #[prost(message, optional, tag = "2")]
+    pub rewind: ::core::option::Option<RewindState>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RewriteRequest {
-    /// An encoded `etcdserverpb.TxnRequest`.
+    /// An encoded `etcdserverpb.TxnRequest`. It must fit into one Raft log entry.
     #[prost(bytes = "bytes", tag = "1")]
     pub txn: ::prost::bytes::Bytes,
+    /// A step of a rewind of any size, in place of `txn`.
+    #[prost(message, optional, tag = "2")]
+    pub step: ::core::option::Option<RewindStep>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RewriteResponse {
     /// An encoded `etcdserverpb.TxnResponse`.
     #[prost(bytes = "bytes", tag = "1")]
     pub txn: ::prost::bytes::Bytes,
+    /// The state after `RewriteRequest.step`.
+    #[prost(message, optional, tag = "2")]
+    pub rewind: ::core::option::Option<RewindState>,
+}
+/// A step of a staged rewind. Repeating one has no effect. This message is also stored in the keyspace's Raft log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RewindStep {
+    /// The rewind's random id, not 0.
+    #[prost(fixed64, tag = "1")]
+    pub attempt: u64,
+    /// The number of chunks that the rewind has staged before this step.
+    #[prost(uint64, tag = "2")]
+    pub chunks: u64,
+    /// The kind of step.
+    #[prost(enumeration = "RewindAction", tag = "3")]
+    pub action: i32,
+    /// The chunk to stage. Keys ascend throughout a rewind.
+    #[prost(message, repeated, tag = "4")]
+    pub edits: ::prost::alloc::vec::Vec<RewindEdit>,
+    /// The revision whose state the rewind writes.
+    #[prost(int64, tag = "5")]
+    pub to_revision: i64,
+}
+/// A put or deletion that rewinds one key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewindEdit {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The edit is skipped unless the key has this mod revision; 0 stands for an absent key.
+    #[prost(int64, tag = "2")]
+    pub mod_revision: i64,
+    /// The old value; absent to delete the key.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub value: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// A keyspace's rewinds. This message is also stored in its state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewindState {
+    /// The id of the rewind that is in progress; 0 if there is none.
+    #[prost(fixed64, tag = "1")]
+    pub attempt: u64,
+    /// The number of its staged chunks.
+    #[prost(uint64, tag = "2")]
+    pub chunks: u64,
+    /// Their size.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Their last key.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub last_key: ::prost::bytes::Bytes,
+    /// The chunks are published.
+    #[prost(bool, tag = "5")]
+    pub published: bool,
+    /// The positions, from 0, of the edits that the publication has skipped.
+    #[prost(uint64, repeated, tag = "6")]
+    pub conflicts: ::prost::alloc::vec::Vec<u64>,
+    /// The keyspace's revision after the last published rewind; 0 if there is none.
+    #[prost(int64, tag = "7")]
+    pub last_revision: i64,
+    /// The revision whose state that rewind wrote.
+    #[prost(int64, tag = "8")]
+    pub last_to_revision: i64,
+}
+/// The kinds of `RewindStep`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RewindAction {
+    /// Stores a chunk where no client sees it. The first chunk replaces any other staged rewind.
+    Stage = 0,
+    /// Writes all chunks as one revision.
+    Publish = 1,
+    /// Removes the chunks, or the outcome of their publication.
+    Discard = 2,
+}
+impl RewindAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Stage => "REWIND_ACTION_STAGE",
+            Self::Publish => "REWIND_ACTION_PUBLISH",
+            Self::Discard => "REWIND_ACTION_DISCARD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REWIND_ACTION_STAGE" => Some(Self::Stage),
+            "REWIND_ACTION_PUBLISH" => Some(Self::Publish),
+            "REWIND_ACTION_DISCARD" => Some(Self::Discard),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 pub mod restore_client {
@@ -580,7 +682,7 @@ pub mod restore_client {
         ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status> {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/Scan").await
         }
-        /// Writes the changes of a rewind as one revision. The keyspace's rate limits and the limits on
+        /// Stages the changes of a rewind, or writes them as one revision. The keyspace's rate limits and the limits on
         /// the size of a transaction do not apply, and it may fill twice the keyspace's quota.
         pub async fn rewrite(
             &mut self,
@@ -649,7 +751,7 @@ pub mod restore_server {
             let _ = request;
             Err(tonic::Status::unimplemented("not implemented"))
         }
-        /// Writes the changes of a rewind as one revision. The keyspace's rate limits and the limits on
+        /// Stages the changes of a rewind, or writes them as one revision. The keyspace's rate limits and the limits on
         /// the size of a transaction do not apply, and it may fill twice the keyspace's quota.
         async fn rewrite(
             &self,

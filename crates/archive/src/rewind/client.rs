@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use pontoon_proto::metadata::RETRY_AFTER;
+use pontoon_proto::metadata::{FENCED, RETRY_AFTER};
 use pontoon_proto::v1::restore_client::RestoreClient;
-use pontoon_proto::v1::{RewriteRequest, ScanRequest};
+use pontoon_proto::v1::{RewindAction, RewindState, RewindStep, RewriteRequest, ScanRequest};
 use prost::Message;
 use tonic::{Code, Request, Status};
 
@@ -16,8 +16,11 @@ use crate::session::{Channel, Store, addressed, is_denied};
 
 /// The longest time for which one call waits for a rate limit.
 const THROTTLED_MAX: Duration = Duration::from_secs(300);
-/// The timeout of the transaction that writes an operator's rewind, which can have tens of megabytes.
+/// The timeout of the transaction that writes an operator's rewind, which can have several megabytes.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which a publication is retried. Its proposals time out while the replica is writing it.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A client of one keyspace.
 pub(super) struct Keyspace<'a> {
@@ -28,6 +31,8 @@ pub(super) struct Keyspace<'a> {
     pub(super) cluster: u64,
     /// Whether the caller may use the service `Restore`.
     pub(super) is_operator: bool,
+    /// The keyspace's rewinds at the login; `None` if the caller cannot stage one.
+    pub(super) rewinds: Option<RewindState>,
 }
 
 fn decode<M: Message + Default>(bytes: bytes::Bytes) -> Result<M, Status> {
@@ -64,15 +69,16 @@ impl<'a> Keyspace<'a> {
             Some(user) => store.log_in(name, user).await?,
             None => None,
         };
-        let mut keyspace = Self { store, name, token, cluster: 0, is_operator: true };
+        let mut keyspace = Self { store, name, token, cluster: 0, is_operator: true, rewinds: None };
         let count = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
-        let mut counted = keyspace.range(&count).await;
+        let mut counted = keyspace.scan(&count).await;
         if counted.as_ref().is_err_and(is_denied) {
             keyspace.is_operator = false;
-            counted = keyspace.range(&count).await;
+            counted = keyspace.scan(&count).await;
         }
-        let header = counted.map_err(|status| keyspace.refusal(&status))?.header.unwrap_or_default();
-        Ok((Self { cluster: header.cluster_id, ..keyspace }, header.revision))
+        let (counted, rewinds) = counted.map_err(|status| keyspace.refusal(&status))?;
+        let header = counted.header.unwrap_or_default();
+        Ok((Self { cluster: header.cluster_id, rewinds, ..keyspace }, header.revision))
     }
 
     fn kv(&self) -> KvClient<Channel> {
@@ -89,14 +95,48 @@ impl<'a> Keyspace<'a> {
     }
 
     pub(super) async fn range(&self, range: &RangeRequest) -> Result<RangeResponse, Status> {
+        Ok(self.scan(range).await?.0)
+    }
+
+    async fn scan(&self, range: &RangeRequest) -> Result<(RangeResponse, Option<RewindState>), Status> {
         throttled(async || {
             if !self.is_operator {
-                return self.store.in_time(self.kv().range(self.request(range.clone())?)).await;
+                return Ok((self.store.in_time(self.kv().range(self.request(range.clone())?)).await?, None));
             }
             let request = self.request(ScanRequest { range: range.encode_to_vec().into() })?;
-            decode(self.store.in_time(self.restore().scan(request)).await?.range)
+            let scanned = self.store.in_time(self.restore().scan(request)).await?;
+            Ok((decode(scanned.range)?, scanned.rewind))
         })
         .await
+    }
+
+    pub(super) async fn try_step(&self, step: &RewindStep) -> Result<RewindState, Status> {
+        let rewritten = throttled(async || {
+            let request =
+                self.request(RewriteRequest { step: Some(step.clone()), ..RewriteRequest::default() })?;
+            self.store.in_time(self.restore().rewrite(request)).await
+        });
+        rewritten
+            .await?
+            .rewind
+            .ok_or_else(|| Status::unimplemented("the store cannot stage a rewind; upgrade it"))
+    }
+
+    /// Sends a step of a staged rewind, and repeats it through elections and the loss of a store.
+    pub(super) async fn step(&mut self, step: RewindStep) -> anyhow::Result<RewindState> {
+        let timeout = if step.action() == RewindAction::Publish { PUBLISH_TIMEOUT } else { REWRITE_TIMEOUT };
+        let begun = Instant::now();
+        loop {
+            match self.try_step(&step).await {
+                Err(status)
+                    if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
+                        && !status.metadata().contains_key(FENCED)
+                        && begun.elapsed() < timeout => {}
+                done => return done.map_err(|status| self.refusal(&status)),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+            self.store = self.store.session().connect().await?;
+        }
     }
 
     pub(super) async fn txn(&self, txn: &TxnRequest) -> Result<TxnResponse, Status> {
@@ -104,7 +144,7 @@ impl<'a> Keyspace<'a> {
             if !self.is_operator {
                 return self.store.in_time(self.kv().txn(self.request(txn.clone())?)).await;
             }
-            let mut request = self.request(RewriteRequest { txn: txn.encode_to_vec().into() })?;
+            let mut request = self.request(RewriteRequest { txn: txn.encode_to_vec().into(), step: None })?;
             request.set_timeout(REWRITE_TIMEOUT);
             let response = tokio::time::timeout(REWRITE_TIMEOUT, self.restore().rewrite(request)).await;
             let response = response

@@ -10,6 +10,9 @@ pub struct RewindScope {
     pub prefixes: Vec<String>,
     /// Covers this Kubernetes namespace and all objects in it, under the API server's default prefix `/registry`.
     pub kubernetes_namespace: Option<String>,
+    /// Set this if the target time was computed from the current one, as for `10m ago`. The rewind then fails if it may cover
+    /// keys that an earlier run has recovered.
+    pub is_relative: bool,
 }
 
 impl RewindScope {
@@ -20,13 +23,6 @@ impl RewindScope {
         all.sort_unstable();
         all.dedup_by(|next, kept| next.starts_with(*kept));
         if all.is_empty() { vec![""] } else { all }
-    }
-
-    /// Returns the longest prefix of all covered keys.
-    pub(super) fn common_prefix(&self) -> &[u8] {
-        let ranges = self.ranges();
-        let (first, last) = (ranges[0].as_bytes(), ranges[ranges.len() - 1].as_bytes());
-        &first[..first.iter().zip(last).take_while(|(a, b)| a == b).count()]
     }
 
     pub(super) fn covers(&self, key: &[u8]) -> bool {
@@ -57,8 +53,11 @@ mod tests {
 
     #[test]
     fn a_namespace_covers_its_objects_and_nothing_else() {
-        let scope =
-            RewindScope { kubernetes_namespace: Some("shop".into()), prefixes: vec!["/registry/x".into()] };
+        let scope = RewindScope {
+            kubernetes_namespace: Some("shop".into()),
+            prefixes: vec!["/registry/x".into()],
+            is_relative: false,
+        };
         for (key, is_covered) in [
             ("namespaces/shop", true),
             ("configmaps/shop/a", true),
@@ -72,7 +71,7 @@ mod tests {
         ] {
             assert_eq!(scope.covers(format!("/registry/{key}").as_bytes()), is_covered, "{key}");
         }
-        assert_eq!((scope.ranges(), scope.common_prefix()), (vec![REGISTRY], REGISTRY.as_bytes()));
+        assert_eq!(scope.ranges(), [REGISTRY]);
         assert!(RewindScope::default().covers(b"any"));
     }
 }

@@ -17,8 +17,8 @@ pub(crate) struct RewindArgs {
     name: String,
 
     /// A revision, or a time: `2026-12-21 14:03:00` (UTC) or `10m ago`; a time needs --backup, or a keyspace that records authors
-    #[arg(long = "at", alias = "to", value_name = "TIME|REVISION", value_parser = restore_point)]
-    to: Until,
+    #[arg(long = "at", alias = "to", value_name = "TIME|REVISION", value_parser = target)]
+    to: (Until, bool),
 
     /// Rewind only the keys with this prefix; can be given several times
     #[arg(long, value_name = "PREFIX")]
@@ -48,6 +48,11 @@ pub(crate) struct RewindArgs {
     access: Access,
 }
 
+/// Parses the value of `--at`, and returns whether it is a relative time.
+fn target(text: &str) -> Result<(Until, bool), String> {
+    Ok((restore_point(text)?, text.trim_end().ends_with("ago")))
+}
+
 /// Rewinds a keyspace, and prints the result.
 pub(crate) async fn rewind(args: RewindArgs, global: &Global) -> anyhow::Result<()> {
     let RewindArgs { name, to, prefix, kubernetes_namespace, dry_run, backup, history, user, access } = args;
@@ -55,15 +60,19 @@ pub(crate) async fn rewind(args: RewindArgs, global: &Global) -> anyhow::Result<
         return Err(UsageError::new("--endpoint-url, --region and --encryption-key need --backup").into());
     }
     let backup = backup.map(|backup| access.open(backup)).transpose()?;
+    let (to, is_relative) = to;
     let options = RewindOptions { to, dry_run, backup, history, user, ..RewindOptions::default() };
     let mut scope = RewindScope::default();
-    (scope.prefixes, scope.kubernetes_namespace) = (prefix, kubernetes_namespace);
+    (scope.prefixes, scope.kubernetes_namespace, scope.is_relative) =
+        (prefix, kubernetes_namespace, is_relative);
     let rewound = pontoon_archive::rewind_scope(&session(global)?, &name, &options, &scope).await?;
     global.output.print(&rewound, text)?;
     if let [first, rest @ ..] = &rewound.conflicts[..] {
         bail!(
-            "{first} and {} other keys were written during the rewind and keep their new values; run it again to rewind them too",
-            rest.len()
+            "{first} and {} other keys were written during the rewind and keep their new values; run it again with --at {} to \
+             rewind them too",
+            rest.len(),
+            rewound.to_revision
         );
     }
     Ok(())

@@ -1,13 +1,15 @@
 //! Stops a keyspace whose standby is being promoted.
 //!
 //! A fence is stored as an alarm of a type that etcd does not have, with the fence's id as the member. It is thus ordered with the
-//! keyspace's writes, and earlier releases still open the data.
+//! keyspace's writes, and earlier releases still open the data. The store proposes the alarm as the user `root`. With
+//! authentication enabled, that user always exists and has the root role, so replicas of every release authorize the command.
 
 use bytes::Bytes;
 use pontoon_proto::etcdserverpb::AlarmRequest;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use crate::command::Command;
+use crate::auth::{Caller, ROOT};
+use crate::command::{Command, RestoreStep, of_caller};
 use crate::mvcc::control::FENCE_ALARM;
 use crate::mvcc::state::Keyspace;
 
@@ -18,11 +20,21 @@ impl Keyspace {
         self.control().fences().next_back()
     }
 
+    /// Returns the command that raises the revision by `by` and compacts to it, unless the keyspace has applied a raise with
+    /// at least this id. The caller must check that the cluster version is at least 0.3.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn raise_command(&self, id: u64, by: u64) -> Option<Bytes> {
+        (id > self.control().raised()).then(|| Command::Restore(RestoreStep::Raise { id, by }).encode())
+    }
+
     /// Returns the commands, in order, after which `wanted` is the keyspace's only fence.
     #[must_use]
     pub fn fence_commands(&self, wanted: Option<u64>) -> Vec<Bytes> {
+        let root = Caller::User { name: ROOT.into(), revision: u64::MAX };
         let command = |action: AlarmAction, member_id| {
-            Command::Alarm(AlarmRequest { action: action.into(), member_id, alarm: FENCE_ALARM }).encode()
+            let alarm = AlarmRequest { action: action.into(), member_id, alarm: FENCE_ALARM };
+            of_caller(&root, Command::Alarm(alarm).encode())
         };
         let control = self.control();
         let missing = wanted.filter(|wanted| control.fences().all(|id| id != *wanted));

@@ -10,6 +10,55 @@ use crate::mvcc::frames::{Parser, TAG_VERSION, bad};
 use crate::mvcc::keys;
 use crate::mvcc::records::{Version, key_value};
 
+/// Passes each version of the saved keyspace that is written to it to a callback, oldest first: the key, and its new state
+/// unless the version is a deletion.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct SavedVersions<F>(Parser, F);
+
+impl<F: FnMut(&[u8], Option<KeyValue>) -> io::Result<()>> SavedVersions<F> {
+    /// Creates a reader with the callback `visit`.
+    pub fn new(visit: F) -> Self {
+        Self(Parser::default(), visit)
+    }
+
+    /// Ends the input.
+    ///
+    /// # Errors
+    /// The saved keyspace is truncated.
+    pub fn finish(self) -> io::Result<()> {
+        if self.0.ended() { Ok(()) } else { Err(bad("its end is missing")) }
+    }
+}
+
+impl<F: FnMut(&[u8], Option<KeyValue>) -> io::Result<()>> io::Write for SavedVersions<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        feed(&mut self.0, bytes, &mut self.1)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn feed(
+    parser: &mut Parser,
+    bytes: &[u8],
+    mut visit: impl FnMut(&[u8], Option<KeyValue>) -> io::Result<()>,
+) -> io::Result<usize> {
+    parser.feed(bytes);
+    parser.header()?;
+    while let Some(frame) = parser.next()? {
+        if frame.tag == TAG_VERSION {
+            let version = Version::decode(frame.value()).map_err(bad)?;
+            let revision = keys::revision_of(frame.key()).map_err(bad)?;
+            let pair = (!version.deletion).then(|| key_value(revision, frame.value(), true));
+            visit(version.key, pair.transpose().map_err(bad)?)?;
+        }
+    }
+    Ok(bytes.len())
+}
+
 /// Collects the keys with a prefix in memory, from the bytes that are written to it.
 #[derive(Debug)]
 pub struct LiveKeys {
@@ -67,27 +116,16 @@ impl LiveKeys {
 
 impl io::Write for LiveKeys {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.parser.feed(bytes);
-        self.parser.header()?;
-        while let Some(frame) = self.parser.next()? {
-            if frame.tag != TAG_VERSION {
-                continue;
-            }
-            let version = Version::decode(frame.value()).map_err(bad)?;
+        feed(&mut self.parser, bytes, |key, pair| {
             // Remove the key's previous entry first. An insert would keep the old map key, which shares its
             // buffer with the old value.
-            self.bytes -= self.live.remove(version.key).as_ref().map_or(0, Self::footprint);
-            if !version.deletion && version.key.starts_with(&self.prefix) {
-                let revision = keys::revision_of(frame.key()).map_err(bad)?;
-                let pair = key_value(revision, frame.value(), true).map_err(bad)?;
+            self.bytes -= self.live.remove(key).as_ref().map_or(0, Self::footprint);
+            if let Some(pair) = pair.filter(|_| key.starts_with(&self.prefix)) {
                 self.bytes += Self::footprint(&pair);
                 self.live.insert(pair.key.clone(), pair);
-                if self.bytes > self.bytes_max {
-                    return Err(Self::too_large(self.bytes_max));
-                }
             }
-        }
-        Ok(bytes.len())
+            if self.bytes > self.bytes_max { Err(Self::too_large(self.bytes_max)) } else { Ok(()) }
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -18,7 +18,7 @@ pub use contents::{Contents, ContentsHasher, change_hash};
 pub use full_copy::{FullCopy, SavedPosition};
 pub use joined::Joined;
 pub use keyspace::{Cut, KeyspaceMark, Shipment, SideRecords};
-pub use live_keys::LiveKeys;
+pub use live_keys::{LiveKeys, SavedVersions};
 pub use log::{LOG_MAGIC, LogShipment, OwnedLogShipment};
 pub use replay::Replayer;
 pub use revision_at::RevisionAt;

@@ -5,7 +5,7 @@ use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
 use super::{Access, AuthStore, Caller};
-use crate::command::Command;
+use crate::command::{Command, RestoreStep};
 use crate::error::{EtcdError, Fault, StoreError};
 
 /// Returns the keys attached to a lease. Changing a lease affects all of them.
@@ -36,6 +36,9 @@ pub(crate) fn authorize_command(
         // service requires the root role before it proposes a compaction.
         Command::Compact(_) | Command::LeaseGrant(_) => Ok(auth.permit_user(caller)?),
         Command::Alarm(_) => Ok(auth.permit_admin(caller)?),
+        Command::Restore(RestoreStep::Rewind(step)) => {
+            Ok(step.edits.iter().try_for_each(|edit| auth.permit(caller, Access::Write, &edit.key, &[]))?)
+        }
         // These commands need no check, because only stores propose them.
         Command::LeaseExpire { .. }
         | Command::Quota { .. }

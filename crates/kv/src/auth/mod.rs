@@ -21,7 +21,7 @@ mod token;
 
 pub(crate) use authorize::{authorize_command, authorize_txn};
 pub(crate) use change::{AuthChange, SECRET_BYTES};
-pub(crate) use store::{Access, AuthRecord, AuthStore};
+pub(crate) use store::{Access, AuthRecord, AuthStore, ROOT};
 
 use std::sync::Arc;
 

@@ -18,7 +18,7 @@ use super::{AuthChange, Caller, SECRET_BYTES};
 use crate::error::{EtcdError, StoreError};
 
 /// The role that may do everything, and the user that must have it.
-const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 
 /// The longest name of a user or a role, in bytes.
 const NAME_BYTES_MAX: usize = 1024;

@@ -1,11 +1,11 @@
-//! Finds the range deletions and lease revocations in encoded commands. It runs before every batch of log entries, so it
+//! Finds the range deletions, lease revocations and rewinds in encoded commands. It runs before every batch of log entries, so it
 //! decodes nothing else, and does not allocate unless it finds one.
 
 use prost::encoding::{self, DecodeContext, WireType};
 
 use super::{
     FORMAT, KIND_AUTHORED, KIND_DELETE_RANGE, KIND_IDEMPOTENT, KIND_LEASE_EXPIRE, KIND_LEASE_REVOKE,
-    KIND_OF_USER, KIND_TXN,
+    KIND_OF_USER, KIND_RESTORE, KIND_TXN, STEP_REWIND,
 };
 use crate::mvcc::records::KeyRange;
 use crate::nesting::DEPTH_MAX;
@@ -18,6 +18,8 @@ const IDEMPOTENCY_KEY_BYTES: usize = 16;
 pub(crate) struct Deletions<'a> {
     pub(crate) ranges: Vec<KeyRange<'a>>,
     pub(crate) leases: Vec<i64>,
+    /// Whether a command publishes or discards a rewind, which can change any number of keys.
+    pub(crate) ends_rewind: bool,
 }
 
 impl<'a> Deletions<'a> {
@@ -33,6 +35,11 @@ impl<'a> Deletions<'a> {
                     found.leases.extend(id.map(u64::cast_signed));
                 }
                 KIND_LEASE_EXPIRE => found.leases.extend(body.first_chunk().copied().map(i64::from_le_bytes)),
+                KIND_RESTORE => {
+                    // Only a step that stages has length-delimited fields, which are its edits.
+                    let step = body.strip_prefix(&[STEP_REWIND]);
+                    found.ends_rewind |= step.is_some_and(|step| fields(step).next().is_none());
+                }
                 _ => {}
             }
         }
@@ -135,7 +142,7 @@ mod tests {
         });
         let ranges = vec![KeyRange::Between(b"a", b"b"), KeyRange::From(b"c")];
         let found = Deletions::of(wrapped.iter().map(|command| &command[..]));
-        assert_eq!(found, Deletions { ranges, leases: vec![-7, 9] });
+        assert_eq!(found, Deletions { ranges, leases: vec![-7, 9], ends_rewind: false });
         let truncated = (0..wrapped[2].len()).map(|len| &wrapped[2][..len]);
         assert!(Deletions::of(truncated).leases.is_empty());
     }

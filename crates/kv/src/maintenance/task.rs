@@ -1,5 +1,5 @@
-//! The background maintenance task of a store. It runs automatic compaction, and clears a quota alarm once the keyspace has
-//! shrunk. It checks only keyspaces that have changed, until they have no work left.
+//! The background maintenance task of a store. It runs automatic compaction, clears a quota alarm once the keyspace has
+//! shrunk, and discards abandoned rewinds. It checks only keyspaces that have changed, until they have no work left.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_platform::time::Instant;
+use pontoon_proto::v1::{RewindAction, RewindState, RewindStep};
 use pontoon_raft_core::types::GroupId;
 use tokio::time::MissedTickBehavior;
 
 use crate::check::Limits;
-use crate::command::Command;
+use crate::command::{Command, RestoreStep};
 use crate::consensus::Consensus;
 use crate::engine::Engine;
 use crate::maintenance::autocompact::{AutoCompact, Retention};
@@ -20,6 +21,8 @@ use crate::mvcc::state::Keyspace;
 
 /// The interval at which keyspaces are checked for due compactions and for quota alarms to clear.
 const TICK: Duration = Duration::from_millis(500);
+/// A staged rewind counts as abandoned after this time without a step.
+const REWIND_IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// The counters of the background maintenance task, for metrics.
 #[derive(Debug, Default)]
@@ -42,9 +45,22 @@ struct Watched {
     rule: AutoCompact,
     /// The time by which automatic compaction should have finished.
     until: Option<Instant>,
+    /// The attempt and the chunks of the staged rewind, and the time at which they were first seen.
+    rewind: Option<((u64, u64), Instant)>,
 }
 
 impl Watched {
+    /// Returns the command that discards a rewind, once per [`REWIND_IDLE_MAX`] in which it has made no progress.
+    fn abandoned(&mut self, rewind: &RewindState, now: Instant) -> Option<Command> {
+        let progress @ (attempt, chunks) = (rewind.attempt, rewind.chunks);
+        let since = self.rewind.filter(|(seen, _)| *seen == progress).map_or(now, |(_, since)| since);
+        let is_due = attempt != 0 && now >= since + REWIND_IDLE_MAX;
+        self.rewind = Some((progress, if is_due { now } else { since }));
+        let step =
+            RewindStep { attempt, chunks, action: RewindAction::Discard.into(), ..RewindStep::default() };
+        is_due.then_some(Command::Restore(RestoreStep::Rewind(step)))
+    }
+
     /// Whether the keyspace needs no more compaction until it changes again.
     fn is_settled(&mut self, keep: Option<Retention>, now: Instant, keyspace: &Keyspace) -> bool {
         let Some(keep) = keep else { return true };
@@ -109,7 +125,8 @@ pub async fn run_maintenance<C: Consensus>(
             {
                 due.push((*group, Command::AutoCompact { revision }));
             }
-            let is_settled = watched.is_settled(keep, now, &keyspace);
+            due.extend(watched.abandoned(control.rewind(), now).filter(|_| leads()).map(|it| (*group, it)));
+            let is_settled = watched.is_settled(keep, now, &keyspace) && control.rewind().attempt == 0;
             control.is_over_quota() || control.restore().is_some() || !is_settled
         });
         let consensus = &*consensus;
@@ -123,6 +140,9 @@ pub async fn run_maintenance<C: Consensus>(
             let compacts = matches!(command, Command::AutoCompact { .. });
             match outcome {
                 Ok(_) if compacts => _ = stats.compactions.fetch_add(1, Ordering::Relaxed),
+                Ok(_) if matches!(command, Command::Restore(_)) => {
+                    tracing::info!(%group, "discarded an abandoned rewind")
+                }
                 Ok(_) => _ = stats.alarms_cleared.fetch_add(1, Ordering::Relaxed),
                 Err(error) => {
                     tracing::debug!(%group, ?command, %error, "background maintenance of a keyspace failed; retrying");
@@ -135,5 +155,22 @@ pub async fn run_maintenance<C: Consensus>(
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_rewind_without_progress_is_discarded() {
+        let (mut watched, start) = (Watched::default(), Instant::now());
+        let mut is_due = |attempt, chunks, periods: u32| {
+            let rewind = RewindState { attempt, chunks, ..RewindState::default() };
+            watched.abandoned(&rewind, start + REWIND_IDLE_MAX * periods).is_some()
+        };
+        let due = [(0, 0, 0), (0, 0, 1), (7, 1, 2), (7, 2, 3), (7, 2, 4), (7, 2, 4)]
+            .map(|(a, b, c)| is_due(a, b, c));
+        assert_eq!(due, [false, false, false, false, true, false]);
     }
 }

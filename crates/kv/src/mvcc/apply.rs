@@ -15,10 +15,11 @@ use pontoon_proto::etcdserverpb::{
     AlarmResponse, AlarmType, AuthDisableResponse, CompactionRequest, CompactionResponse, LeaseGrantRequest,
     LeaseGrantResponse, LeaseRevokeResponse, PutResponse,
 };
+use pontoon_proto::v1::RewindAction;
 use pontoon_raft_core::types::{GroupId, LogIndex, Term};
 
 use crate::auth::{self, Caller};
-use crate::command::{Command, Deletions, decode_wrapped, encode_reply};
+use crate::command::{Command, Deletions, RestoreStep, decode_wrapped, encode_reply};
 use crate::engine::slots;
 use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
@@ -28,6 +29,7 @@ use crate::mvcc::compaction::{self, Removal};
 use crate::mvcc::edit::{delete_range, header, put};
 use crate::mvcc::once::Verdict;
 use crate::mvcc::restore;
+use crate::mvcc::rewind;
 use crate::mvcc::snapshot_records::{KeyspaceRecords, KeyspaceSource};
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
@@ -341,6 +343,16 @@ impl KeyspaceMachine {
                 });
                 self.reply(wants_reply, &result)
             }
+            Command::Restore(RestoreStep::Rewind(step)) => {
+                let result = settle(rewind::execute(&mut self.writer, &step))?;
+                self.reply(wants_reply, &result)
+            }
+            Command::Restore(RestoreStep::Raise { id, by }) => {
+                if restore::raise(&mut self.writer, id, by)? {
+                    (self.restored, self.compacted) = (Some(entry.term), true);
+                }
+                self.reply_done(wants_reply)
+            }
             Command::Restore(step) => match settle(restore::execute(&mut self.writer, &step))? {
                 Ok(complete) => {
                     if complete {
@@ -361,11 +373,14 @@ impl KeyspaceMachine {
     /// Checks the caller's permissions, the alarms, and that no restore is in progress.
     fn check_command(&mut self, caller: &Caller, command: &Command) -> Result<(), Fault> {
         let control = Arc::clone(&self.writer.control);
-        if control.restore().is_some() && !matches!(command, Command::Restore(_)) {
+        let is_raise = matches!(command, Command::Restore(RestoreStep::Raise { .. }));
+        let is_rewind = matches!(command, Command::Restore(RestoreStep::Rewind(_)));
+        if control.restore().is_some() && (is_raise || is_rewind || !matches!(command, Command::Restore(_))) {
             return Err(EtcdError::Restoring.into());
         }
         // A write that was in flight when the keyspace was fenced.
-        if control.fences().next().is_some() && !matches!(command, Command::Alarm(_) | Command::Quota { .. })
+        if control.fences().next().is_some()
+            && !(is_raise || matches!(command, Command::Alarm(_) | Command::Quota { .. }))
         {
             return Err(EtcdError::Fenced.into());
         }
@@ -374,12 +389,17 @@ impl KeyspaceMachine {
         let needs_space = match command {
             Command::Put(_) | Command::LeaseGrant(_) => true,
             Command::Txn(r) => txn::puts(r),
+            // A rewind must be able to undo the writes that have filled the quota.
+            Command::Restore(RestoreStep::Rewind(step)) => {
+                !control.is_over_quota() && step.edits.iter().any(|edit| edit.value.is_some())
+            }
             _ => false,
         };
         if needs_space && control.has_alarm(AlarmType::Nospace) {
             return Err(EtcdError::NoSpace.into());
         }
         let touches_data = needs_space
+            || is_rewind
             || matches!(
                 command,
                 Command::DeleteRange(_) | Command::Txn(_) | Command::Compact(_) | Command::LeaseRevoke(_)
@@ -470,6 +490,7 @@ impl KeyspaceMachine {
 fn frees_space(command: &Bytes) -> bool {
     match decode_wrapped(&IdempotencyKey::split(command).1).map(|(_, _, command)| command) {
         Ok(Command::Txn(r)) => !txn::puts(&r),
+        Ok(Command::Restore(RestoreStep::Rewind(step))) => step.action() == RewindAction::Discard,
         Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) | Err(_) => {
             false
         }
@@ -535,7 +556,7 @@ impl StateMachine for KeyspaceMachine {
 
     fn is_long_running(&self, batch: &[Entry]) -> bool {
         let found = Deletions::of(batch.iter().filter_map(|entry| entry.command.as_deref()));
-        !found.is_empty() && self.writer.is_long_running(&found.ranges, &found.leases)
+        found.ends_rewind || (!found.is_empty() && self.writer.is_long_running(&found.ranges, &found.leases))
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {

@@ -1,4 +1,4 @@
-//! A keyspace's replicated state other than keys and leases: alarms, users, roles, and the progress of a restore.
+//! A keyspace's replicated state other than keys and leases: alarms, users, roles, and the progress of a restore or rewind.
 //!
 //! It is small and bounded, so all of it is kept in memory, and readers get an immutable copy. In the engine, each item
 //! is a record of the table `control`:
@@ -11,11 +11,16 @@
 //! | slot, `r`, name | `authpb.Role` |
 //! | slot, `i` | [`Restore`] |
 //! | slot, `o` | the last revision of a restored file that contained authors |
+//! | slot, `b` | the id of the last raise of the revision |
+//! | slot, `v` | [`RewindState`] |
+//! | slot, `w`, number | a staged chunk of a rewind; these records are not kept in memory |
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use pontoon_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use pontoon_proto::v1::RewindState;
+use prost::Message as _;
 
 use crate::auth::{AuthChange, AuthRecord, AuthStore};
 use crate::db::{Snapshot, Table};
@@ -29,6 +34,10 @@ const KIND_USER: u8 = b'u';
 const KIND_ROLE: u8 = b'r';
 const KIND_RESTORE: u8 = b'i';
 const KIND_RESTORED_AUTHORS: u8 = b'o';
+const KIND_RAISED: u8 = b'b';
+const KIND_REWIND: u8 = b'v';
+/// The kind of the staged chunks. It sorts last, so that [`Control::open`] does not read them.
+const KIND_STAGED: u8 = b'w';
 
 /// The most alarms that a keyspace can have. It exceeds the number of alarm types times the members of any real
 /// cluster. All replicas must use the same value.
@@ -123,6 +132,13 @@ pub(crate) struct Control {
     pub(crate) auth: AuthStore,
     restore: Option<Restore>,
     restored_authors: i64,
+    raised: u64,
+    rewind: RewindState,
+}
+
+/// Returns the key of a rewind's staged chunk in the state with the key prefix `slot`.
+pub(crate) fn staged_key(slot: u64, chunk: u64) -> Vec<u8> {
+    [&keys::slot_prefix(slot)[..], &[KIND_STAGED], &chunk.to_be_bytes()].concat()
 }
 
 fn alarm_key((alarm, member): (i32, u64)) -> Vec<u8> {
@@ -153,16 +169,16 @@ impl Control {
     /// Reads the control records of the state with the key prefix `slot`.
     pub(crate) fn open(reader: &Snapshot, slot: u64) -> Result<Arc<Self>, StoreError> {
         let mut control = Self::none();
-        for item in reader.prefix(Table::Control, keys::slot_prefix(slot)) {
+        for item in reader.range(Table::Control, keys::slot_prefix(slot).to_vec()..staged_key(slot, 0)) {
             let (key, value) = item?;
             Arc::make_mut(&mut control).load(keys::after_slot(&key), &value)?;
         }
         Ok(control)
     }
 
-    /// Whether there is no alarm and no unfinished restore.
+    /// Whether there is no alarm, and no unfinished restore or rewind.
     pub(crate) fn is_idle(&self) -> bool {
-        self.alarms.is_empty() && self.restore().is_none()
+        self.alarms.is_empty() && self.restore().is_none() && self.rewind.attempt == 0
     }
 
     /// Decodes one record into the state.
@@ -190,6 +206,13 @@ impl Control {
             KIND_RESTORED_AUTHORS if name.is_empty() => {
                 self.restored_authors = i64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
             }
+            KIND_RAISED if name.is_empty() => {
+                self.raised = u64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
+            }
+            KIND_REWIND if name.is_empty() => {
+                self.rewind = RewindState::decode(value).map_err(|_| damaged())?
+            }
+            KIND_STAGED if name.len() == 8 => {}
             _ => return Err(damaged()),
         }
         Ok(())
@@ -239,6 +262,25 @@ impl Control {
     pub(crate) fn set_restored_authors(&mut self, revision: i64) -> Write {
         self.restored_authors = revision;
         (vec![KIND_RESTORED_AUTHORS], Some(revision.to_le_bytes().to_vec()))
+    }
+
+    /// The id of the last raise of the revision; 0 if there was none.
+    pub(crate) fn raised(&self) -> u64 {
+        self.raised
+    }
+
+    pub(crate) fn set_raised(&mut self, id: u64) -> Write {
+        self.raised = id;
+        (vec![KIND_RAISED], Some(id.to_le_bytes().to_vec()))
+    }
+
+    pub(crate) fn rewind(&self) -> &RewindState {
+        &self.rewind
+    }
+
+    pub(crate) fn set_rewind(&mut self, rewind: RewindState) -> Write {
+        self.rewind = rewind;
+        (vec![KIND_REWIND], Some(self.rewind.encode_to_vec()))
     }
 
     /// Activates or deactivates an alarm, and returns the affected alarm as etcd does.

@@ -6,7 +6,7 @@
 //! | applying commands | `apply`, `edit`, `txn`, `writer` (with large deletions), `overlay`, `once` (idempotent writes) |
 //! | reads | `state` (the handle, and per-keyspace limits), `read_snapshot`, `view`, `range`, `list`, `parts`, `counts` |
 //! | watches | `hub`, `interest`, `events`, `next_change` |
-//! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `follow`, `replay` |
+//! | snapshots and restores | `frames`, `snapshot_records`, `restore`, `follow`, `replay`, `rewind` |
 //! | compaction | `compaction` |
 //! | comparing replicas | `hash`, `compare`, `mark` |
 
@@ -37,6 +37,7 @@ pub(crate) mod read_snapshot;
 pub(crate) mod records;
 mod replay;
 pub(crate) mod restore;
+mod rewind;
 pub(crate) mod slot;
 pub(crate) mod snapshot_records;
 pub(crate) mod state;

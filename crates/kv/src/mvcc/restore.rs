@@ -12,7 +12,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::command::RestoreStep;
-use crate::error::{EtcdError, Fault};
+use crate::error::{EtcdError, Fault, StoreError};
 use crate::mvcc::control::{Control, Restore, is_restored};
 use crate::mvcc::follow;
 use crate::mvcc::frames::{self, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
@@ -57,6 +57,21 @@ pub(crate) fn execute(w: &mut Writer, step: &RestoreStep) -> Result<bool, Fault>
         }
         _ => Err(EtcdError::RestorePiece.into()),
     }
+}
+
+/// Executes [`RestoreStep::Raise`]. Returns false if the keyspace has applied it before.
+pub(crate) fn raise(w: &mut Writer, id: u64, by: u64) -> Result<bool, StoreError> {
+    if id <= w.control.raised() {
+        return Ok(false);
+    }
+    w.commit()?;
+    // Leave revisions for the keyspace's later writes.
+    let revision = w.meta.revision.saturating_add_unsigned(by).min(i64::MAX / 2).max(w.meta.revision);
+    (w.meta.revision, w.meta.compact_revision) = (revision, revision);
+    let write = w.control_mut().set_raised(id);
+    w.write_control(vec![write]);
+    w.commit_soon = true;
+    Ok(true)
 }
 
 /// Executes the first step of a restore. Only a keyspace that has never been written to accepts it.

@@ -11,14 +11,14 @@ use pontoon_proto::mvccpb::KeyValue;
 use pontoon_raft_core::types::LogIndex;
 
 use self::steps::StableView;
-use crate::db::{Batch, Snapshot, Table};
+use crate::db::{Batch, Iter, Snapshot, Table};
 use crate::engine::durable_index::DurableIndex;
 use crate::engine::group_commit::Ticket;
 use crate::engine::tables::Tables;
 use crate::error::{Fault, StoreError};
 use crate::idempotency_key::IdempotencyKey;
 use crate::limits::responses::{Meter, Reply};
-use crate::mvcc::control::{Control, Restore, Write};
+use crate::mvcc::control::{Control, Restore, Write, staged_key};
 use crate::mvcc::keys;
 use crate::mvcc::once::{Deduplicator, Verdict};
 use crate::mvcc::overlay::{Overlay, Working};
@@ -74,9 +74,9 @@ struct Pending {
     batch: Batch,
     /// A read snapshot of the committed state, taken when a command of the batch first reads a range of keys.
     snapshot: Option<Snapshot>,
-    /// The number and the total length of the deleted keys.
-    deleted_keys: usize,
-    deleted_bytes: usize,
+    /// The number of the changes that count towards a step (`steps.rs`), and the length of their keys and values.
+    step_keys: usize,
+    step_bytes: usize,
     /// Scratch buffers for encoding keys and records.
     key: Vec<u8>,
     record: Vec<u8>,
@@ -312,8 +312,8 @@ impl Writer {
         );
         self.attach(old.lease, key, false);
         let pending = self.pending.get_or_insert_default();
-        pending.deleted_keys += 1;
-        pending.deleted_bytes += key.len();
+        pending.step_keys += 1;
+        pending.step_bytes += key.len();
     }
 
     fn attach(&mut self, lease: i64, key: &Bytes, attached: bool) {
@@ -400,6 +400,27 @@ impl Writer {
     pub(crate) fn note_restore(&mut self, restore: Option<Restore>) {
         let write = self.control_mut().set_restore(restore);
         self.write_control(vec![write]);
+    }
+
+    /// Stores a chunk of a rewind.
+    pub(crate) fn add_staged(&mut self, number: u64, chunk: &[u8]) {
+        self.pending.get_or_insert_default().batch.insert(
+            Table::Control,
+            staged_key(self.slot, number),
+            chunk,
+        );
+    }
+
+    /// Returns the chunks of a rewind, in order. Each was committed by the command that stored it.
+    pub(crate) fn staged(&self) -> Iter {
+        self.tables
+            .snapshot()
+            .range(Table::Control, staged_key(self.slot, 0)..=staged_key(self.slot, u64::MAX))
+    }
+
+    pub(crate) fn remove_staged(&mut self) {
+        let (first, last) = (staged_key(self.slot, 0), staged_key(self.slot, u64::MAX));
+        self.pending.get_or_insert_default().batch.remove_range(Table::Control, &first, &last);
     }
 
     /// Copies a version from a saved keyspace. It must be newer than all existing versions.

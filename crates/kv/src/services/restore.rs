@@ -8,13 +8,14 @@ use pontoon_proto::etcdserverpb::{AuthDisableResponse, RangeRequest, TxnRequest}
 use pontoon_proto::v1::restore_server::Restore;
 use pontoon_proto::v1::{
     FillRequest, FillResponse, FollowRequest, FollowResponse, GiveUpRequest, GiveUpResponse, LookRequest,
-    LookResponse, OpenRequest, OpenResponse, Place, RewriteRequest, RewriteResponse, ScanRequest,
-    ScanResponse, UnfinishedRestore,
+    LookResponse, OpenRequest, OpenResponse, Place, RewindState, RewindStep, RewriteRequest, RewriteResponse,
+    ScanRequest, ScanResponse, UnfinishedRestore,
 };
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::auth::random;
+use super::session::Session;
 use super::{EtcdServices, blocking};
 use crate::auth::Access;
 use crate::check;
@@ -113,6 +114,36 @@ impl<C: Consensus> EtcdServices<C> {
                 Err(status) => return Err(status),
             }
         }
+    }
+
+    /// Checks that a keyspace stays within twice its quota if a rewind adds `bytes` to it.
+    fn check_rewind_fits(&self, session: &Session, bytes: u64) -> Result<(), Status> {
+        let quota_bytes = session.quota_bytes(self.limits());
+        if quota_bytes > 0 && session.size_bytes() + bytes > quota_bytes.saturating_mul(2) {
+            return Err(Status::resource_exhausted(
+                "pontoon: the rewind would take the keyspace to more than twice its quota; raise that with `pontoon keyspace \
+                 limit NAME --storage SIZE`",
+            ));
+        }
+        Ok(())
+    }
+
+    async fn rewind_step(&self, session: &Session, step: RewindStep) -> Result<RewindState, Status> {
+        self.consensus()
+            .all_stage_rewinds()
+            .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))?;
+        session.permit_user()?;
+        if step.edits.iter().any(|edit| edit.value.is_some()) {
+            let staged_bytes = if step.chunks == 0 { 0 } else { session.control().rewind().bytes };
+            self.check_rewind_fits(session, staged_bytes + step.encoded_len() as u64)?;
+        }
+        let command = session.wrap(Command::Restore(RestoreStep::Rewind(step)).encode());
+        self.execute(session, command).await?.map_err(|error| match error {
+            EtcdError::RestoreGivenUp => Status::aborted(
+                "pontoon: another rewind of the keyspace has replaced this one, or it has timed out",
+            ),
+            error => error.status(),
+        })
     }
 
     /// Checks that all stores support live imports: the restore steps that replicate the ongoing changes of a
@@ -323,12 +354,17 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         let mut response = blocking(&session.keyspace, read).await?;
         session.check_unchanged()?;
         self.complete(&session, &mut response.header);
-        Ok(Response::new(ScanResponse { range: response.encode_to_vec().into() }))
+        let rewind = self.consensus().all_stage_rewinds().ok().map(|()| session.control().rewind().clone());
+        Ok(Response::new(ScanResponse { range: response.encode_to_vec().into(), rewind }))
     }
 
     async fn rewrite(&self, request: Request<RewriteRequest>) -> Result<Response<RewriteResponse>, Status> {
         let session = self.session(request.metadata(), request.extensions()).await?;
-        let encoded = request.into_inner().txn;
+        let RewriteRequest { txn: encoded, step } = request.into_inner();
+        if let Some(step) = step {
+            let rewind = Some(self.rewind_step(&session, step).await?);
+            return Ok(Response::new(RewriteResponse { rewind, ..RewriteResponse::default() }));
+        }
         if encoded.len() > REWRITE_BYTES_MAX {
             return Err(EtcdError::RequestTooLarge.status());
         }
@@ -337,15 +373,8 @@ impl<C: Consensus> Restore for EtcdServices<C> {
             return Err(EtcdError::TooManyOps.status());
         }
         check::check_txn(&txn, usize::MAX).map_err(EtcdError::status)?;
-        let (quota_bytes, size_bytes) = (session.quota_bytes(self.limits()), session.size_bytes());
-        if quota_bytes > 0
-            && txn::puts(&txn)
-            && size_bytes + txn.encoded_len() as u64 > quota_bytes.saturating_mul(2)
-        {
-            return Err(Status::resource_exhausted(
-                "pontoon: the rewind would take the keyspace to more than twice its quota; raise that with `pontoon keyspace \
-                 limit NAME --storage SIZE`",
-            ));
+        if txn::puts(&txn) {
+            self.check_rewind_fits(&session, txn.encoded_len() as u64)?;
         }
         let command = session.wrap(Command::Txn(txn).encode());
         let clear = Command::Quota { over: false, member: self.consensus().store_id().0 }.encode();
@@ -361,7 +390,10 @@ impl<C: Consensus> Restore for EtcdServices<C> {
                 futures_util::future::join(cleared, self.execute(&session, command.clone())).await;
             match written? {
                 Ok(TxnReply(response)) => {
-                    return Ok(Response::new(RewriteResponse { txn: response.encode_to_vec().into() }));
+                    return Ok(Response::new(RewriteResponse {
+                        txn: response.encode_to_vec().into(),
+                        rewind: None,
+                    }));
                 }
                 Err(EtcdError::NoSpace) if session.is_over_quota() => {}
                 Err(error) => return Err(error.status()),

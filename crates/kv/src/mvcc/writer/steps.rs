@@ -1,4 +1,4 @@
-//! Large deletions, written in steps of bounded size.
+//! Large deletions and rewinds, written in steps of bounded size.
 //!
 //! A step commits the versions that the running batch has written so far, but not the keyspace's revision and applied
 //! index. Other keyspaces commit between the steps, and checkpoints include them. Two mechanisms keep the command atomic:
@@ -23,7 +23,7 @@ use crate::mvcc::records::{Current, KeyRange, Revision, Version, is_milestone};
 use crate::mvcc::slot::{is_unfinished, unfinished_key};
 use crate::mvcc::view::{self, Committed, View as _};
 
-/// The limits of one step: its versions, and the bytes of their keys. A step holds the database's write lock for about a
+/// The limits of one step: its versions, and the bytes of their keys and values. A step holds the database's write lock for about a
 /// millisecond.
 const STEP_KEYS_MAX: usize = 512;
 const STEP_BYTES_MAX: usize = 256 << 10;
@@ -154,9 +154,27 @@ impl Writer {
         Ok(())
     }
 
+    /// Puts a key without a lease, or deletes it, as one of any number of changes of a command.
+    pub(crate) fn change_in_steps(
+        &mut self,
+        key: &Bytes,
+        value: Option<&[u8]>,
+        old: Option<Current>,
+    ) -> Result<(), StoreError> {
+        if let Some(value) = value {
+            self.put(key, value, 0, old);
+            let pending = self.pending.get_or_insert_default();
+            pending.step_keys += 1;
+            pending.step_bytes += key.len() + value.len();
+        } else if let Some(old) = old {
+            self.delete(key, old);
+        }
+        self.step_if_full()
+    }
+
     fn step_if_full(&mut self) -> Result<(), StoreError> {
         let is_full = self.pending.as_ref().is_some_and(|pending| {
-            pending.deleted_keys >= STEP_KEYS_MAX || pending.deleted_bytes >= STEP_BYTES_MAX
+            pending.step_keys >= STEP_KEYS_MAX || pending.step_bytes >= STEP_BYTES_MAX
         });
         if is_full { self.step(None) } else { Ok(()) }
     }

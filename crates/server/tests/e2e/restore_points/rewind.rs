@@ -18,7 +18,7 @@ async fn pairs(cluster: &Cluster, prefix: &str) -> Vec<(bytes::Bytes, bytes::Byt
 }
 
 async fn revision(cluster: &Cluster) -> i64 {
-    cluster.range(0, "a", false).await.header.expect("a header").revision
+    cluster.range(0, "none", false).await.header.expect("a header").revision
 }
 
 async fn delete_prefix_a(cluster: &Cluster) {
@@ -149,4 +149,39 @@ async fn a_rewind_undoes_a_runaway_writer_that_has_filled_the_quota() {
         (&json!(["a/kept"]), Some(written))
     );
     assert_eq!(pairs(&cluster, "a/").await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_that_exceeds_a_log_entry_is_one_revision() {
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
+    let value = |n: u8| char::from(b'a' + n).to_string().repeat(1_000_000);
+    for n in 0..18 {
+        cluster.put(0, &format!("a/{n:02}"), &value(n)).await;
+    }
+    let then = revision(&cluster).await;
+    delete_prefix_a(&cluster).await;
+    let rewound = Cli::at(&cluster, 0).done(&["keyspace", "rewind", "default", "--at", &then.to_string()]);
+    assert_eq!((&rewound["steps"], revision(&cluster).await), (&json!(1), then + 2));
+    for n in 0..18 {
+        assert!(pairs(&cluster, &format!("a/{n:02}")).await[0].1 == value(n), "key {n}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_rewind_to_a_relative_time_keeps_what_the_first_recovered() {
+    let cluster = Cluster::start(1, &[KEEP_HISTORY]);
+    let cli = Cli::at(&cluster, 0);
+    cli.done(&["keyspace", "set", "default", "--record-authors"]);
+    cluster.put(0, "a/1", "one").await;
+    let (then, expected) = (revision(&cluster).await.to_string(), pairs(&cluster, "a/").await);
+    delete_prefix_a(&cluster).await;
+    let deleted = std::time::Instant::now();
+    // The relative time below falls into this interval, unless the command takes longer to start.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    cli.done(&["keyspace", "rewind", "default", "--at", &then]);
+
+    let at = format!("{}ms ago", deleted.elapsed().as_millis());
+    let (code, _, error) = cli.run(&["keyspace", "rewind", "default", "--at", &at]);
+    assert_eq!(pairs(&cluster, "a/").await, expected);
+    assert!(code == Some(0) || error.contains(&format!("`--at {then}`")), "{error}");
 }
