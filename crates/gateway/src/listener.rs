@@ -5,12 +5,14 @@
 //! | `listener/server.rs` | assembles a client listener: the services and the tower layers in front of them |
 //! | `listener/connections.rs` | detects the protocol of a connection; serves HTTP/1.1 |
 //! | `listener/unread_body.rs` | keeps or closes an HTTP/1.1 connection after an early response |
+//! | `listener/dismissal.rs` | ends the connection of a client whose keyspace is fenced |
 //! | `listener/http2.rs` | dispatches HTTP/2 requests |
 //! | `listener/fast_path.rs` | serves small KV calls without the layer stack |
 //! | `listener/router.rs` | the innermost service of the layer stack: fair queue, then routing |
 //! | `listener/stage.rs` | a store's startup stage |
 
 pub(crate) mod connections;
+mod dismissal;
 pub(crate) mod fast_path;
 pub(crate) mod http2;
 pub(crate) mod router;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use pontoon_proto::metadata::FENCED;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// The values of the metadata `pontoon-outcome`, which says what a failed attempt did. Clients use it to decide whether
@@ -347,8 +349,13 @@ impl EtcdError {
     #[must_use]
     pub fn status(self) -> Status {
         let status = Status::new(self.code(), self.message());
+        if self != Self::Fenced {
+            return status;
+        }
         // Without the outcome, a client must assume that a write that failed as unavailable may have been executed.
-        if self == Self::Fenced { outcome::mark(status, outcome::NOT_EXECUTED) } else { status }
+        let mut status = outcome::mark(status, outcome::NOT_EXECUTED);
+        status.metadata_mut().insert(FENCED, MetadataValue::from_static("true"));
+        status
     }
 
     /// The status for a write with an idempotency key, which includes its outcome.

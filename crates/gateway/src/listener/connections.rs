@@ -14,7 +14,8 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use http::Request;
+use http::header::CONNECTION;
+use http::{HeaderValue, Request};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -31,6 +32,7 @@ use tower::ServiceExt as _;
 
 use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account};
+use crate::listener::dismissal::{Dismissal, is_fenced};
 use crate::listener::http2::{Client, ListenerState};
 use crate::listener::unread_body::UnreadBody;
 
@@ -155,10 +157,10 @@ pub(crate) async fn serve(
             let account = Account::for_accepted(connection.io.eviction_handle(), state.connections.clone());
             if connection.ready.starts_with(PREFACE) {
                 let (rules, info) = (state.rules, connection.io.connect_info());
-                let client = Client { state, info, account };
-                if let Err(error) =
-                    Box::pin(pontoon_http2::serve(connection, client, rules, stop.cancelled())).await
-                {
+                let dismissal = Arc::<Dismissal>::default();
+                let client = Client { state, info, account, dismissal: Arc::clone(&dismissal) };
+                let stop = async { _ = stop.run_until_cancelled(dismissal.requested()).await };
+                if let Err(error) = Box::pin(pontoon_http2::serve(connection, client, rules, stop)).await {
                     tracing::debug!(%error, "an HTTP/2 connection ended with an error");
                 }
             } else if let Err(error) = Box::pin(serve_http1(connection, account, state, stop)).await {
@@ -202,7 +204,10 @@ async fn serve_http1(
         request.extensions_mut().insert(abort_handle.clone());
         let response = admission::scope(account.for_request(), state.service.clone().oneshot(request));
         async move {
-            let Ok(response) = response.await;
+            let Ok(mut response) = response.await;
+            if is_fenced(&response) {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             Ok::<_, Infallible>(unread.settle(response).await)
         }
     });

@@ -25,6 +25,7 @@ use crate::admission::layer::AdmissionLayer;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::send;
 use crate::forward::ForwardLayer;
+use crate::listener::dismissal::Dismissal;
 use crate::protocol::deadline::{deadline_exceeded, time_left};
 use crate::protocol::is_grpc;
 use crate::protocol::methods::GrpcMethod;
@@ -55,6 +56,7 @@ pub(crate) struct Head {
     pub(crate) method: Option<&'static GrpcMethod>,
     /// The guard's latest decision on these headers.
     pub(crate) decision: Mutex<Option<Arc<Decision>>>,
+    pub(super) dismissal: Arc<Dismissal>,
 }
 
 /// A request that takes the fast path.
@@ -174,18 +176,20 @@ impl FastPath {
                 }
                 other => (other.unwrap_or_else(FastPathResponse::from), answer),
             };
-            Self::send(answered, counted, permit, answer).await;
+            Self::send(&head, answered, counted, permit, answer).await;
         })
     }
 
     /// Sends a large response or an error, as the layer stack would.
     fn send(
+        head: &Head,
         answered: FastPathResponse,
         counted: Call,
         permit: Option<Permit>,
         answer: Answer,
     ) -> BoxFuture<'static, ()> {
         let response = answered.into_http();
+        head.dismissal.observe(head.request.headers(), &response);
         let response = match permit {
             Some(permit) => permit.end(response),
             None => response,

@@ -17,6 +17,7 @@ use tower::{Service, ServiceExt as _};
 use crate::admission::layer::slots_of;
 use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, Tenant};
+use crate::listener::dismissal::Dismissal;
 use crate::listener::fast_path::{self, FastPath};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
@@ -61,6 +62,7 @@ pub(crate) struct Client {
     pub(crate) state: Arc<ListenerState>,
     pub(crate) info: ConnectionInfo,
     pub(crate) account: Arc<Account>,
+    pub(super) dismissal: Arc<Dismissal>,
 }
 
 /// The parsed headers that identical calls on one connection share, and their admission state.
@@ -147,8 +149,9 @@ impl Handler for Client {
             self.state.fast_path.as_ref().and_then(|fast_path| fast_path.prepare(&mut request));
         self.account.mark_active();
         let method = methods::at(request.uri().path());
+        let (decision, dismissal) = (Mutex::default(), Arc::clone(&self.dismissal));
         Head {
-            parsed: Arc::new(fast_path::Head { request, eligible_call, method, decision: Mutex::default() }),
+            parsed: Arc::new(fast_path::Head { request, eligible_call, method, decision, dismissal }),
             fast_path: OnceLock::new(),
         }
     }
@@ -184,8 +187,11 @@ impl Handler for Client {
         }
         let response =
             admission::scope(self.account.for_request(), self.state.service.clone().oneshot(request));
+        let head = Arc::clone(head);
         let call = Box::pin(async move {
             let Ok(response) = response.await;
+            head.dismissal.observe(head.request.headers(), &response);
+            drop(head);
             answer.send(response).await;
         });
         match abort {

@@ -70,9 +70,7 @@ impl<C: Consensus> Observer<C> {
                 self.following = Some((without_value(&kv), kv.mod_revision.max(seen) + 1));
                 return Ok(self.answer(kv));
             }
-            if revisions.changed().await.is_err() {
-                return Err(Status::unavailable("etcdserver: server stopped"));
-            }
+            self.keyspace.next_revision(&mut revisions).await?;
         }
     }
 

@@ -6,6 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
+use pontoon_platform::task::in_order;
+use tokio::sync::watch;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
@@ -134,6 +136,16 @@ impl Session {
     /// Checks that the caller is a user, if authentication is enabled.
     pub(super) fn permit_user(&self) -> Result<(), Status> {
         self.control().auth.permit_user(&self.caller).map_err(EtcdError::status)
+    }
+
+    /// Waits until `revisions` has a new value. Fails if the keyspace is fenced first, because no revision follows then.
+    pub(super) async fn next_revision(&self, revisions: &mut watch::Receiver<i64>) -> Result<(), Status> {
+        let mut fenced = self.keyspace.fenced.subscribe();
+        tokio::select! {
+            biased;
+            changed = revisions.changed() => changed.map_err(|_| Status::unavailable("etcdserver: server stopped")),
+            () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => Err(EtcdError::Fenced.status()),
+        }
     }
 
     /// Checks that users and roles have not changed since the request arrived. Otherwise the caller may have lost the

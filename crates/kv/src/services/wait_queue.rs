@@ -195,9 +195,7 @@ impl<C: Consensus> EtcdServices<C> {
                 if self.get(keyspace, &place.key)?.is_none_or(|kv| kv.create_revision != place.since) {
                     return Ok(false);
                 }
-                if revisions.changed().await.is_err() {
-                    return Err(Status::unavailable("etcdserver: server stopped"));
-                }
+                keyspace.next_revision(&mut revisions).await?;
                 tokio::time::sleep(POLL_INTERVAL_MIN).await;
             }
         }
