@@ -181,6 +181,13 @@ impl Etcd {
         }
     }
 
+    /// Whether the server has passwords whose changes [`Self::users_hash`] misses.
+    pub(super) async fn hides_password_changes(&self) -> anyhow::Result<bool> {
+        let mut client = AuthClient::new(self.channel());
+        let status = self.in_time(client.auth_status(self.request(AuthStatusRequest {})?)).await?;
+        Ok(status.is_err_and(|status| status.code() == Code::Unimplemented) && self.is_auth_enabled().await?)
+    }
+
     /// Returns a hash that changes with the users, the roles and `auth enable`. On etcd 3.4, a changed
     /// password does not change the hash.
     pub(super) async fn users_hash(&self) -> anyhow::Result<u64> {

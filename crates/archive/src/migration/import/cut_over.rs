@@ -70,6 +70,12 @@ impl Follower<'_> {
         }
         self.source_revision().await?;
         self.check_users().await?;
+        if self.attempt.records_users() && self.etcd.hides_password_changes().await? {
+            self.session.note(
+                "warning: etcd 3.4 hides password changes, and the keyspace gets the passwords of the import's snapshot; repeat \
+                 any later change there with `etcdctl user passwd`",
+            );
+        }
         self.sync_leases(false).await?;
         let fence = if options.fence { Some(self.etcd.header().await?.member_id) } else { None };
         if let Some(member) = fence {

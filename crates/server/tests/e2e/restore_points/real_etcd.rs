@@ -9,8 +9,9 @@ use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{
-    AuthRoleAddRequest, AuthUserListRequest, CompactionRequest, Compare, DeleteRangeRequest,
-    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    AuthUserListRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use tonic::transport::Channel;
 
@@ -75,6 +76,24 @@ async fn a_fence_keeps_every_acknowledged_put() {
     assert_eq!(code, Some(0), "{notes}");
     assert_eq!(cli.done(&["keyspace", "describe", "copy"])["revision"], acknowledged);
     assert!(put(&kv, "k").await.is_err_and(|error| error.contains("space exceeded")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_warns_if_the_etcd_hides_password_changes() {
+    if !is_available() {
+        return;
+    }
+    let cluster = Cluster::start_open(Open::LikeEtcd, 1, &[]);
+    let mut etcd = Member::single(&cluster.beside("etcd"));
+    let (mut auth, root) = (AuthClient::new(etcd.start().await), || "root".to_owned());
+    let hides_changes = auth.auth_status(AuthStatusRequest {}).await.is_err();
+    let user = AuthUserAddRequest { name: root(), password: "secret".into(), ..Default::default() };
+    auth.user_add(user).await.expect("adds");
+    auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.expect("grants");
+    auth.auth_enable(AuthEnableRequest {}).await.expect("enables");
+    let import = ["keyspace", "import", "copy", "--etcd-user=root:secret", "--from", &etcd.url];
+    let (code, _, notes) = Cli::at(&cluster, 0).run(&[&import[..], &AT_ONCE].concat());
+    assert_eq!((code, notes.contains("hides password changes")), (Some(0), hides_changes), "{notes}");
 }
 
 /// Starts a member with the key `k` and the lease 1, which commits its database only when it stops or compacts.
