@@ -93,6 +93,11 @@ impl Source {
         }
     }
 
+    /// Whether the replica is the target of an unfinished restore.
+    pub(crate) fn is_restoring(&self) -> bool {
+        matches!(self, Self::Keyspace(keyspace) if keyspace.unfinished_restore().is_some())
+    }
+
     /// Whether the replica is a keyspace that has never been written to.
     pub(crate) fn is_blank(&self) -> bool {
         matches!(self, Self::Keyspace(keyspace) if keyspace.is_blank())

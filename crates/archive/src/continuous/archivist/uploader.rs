@@ -225,8 +225,15 @@ impl<'a> Uploader<'a> {
             // A keyspace that awaits its restore must not be backed up as an empty one.
             let awaits_restore =
                 source.is_blank() && archivist.registry.borrow().restore_source(id.0).is_some();
-            let is_readable = source.is_readable() && !awaits_restore;
-            let Some(group) = self.groups.get_mut(&id).filter(|_| is_readable) else { continue };
+            let Some(group) = self.groups.get_mut(&id) else { continue };
+            if awaits_restore || source.is_restoring() {
+                // Such a keyspace has no writes to lose. A standby's copy stays in this state for good.
+                (group.behind, group.trouble) = (None, None);
+                continue;
+            }
+            if !source.is_readable() {
+                continue;
+            }
             // Read the applied index before the revision. If a write lands in between, the index is stale, so
             // the group merely counts as changed again in the next iteration.
             let (index, revision) = (source.moment(term).index, source.revision());
