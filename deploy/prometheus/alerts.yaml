@@ -97,6 +97,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The backup of the groups that {{ $labels.instance }} leads lacks changes that are older than 30 seconds; `pontoon status` there says why."
+      - alert: PontoonStandbyBehind
+        expr: max by (instance) (pontoon_standby_behind_seconds) > 30
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby cluster of {{ $labels.instance }} is more than 30 seconds behind its primary; `pontoon status` there says why."
       - alert: PontoonDiskSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(pontoon_log_sync_seconds_bucket[5m]))) > 0.1
         for: 10m

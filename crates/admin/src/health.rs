@@ -264,6 +264,7 @@ impl AdminService {
             busiest: busiest.collect(),
             backups: self.backups("archive"),
             standby: self.backups("standby").pop(),
+            promotion: self.engine.works().details(),
             fenced_replicas: self.engine.keyspaces().into_iter().filter(|it| it.fence().is_some()).count()
                 as u64,
             exposed: self.exposure.warning().unwrap_or_default(),

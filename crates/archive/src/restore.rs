@@ -33,6 +33,7 @@ pub(crate) mod definition;
 pub(crate) mod keyspace;
 mod log;
 pub(crate) mod operators;
+pub(crate) mod owners;
 
 /// The most revocations in one call.
 const REVOCATIONS_PER_CALL: usize = 1000;

@@ -9,7 +9,9 @@
 //! | `standby/follower.rs` | the loop, and the lag |
 //! | `standby/state.rs` | the follower's state, and the choice of the next pieces |
 //! | `standby/copy.rs` | creates, updates and opens the copy of one keyspace |
-//! | `standby/promotion.rs` | writes the fence, and decides when a keyspace is promoted |
+//! | `standby/claim.rs` | writes the fences to the ownership log |
+//! | `standby/promotion.rs` | decides when a keyspace is promoted |
+//! | `standby/successor.rs` | notices that a restored cluster has replaced the primary |
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,22 +21,27 @@ use pontoon_cluster::{change_restores, one_line, random_id};
 use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
-use pontoon_node::meta::{META_GROUP, Registry, RestoreCommand, Standby};
+use pontoon_node::meta::{ClusterVersion, META_GROUP, Registry, RestoreCommand, Standby};
 use serde::Serialize;
 use tokio::sync::watch;
 
 use crate::error::{Error, unusable};
-use crate::format::fence::Fence;
-use crate::histories;
+use crate::format::SAFE_BUMP;
+use crate::format::catalogue::Catalogue;
+use crate::format::fence::{Fence, Ownership, Raise};
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Query, check_key, choose_history, pick_history};
+use crate::restore::keyspace::RevisionBump;
 use crate::session::Session;
+use crate::{histories, now_ms};
 use follower::POLL_INTERVAL;
 
+mod claim;
 mod copy;
 mod follower;
 mod promotion;
 mod state;
+mod successor;
 mod tail;
 
 /// The part of a store that follows another cluster's continuous backup.
@@ -100,12 +107,13 @@ impl StandbyTask {
             node: &self.node,
             registry: &self.registry,
             session: &self.session,
+            root: &self.root,
             bucket,
             standby,
         };
         follower::run(&cluster, &work).await;
         drop(work);
-        promotion::keep_fence(&cluster).await;
+        claim::keep_fence(&cluster).await;
     }
 
     /// Waits until the registry records which history the cluster follows.
@@ -125,13 +133,8 @@ impl StandbyTask {
     }
 
     async fn choose(&self, registry: &Registry) -> anyhow::Result<()> {
-        self.node.all_know(registry, pontoon_transport::FEATURE_RECOVERY)?;
-        let own: Vec<_> = registry
-            .stores
-            .values()
-            .map(|store| store.lineage)
-            .chain([self.node.identity().lineage])
-            .collect();
+        self.node.require(registry, ClusterVersion::V0_2)?;
+        let own = own_lineages(&self.node, registry);
         let mut all = histories(&self.root).await?;
         all.retain(|history| !history.is_one_off() && !history.is_written_by(&own));
         if all.is_empty() {
@@ -144,6 +147,11 @@ impl StandbyTask {
         anyhow::ensure!(reply.is_done(), reply.error);
         Ok(())
     }
+}
+
+/// Returns the data-directory ids by which this cluster's own history is recognised.
+fn own_lineages(node: &Node, registry: &Registry) -> Vec<u64> {
+    registry.stores.values().map(|store| store.lineage).chain([node.identity().lineage]).collect()
 }
 
 /// The result of [`lift_fence`].
@@ -160,6 +168,8 @@ pub struct LiftedFence {
 
 /// Lets a fenced primary serve its keyspaces again. It is meant for a standby that was lost: one that runs fences them again.
 ///
+/// The primary first raises their revisions above those that the standby may have used, and compacts, so watchers list again.
+///
 /// # Errors
 /// The location cannot be read or written, or `history` does not select one history.
 pub async fn lift_fence(
@@ -172,12 +182,41 @@ pub async fn lift_fence(
         let history = choose_history(&root, histories(&root).await?, Query { history, ..Query::default() })?;
         check_key(&root, &history)?;
         let bucket = root.below(&history.name);
-        let fence = Fence::read(&bucket).await?.unwrap_or_default();
-        if !dry_run {
-            Fence::default().write(&bucket).await?;
+        let mut ownership = Ownership::default();
+        ownership.read(&bucket).await?;
+        let fence = ownership.current();
+        if !dry_run && fence.newest().is_some() {
+            let is_lifted = ownership.append(&bucket, revoke(&bucket, &fence).await?).await?;
+            anyhow::ensure!(
+                is_lifted,
+                "a standby has just changed the fence, so it is not lost; the fence stays"
+            );
+        }
+        if !dry_run && ownership.exists() {
+            ownership.mirror(&bucket).await?;
         }
         let (all, keyspaces) = (fence.all.is_some(), fence.keyspaces.into_keys().collect());
         anyhow::Ok(LiftedFence { history: history.name, all, keyspaces })
     };
     Ok(lifted.await?)
+}
+
+/// Returns the record that gives the keyspaces of `fence` back to the primary without the standby's confirmation.
+async fn revoke(history: &Bucket, fence: &Fence) -> anyhow::Result<Fence> {
+    let catalogue = match Catalogue::times(history).await?.pop() {
+        Some(at_ms) => Catalogue::read(history, at_ms).await?,
+        None => None,
+    };
+    let catalogue = catalogue.ok_or_else(|| unusable(history.place(), "the history has no catalogue"))?;
+    let mut lifted = fence.lifted(0);
+    lifted.revoked = lifted.last_fence;
+    for group in catalogue.groups.iter().filter(|group| state::is_followed(group)) {
+        let Some(fenced_ms) = fence.of(&group.name, group.id) else { continue };
+        // Pass the raise of a forced promotion, and the standby's writes since then.
+        let by = SAFE_BUMP + RevisionBump::safe_after(now_ms().saturating_sub(fenced_ms)).bump_revision;
+        // The primary may not have applied the previous raise.
+        let previous = lifted.raises.get(&group.id).copied().unwrap_or_default();
+        lifted.raises.insert(group.id, Raise { id: now_ms().max(previous.id + 1), by: by.max(previous.by) });
+    }
+    Ok(lifted)
 }

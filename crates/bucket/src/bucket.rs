@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    Error as StoreError, GetOptions, ObjectStore, ObjectStoreExt as _, PutPayload, WriteMultipart,
+    Error as StoreError, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, WriteMultipart,
 };
 
 use crate::compress::{Compressor, Damaged, Decompressor};
@@ -155,19 +155,34 @@ impl Bucket {
     /// # Errors
     /// The service rejects the request, or is unreachable for two minutes.
     pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
+        let put = self.client.put(&self.path(name), self.encode(name, bytes)).await;
+        put.map(drop).map_err(|error| self.error(name, &error))
+    }
+
+    /// Writes an object unless one has that name. A retried request cannot tell its own object from another writer's, so the
+    /// caller reads the object to learn the outcome.
+    ///
+    /// # Errors
+    /// As for [`Self::put`], or the service rejects conditional writes.
+    pub async fn put_if_absent(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
+        match self.client.put_opts(&self.path(name), self.encode(name, bytes), PutMode::Create.into()).await {
+            Ok(_) | Err(StoreError::AlreadyExists { .. }) => Ok(()),
+            Err(error) => Err(self.error(name, &error)),
+        }
+    }
+
+    fn encode(&self, name: &str, bytes: Bytes) -> PutPayload {
         let bytes = match self.place.compresses.then(Compressor::new) {
             Some(mut compressor) => [compressor.push(&bytes), compressor.finish()].concat().into(),
             None => bytes,
         };
-        let stored = match &self.key {
+        match &self.key {
             None => PutPayload::from_bytes(bytes),
             Some(key) => {
                 let mut sealer = Sealer::new(key, name);
                 [sealer.push(&bytes), sealer.finish()].into_iter().collect()
             }
-        };
-        let put = self.client.put(&self.path(name), stored).await;
-        put.map(drop).map_err(|error| self.error(name, &error))
+        }
     }
 
     /// The stored length of an object with `bytes` of content, if it is not compressed.
@@ -501,6 +516,10 @@ mod tests {
             [bucket(None), bucket(Some("0f")), Bucket::directory(&dir.path().join("new/root"), None)]
         {
             assert_eq!(bucket.get("a/none").await.expect("answers"), None);
+            for value in ["first", "second"] {
+                bucket.put_if_absent("a/once", value.into()).await.expect("responds");
+                assert_eq!(bucket.get("a/once").await.expect("reads").expect("is there"), "first");
+            }
             for length in [0, 10, 47, 48, 49, 17 << 20] {
                 let mut whole = (0..=252).collect::<Vec<u8>>().repeat(1 + length as usize / 253);
                 whole.truncate(length as usize);

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::fs::{self, File, ReadDir};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::path::PathBuf;
 
@@ -15,7 +16,7 @@ use futures_util::{StreamExt as _, stream};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
-    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
+    ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 
 const READ_BYTES: u64 = 256 * 1024;
@@ -76,6 +77,22 @@ impl Directory {
         let (path, staging) = (self.path(location), self.0.join(format!("{location}.part")));
         create_parents(&path)?;
         Ok(Staged { file: File::create(&staging)?, staging, path })
+    }
+
+    /// Writes an object unless it exists. Unlike a rename, a hard link never replaces a file.
+    fn create(&self, location: &Path, payload: &PutPayload) -> Result<PutResult> {
+        // Concurrent writers need a staging file each.
+        let unique = RandomState::new().hash_one(std::process::id());
+        let mut staged = self.stage(&format!("{location}.{unique:x}").into()).map_err(failed)?;
+        staged.append(payload)?;
+        let path = self.path(location);
+        match staged.file.sync_all().and_then(|()| fs::hard_link(&staged.staging, &path)) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                Err(Error::AlreadyExists { path: location.to_string(), source: error.into() })
+            }
+            linked => linked.and_then(|()| sync_parent(&path)).map_err(failed),
+        }?;
+        Ok(PutResult { e_tag: None, version: None, extensions: Default::default() })
     }
 
     /// Opens a directory; `None` if it does not exist, which a bucket reports as an empty listing.
@@ -152,7 +169,10 @@ impl Walk {
 
 #[async_trait]
 impl ObjectStore for Directory {
-    async fn put_opts(&self, location: &Path, payload: PutPayload, _: PutOptions) -> Result<PutResult> {
+    async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        if options.mode == PutMode::Create {
+            return self.create(location, &payload);
+        }
         let mut staged = self.stage(location).map_err(failed)?;
         staged.append(&payload)?;
         staged.complete().await

@@ -5,6 +5,7 @@
 //! process instead [reports](Works::report) its progress repeatedly, and its entry expires when the reports
 //! stop.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -45,6 +46,7 @@ struct Entry {
     /// Time of the last progress report from the process that runs the operation; `None` for an operation of
     /// this process.
     reported_at: Option<Instant>,
+    details: Option<Box<dyn Any + Send>>,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +74,7 @@ impl Works {
         let mut all = self.lock();
         let id = all.next;
         all.next += 1;
-        all.own.insert(id, Entry { state, begun: Instant::now(), reported_at: None });
+        all.own.insert(id, Entry { state, begun: Instant::now(), reported_at: None, details: None });
         Work { works: self.clone(), id }
     }
 
@@ -93,8 +95,15 @@ impl Works {
         if let Some(entry) = all.remote.get_mut(&id) {
             (entry.state, entry.reported_at) = (state, Some(now));
         } else if all.remote.len() < REMOTE_OPERATIONS_MAX {
-            all.remote.insert(id, Entry { state, begun: now, reported_at: Some(now) });
+            all.remote.insert(id, Entry { state, begun: now, reported_at: Some(now), details: None });
         }
+    }
+
+    /// Returns the [details](Work::details) of the oldest operation that has some of this type.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn details<T: Any + Clone>(&self) -> Option<T> {
+        self.lock().own.values().find_map(|entry| entry.details.as_ref()?.downcast_ref().cloned())
     }
 
     /// Returns all running operations with their elapsed times, oldest first.
@@ -139,6 +148,14 @@ impl Work {
                 unit.clone_into(&mut state.unit);
             }
         });
+    }
+
+    /// Publishes the part of the operation's state that is specific to its kind.
+    #[doc(hidden)]
+    pub fn details(&self, details: impl Any + Send) {
+        if let Some(entry) = self.works.lock().own.get_mut(&self.id) {
+            entry.details = Some(Box::new(details));
+        }
     }
 
     /// Sets the lag of a continuous operation: the age of the newest data at its destination.

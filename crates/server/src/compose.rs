@@ -189,7 +189,8 @@ impl Store {
                 keep: archive.keep,
             };
             // The backup hashes, compresses and encrypts objects of many megabytes.
-            let backup = side_runtime::spawn("backup", archivist.run_every(archive.interval));
+            let backup = archivist.run_in_cluster(archive.interval, standby::ask_health(admin.clone()));
+            let backup = side_runtime::spawn("backup", backup);
             runtime.background(backup.context("cannot start the thread of the continuous backup")?);
         }
         let own = ReportService::new(node.clone(), engine.clone(), runtime.registry.clone(), config.limits);

@@ -2118,6 +2118,9 @@ pub struct StoreHealth {
     /// The backup that the cluster follows as a standby. Only the store that leads the registry reports it.
     #[prost(message, optional, tag = "40")]
     pub standby: ::core::option::Option<FollowingBackup>,
+    /// With `standby`: the reasons why keyspaces cannot be promoted.
+    #[prost(message, optional, tag = "79")]
+    pub promotion: ::core::option::Option<PromotionCheck>,
     /// The number of its replicas that reject clients, because a standby has taken their keyspace over.
     #[prost(uint64, tag = "41")]
     pub fenced_replicas: u64,
@@ -2185,6 +2188,22 @@ pub struct FollowingBackup {
     /// The error that stalls the backup; empty if there is none.
     #[prost(string, tag = "3")]
     pub trouble: ::prost::alloc::string::String,
+}
+/// A standby's check of its own copies. A planned promotion fences no keyspace that fails it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PromotionCheck {
+    /// The reason why a keyspace is not ready, by its name. The empty name stands for all keyspaces.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub not_ready: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Another standby has fenced the primary, so this one promotes nothing.
+    #[prost(bool, tag = "2")]
+    pub other_owner: bool,
+    /// The history of a cluster that was restored after the primary had stopped; empty if there is none.
+    #[prost(string, tag = "3")]
+    pub successor: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupRate {

@@ -12,6 +12,7 @@ use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::time::Instant;
+use pontoon_proto::v1::HealthResponse;
 use tokio::sync::watch;
 
 use crate::format::history;
@@ -55,6 +56,9 @@ pub struct Archivist {
     pub keep: Duration,
 }
 
+/// Collects the health reports of the cluster's stores.
+type AskHealth = Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Send + Sync>;
+
 /// The current error of the task that uploads catalogues.
 type SharedError = Arc<Mutex<Option<String>>>;
 
@@ -73,10 +77,17 @@ impl Archivist {
     /// of many groups) per `interval`, except that the next batch follows a full one at once.
     #[must_use]
     pub fn run_every(self, interval: Duration) -> BoxFuture<'static, ()> {
-        self.archive(interval.max(Duration::from_millis(1))).boxed()
+        self.run_in_cluster(interval, Box::new(|| std::future::ready(None).boxed()))
     }
 
-    async fn archive(self, interval: Duration) {
+    /// Like [`Self::run_every`]. The heartbeats for a standby then include the lag of all stores, which `health` reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn run_in_cluster(self, interval: Duration, health: AskHealth) -> BoxFuture<'static, ()> {
+        self.archive(interval.max(Duration::from_millis(1)), health).boxed()
+    }
+
+    async fn archive(self, interval: Duration, health: AskHealth) {
         let work = self.engine.works().begin("archive", 0, &self.bucket.place().to_string());
         if self.bucket.key_id().is_none() {
             tracing::warn!(
@@ -90,7 +101,7 @@ impl Archivist {
             pontoon_platform::select! {
                 () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
                 () = self.maintain_catalogues(&bucket, &trouble) => {}
-                () = self.obey_fences(&bucket) => {}
+                () = self.serve_standby(&bucket, &health) => {}
                 () = self.until_emptied(&bucket) => {}
             }
             tracing::error!(

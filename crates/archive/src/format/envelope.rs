@@ -58,6 +58,15 @@ pub(crate) async fn put_message(
     bucket.put(name, wrap(name, &Header::default(), &message.encode_to_vec())).await
 }
 
+/// Like [`put_message`], unless the object exists.
+pub(crate) async fn put_message_if_absent(
+    bucket: &Bucket,
+    name: &str,
+    message: &impl Message,
+) -> Result<(), BucketError> {
+    bucket.put_if_absent(name, wrap(name, &Header::default(), &message.encode_to_vec())).await
+}
+
 /// Reads an object that [`put_message`] wrote. Returns `None` if there is none.
 pub(crate) async fn get_message<M: Message + Default>(
     bucket: &Bucket,

@@ -1,21 +1,43 @@
-//! The two objects through which a standby and its primary communicate.
+//! The objects through which a standby and its primary communicate. `docs/src/contributing/ownership.md` has the protocol.
 //!
-//! The standby writes [`Fence`], and every store of the primary polls it. While it exists, the primary writes [`Heartbeat`].
+//! The newest record of the ownership log says which keyspaces the primary must not serve. A writer adds the next record with
+//! a conditional write, and none is ever replaced. `FENCE` announces a standby, and mirrors the newest record for release 0.2.
+//! While it exists, the primary writes [`Heartbeat`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use futures_util::{TryStreamExt as _, future};
 use pontoon_bucket::{Bucket, BucketError};
+use pontoon_platform::time::Instant;
 use prost::Message;
 
-use crate::format::envelope::{get_message, put_message};
+use crate::format::envelope::{get_message, put_message, put_message_if_absent};
+use crate::now_ms;
 
 const FENCE: &str = "FENCE";
 const HEARTBEAT: &str = "HEARTBEAT";
+const OWNERSHIP: &str = "ownership";
+const HEARTBEATS: &str = "heartbeats";
 
-/// The keyspaces that the primary must not serve, each with the id of its fence.
+/// The interval at which the ownership log is listed, because a lifecycle rule may expire its records.
+const RELIST_INTERVAL: Duration = Duration::from_secs(60);
+
+fn object(directory: &str, number: u64) -> String {
+    format!("{directory}/{number:020}")
+}
+
+/// Returns the greatest number above `after` that names an object in a directory.
+async fn last_number(history: &Bucket, directory: &str, after: u64) -> Result<Option<u64>, BucketError> {
+    let listed = history.list(directory, Some(&object(directory, after)));
+    let number = |name: &str| name.rsplit('/').next()?.parse::<u64>().ok();
+    listed.try_fold(None, |last, object| future::ok(number(&object.name).max(last))).await
+}
+
+/// A record of the ownership log: the keyspaces that the primary must not serve, each with the id of its fence.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Fence {
-    /// The id of the standby that wrote the object.
+    /// The id of the standby that wrote the record; 0 for `standby unfence`.
     #[prost(fixed64, tag = "1")]
     pub(crate) standby: u64,
     /// The fence of all keyspaces that `keyspaces` does not name.
@@ -23,11 +45,37 @@ pub(crate) struct Fence {
     pub(crate) all: Option<u64>,
     #[prost(btree_map = "string, uint64", tag = "3")]
     pub(crate) keyspaces: BTreeMap<String, u64>,
+    /// The primary's group ids of the promoted keyspaces among `keyspaces`. A later keyspace of the same name is not fenced.
+    #[prost(btree_map = "string, uint64", tag = "4")]
+    pub(crate) groups: BTreeMap<String, u64>,
+    /// The id of the newest fence in this or an earlier record.
+    #[prost(uint64, tag = "5")]
+    pub(crate) last_fence: u64,
+    /// The fences up to this id were lifted without their standby's confirmation. They promote nothing any more.
+    #[prost(uint64, tag = "6")]
+    pub(crate) revoked: u64,
+    /// The keyspaces that the primary has got back that way, by group id. Every later record repeats them, because the primary
+    /// may miss records.
+    #[prost(btree_map = "uint64, message", tag = "7")]
+    pub(crate) raises: BTreeMap<u64, Raise>,
+}
+
+/// An instruction to skip the revisions that a standby may have used.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Raise {
+    /// A later raise of the same keyspace has a greater id.
+    #[prost(uint64, tag = "1")]
+    pub(crate) id: u64,
+    /// The number of revisions to skip.
+    #[prost(uint64, tag = "2")]
+    pub(crate) by: u64,
 }
 
 impl Fence {
-    pub(crate) fn of(&self, keyspace: &str) -> Option<u64> {
-        self.keyspaces.get(keyspace).copied().or(self.all)
+    /// The fence of the primary's keyspace with this name and group id.
+    pub(crate) fn of(&self, name: &str, group: u64) -> Option<u64> {
+        let is_meant = self.groups.get(name).is_none_or(|id| *id == group);
+        self.keyspaces.get(name).copied().filter(|_| is_meant).or(self.all)
     }
 
     /// The id of the newest fence; `None` if no keyspace is fenced.
@@ -35,19 +83,102 @@ impl Fence {
         self.keyspaces.values().copied().chain(self.all).max()
     }
 
-    pub(crate) async fn read(history: &Bucket) -> Result<Option<Self>, BucketError> {
-        get_message(history, FENCE).await
-    }
-
-    pub(crate) async fn write(&self, history: &Bucket) -> Result<(), BucketError> {
-        put_message(history, FENCE, self).await
+    /// Returns a successor of this record that fences nothing.
+    pub(crate) fn lifted(&self, standby: u64) -> Self {
+        let last_fence = self.last_fence.max(self.newest().unwrap_or(0));
+        Self { standby, last_fence, revoked: self.revoked, raises: self.raises.clone(), ..Self::default() }
     }
 }
 
-/// The state of the primary's store that leads the registry. It distinguishes an idle primary from one that is cut off.
+/// A reader and writer of a history's ownership log.
+#[derive(Debug, Default)]
+pub(crate) struct Ownership {
+    /// The number of the newest record, from 1, and that record.
+    logged: Option<(u64, Fence)>,
+    listed_at: Option<Instant>,
+    /// The object `FENCE`.
+    mirror: Option<Fence>,
+}
+
+impl Ownership {
+    /// The record that was in force at the last [`Self::read`].
+    pub(crate) fn current(&self) -> Fence {
+        match (self.logged.clone(), self.mirror.clone()) {
+            // A standby of release 0.2 writes only the mirror.
+            (Some((_, logged)), Some(mirror)) if mirror.newest() > Some(logged.last_fence) => {
+                Fence { revoked: logged.revoked, raises: logged.raises, ..mirror }
+            }
+            (Some((_, logged)), _) => logged,
+            (None, mirror) => mirror.unwrap_or_default(),
+        }
+    }
+
+    /// Whether a standby has announced itself.
+    pub(crate) fn has_standby(&self) -> bool {
+        self.mirror.is_some()
+    }
+
+    /// Whether the bucket has any record. Without one, nothing is known about the fences that were applied earlier.
+    pub(crate) fn exists(&self) -> bool {
+        self.has_standby() || self.logged.is_some()
+    }
+
+    fn next_number(&self) -> u64 {
+        self.logged.as_ref().map_or(0, |(number, _)| *number) + 1
+    }
+
+    /// Reads the records that are new. In a history that never had a standby, all calls but the first make one request.
+    pub(crate) async fn read(&mut self, history: &Bucket) -> Result<(), BucketError> {
+        self.mirror = get_message(history, FENCE).await?;
+        if self.listed_at.is_some() && !self.exists() {
+            return Ok(());
+        }
+        if self.listed_at.is_none_or(|at| at.elapsed() >= RELIST_INTERVAL) {
+            self.logged = match last_number(history, OWNERSHIP, 0).await? {
+                Some(number) => {
+                    get_message(history, &object(OWNERSHIP, number)).await?.map(|it| (number, it))
+                }
+                None => None,
+            };
+            self.listed_at = Some(Instant::now());
+            return Ok(());
+        }
+        while let Some(record) = get_message(history, &object(OWNERSHIP, self.next_number())).await? {
+            self.logged = Some((self.next_number(), record));
+        }
+        Ok(())
+    }
+
+    /// Adds a record after the one that was read last. Returns `false` if another writer was first; [`Self::current`] then has
+    /// that writer's record.
+    pub(crate) async fn append(&mut self, history: &Bucket, mut record: Fence) -> Result<bool, BucketError> {
+        record.last_fence = record.last_fence.max(record.newest().unwrap_or(0));
+        put_message_if_absent(history, &object(OWNERSHIP, self.next_number()), &record).await?;
+        self.listed_at = None;
+        self.read(history).await?;
+        Ok(self.current() == record)
+    }
+
+    /// Brings `FENCE` up to date. Only its creation must succeed, because a retention policy may forbid replacing it.
+    pub(crate) async fn mirror(&mut self, history: &Bucket) -> Result<(), BucketError> {
+        let current = self.current();
+        match &self.mirror {
+            None => put_message_if_absent(history, FENCE, &current).await?,
+            Some(mirror) if *mirror == current || self.logged.is_none() => {}
+            Some(_) => {
+                if let Err(error) = put_message(history, FENCE, &current).await {
+                    tracing::warn!("a primary of release 0.2 does not see the current fence: {error}");
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The progress of the primary, from its store that leads the registry. It distinguishes an idle primary from one that is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Heartbeat {
-    /// The time up to which that store has uploaded its groups, in milliseconds since 1970.
+    /// The time up to which all stores have uploaded their groups, in milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub(crate) uploaded_ms: u64,
     /// The newest catalogue has all definitions from before the fence with this id.
@@ -56,11 +187,92 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    pub(crate) async fn read(history: &Bucket) -> Result<Option<Self>, BucketError> {
-        get_message(history, HEARTBEAT).await
+    /// The age from which a heartbeat suggests that a later one is missing.
+    const STALE_MS: u64 = 3000;
+
+    pub(crate) fn is_stale(self) -> bool {
+        now_ms().saturating_sub(self.uploaded_ms) >= Self::STALE_MS
     }
 
+    /// Reads the newest heartbeat. Those in objects of their own are searched from the time `since_ms` on.
+    pub(crate) async fn read(history: &Bucket, since_ms: u64) -> Result<Option<Self>, BucketError> {
+        let replaced: Option<Self> = get_message(history, HEARTBEAT).await?;
+        let Some(stale) = replaced.filter(|heartbeat| heartbeat.is_stale()) else { return Ok(replaced) };
+        match last_number(history, HEARTBEATS, since_ms.max(stale.uploaded_ms)).await? {
+            Some(at_ms) => Ok(get_message(history, &object(HEARTBEATS, at_ms)).await?.or(replaced)),
+            None => Ok(replaced),
+        }
+    }
+
+    /// Replaces `HEARTBEAT`. If that fails, as under a retention policy, writes an object of its own.
     pub(crate) async fn write(&self, history: &Bucket) -> Result<(), BucketError> {
-        put_message(history, HEARTBEAT, self).await
+        match put_message(history, HEARTBEAT, self).await {
+            Ok(()) => Ok(()),
+            Err(_) => put_message(history, &object(HEARTBEATS, now_ms()), self).await,
+        }
+    }
+
+    /// Deletes the heartbeats in objects of their own from before a time.
+    pub(crate) async fn clean(history: &Bucket, before_ms: u64) -> Result<(), BucketError> {
+        let end = object(HEARTBEATS, before_ms);
+        let names = history.list(HEARTBEATS, None).map_ok(|object| object.name);
+        let old = names.try_take_while(|name| future::ok(*name < end)).try_collect().await?;
+        history.delete(old).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::envelope::tests::bucket;
+
+    async fn read(history: &Bucket) -> Ownership {
+        let mut ownership = Ownership::default();
+        ownership.read(history).await.unwrap();
+        ownership
+    }
+
+    fn all(standby: u64, fence: u64) -> Fence {
+        Fence { standby, all: Some(fence), ..Fence::default() }
+    }
+
+    #[tokio::test]
+    async fn one_of_two_concurrent_writers_wins() {
+        let history = bucket();
+        let (mut first, mut second) = (read(&history).await, read(&history).await);
+        assert!(first.append(&history, all(1, 5)).await.unwrap());
+        assert!(!second.append(&history, all(2, 6)).await.unwrap());
+        assert_eq!((second.current().standby, read(&history).await.current().standby), (1, 1));
+    }
+
+    #[tokio::test]
+    async fn an_outdated_mirror_is_ignored_and_a_fence_of_the_previous_release_is_obeyed() {
+        let history = bucket();
+        let (mut standby, mut primary) = (read(&history).await, read(&history).await);
+        assert!(standby.append(&history, all(1, 5)).await.unwrap());
+        standby.mirror(&history).await.unwrap();
+        assert_eq!(get_message::<Fence>(&history, FENCE).await.unwrap().unwrap().all, Some(5));
+        primary.read(&history).await.unwrap();
+        assert_eq!(primary.current().of("a", 1), Some(5));
+
+        assert!(standby.append(&history, standby.current().lifted(1)).await.unwrap());
+        primary.read(&history).await.unwrap();
+        assert_eq!(primary.current().of("a", 1), None);
+        put_message(&history, FENCE, &all(2, 6)).await.unwrap();
+        primary.read(&history).await.unwrap();
+        assert_eq!(primary.current().of("a", 1), Some(6));
+    }
+
+    #[tokio::test]
+    async fn a_heartbeat_that_cannot_be_replaced_is_superseded_by_new_objects() {
+        let history = bucket();
+        let at = |uploaded_ms| Heartbeat { uploaded_ms, fence: 0 };
+        at(10).write(&history).await.unwrap();
+        for ms in [20, 30] {
+            put_message(&history, &object(HEARTBEATS, ms), &at(ms)).await.unwrap();
+        }
+        Heartbeat::clean(&history, 30).await.unwrap();
+        assert_eq!(Heartbeat::read(&history, 0).await.unwrap(), Some(at(30)));
+        assert_eq!(history.get(&object(HEARTBEATS, 20)).await.unwrap(), None);
     }
 }

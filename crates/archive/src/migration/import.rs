@@ -31,6 +31,7 @@ use super::client::{Etcd, EtcdCluster, Unavailable};
 use super::watch::{Compacted, Watch, position};
 use crate::error::Error;
 use crate::restore::keyspace::{RevisionBump, restore_keyspace};
+use crate::restore::owners;
 use crate::session::{Session, Store, addressed};
 use crate::snapshot::definition::{KeyspaceSpec, Overrides, describe};
 use crate::snapshot::{Scratch, Source};
@@ -44,7 +45,6 @@ mod attempt;
 mod cut_over;
 mod feed;
 mod follower;
-mod owners;
 mod tenant;
 
 /// The largest batch of changes in one log entry.

@@ -2,22 +2,24 @@
 //! a large or failing keyspace delays no other.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use pontoon_cluster::one_line;
 use pontoon_measure::works::Work;
-use pontoon_node::meta::{DEFAULT_GROUP, RestoreCommand};
-use pontoon_proto::v1::DeleteKeyspaceRequest;
+use pontoon_node::meta::{DEFAULT_GROUP, Operators, RestoreCommand, Standby};
+use pontoon_proto::v1::{DeleteKeyspaceRequest, PromotionCheck};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
+use super::claim::Claim;
 use super::copy::{Replaced, StandbyCopy};
 use super::promotion::Promoter;
 use super::state::{Cluster, Followed, Pending, Primary, is_followed};
+use super::successor;
 use super::tail::Tail;
 use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::format::fence::Heartbeat;
@@ -31,6 +33,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const JOBS_MAX: usize = 64;
 /// The bucket counts as unreachable if it does not return a small object within this time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The age up to which heartbeats are searched in a bucket that cannot replace objects.
+const HEARTBEATS_SEARCHED_MS: u64 = 60_000;
 /// The longest time for reading new batches, after which those that were read are applied.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a keyspace whose update failed is tried again.
@@ -54,30 +58,39 @@ pub(super) async fn run(cluster: &Cluster<'_>, work: &Work) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let jobs =
         UnboundedReceiverStream::new(receiver).for_each_concurrent(JOBS_MAX, |group| follower.update(group));
-    tokio::select! { () = jobs => {}, () = follower.poll_until_promoted(&sender, work) => {} }
+    tokio::select! {
+        () = jobs => {}
+        () = successor::watch(cluster, &follower.primary) => {}
+        () = follower.poll_until_promoted(&sender, work) => {}
+    }
 }
 
 impl Follower<'_> {
     async fn poll_until_promoted(&self, jobs: &mpsc::UnboundedSender<SavedGroup>, work: &Work) {
-        let (mut tail, mut promoter) = (None, Promoter::new(self.cluster));
+        let (mut tail, mut claim, mut promoter) =
+            (None, Claim::new(self.cluster), Promoter::new(self.cluster));
         let (mut ticks, mut polled, mut logged) =
             (tokio::time::interval(POLL_INTERVAL), Instant::now(), None);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Publish that no keyspace is ready, because the first poll can take long.
+        self.report(work, &claim, polled, None);
         loop {
             ticks.tick().await;
             // Take the requests before the poll, so that a promotion includes everything that was uploaded before it.
             let registry = self.cluster.registry();
             let Some(standby) = registry.standby().filter(|standby| !standby.is_complete) else { return };
-            let (fenced, read) = tokio::join!(promoter.write_fence(standby), self.poll(&mut tail));
+            let (fenced, read) = tokio::join!(claim.update(&self.primary), self.poll(standby, &mut tail));
             if read.is_ok() {
                 polled = Instant::now();
             }
             let is_drained = !matches!(read, Ok(false));
             let deleted = self.delete_gone().await;
-            let promoted = if is_drained { promoter.promote(standby, &self.primary).await } else { Ok(()) };
+            // A forced promotion proceeds if the bucket does not accept its fence, but never against the ownership log.
+            let may_promote = is_drained && !claim.has_other_owner() && !claim.is_revoked(standby);
+            let promoted = if may_promote { promoter.promote(standby, &self.primary).await } else { Ok(()) };
             self.dispatch(jobs);
             let failed = read.and(fenced).and(deleted).and(promoted).err().map(|error| one_line(&error));
-            let trouble = self.report(work, polled, failed);
+            let trouble = self.report(work, &claim, polled, failed);
             if trouble != logged {
                 trouble
                     .iter()
@@ -88,9 +101,12 @@ impl Follower<'_> {
     }
 
     /// Reads what is new in the bucket. Returns `false` if more remains to be read.
-    async fn poll(&self, tail: &mut Option<Tail>) -> anyhow::Result<bool> {
+    async fn poll(&self, standby: &Standby, tail: &mut Option<Tail>) -> anyhow::Result<bool> {
         let bucket = &self.cluster.bucket;
-        let heartbeat = timeout(PROBE_TIMEOUT, Heartbeat::read(bucket)).await;
+        // A fence's id is the time of its request. The primary stops its heartbeats once it has confirmed the fence of all.
+        let since_ms = standby.request_for_all().map_or_else(now_ms, |request| request.fence);
+        let heartbeat = Heartbeat::read(bucket, since_ms.saturating_sub(HEARTBEATS_SEARCHED_MS));
+        let heartbeat = timeout(PROBE_TIMEOUT, heartbeat).await;
         let heartbeat = heartbeat.ok().with_context(|| format!("{} does not respond", bucket.place()))??;
         let known_ms = self.primary.borrow().catalogue.as_ref().map(|(at_ms, ..)| *at_ms);
         if let Some(at_ms) = Catalogue::times_after(bucket, known_ms).await?.pop()
@@ -240,13 +256,49 @@ impl Follower<'_> {
         defined
     }
 
-    /// Publishes the lag and the progress. Returns the error that it has published: `failed`, or that of a keyspace.
-    fn report(&self, work: &Work, polled: Instant, failed: Option<String>) -> Option<String> {
-        let heartbeat = self.primary.borrow().heartbeat;
+    /// Returns the reason why no keyspace is ready for a planned promotion, if there is one.
+    fn cluster_obstacle(&self) -> Option<String> {
+        let primary = self.primary.borrow();
+        let operators = primary.catalogue.as_ref().and_then(|(_, catalogue, _)| catalogue.operators.as_ref());
+        if let Some(history) = &primary.successor {
+            Some(format!(
+                "the history {history} has replaced the followed one, because the primary was restored; bootstrap this standby \
+                 again with --standby-history {history}"
+            ))
+        } else if operators.is_some_and(Operators::ask_for_login)
+            && !self.cluster.registry().operators.ask_for_login()
+        {
+            Some("the primary has an admin, and this cluster has none; run `pontoon operator add NAME --role admin`".to_owned())
+        } else {
+            None
+        }
+    }
+
+    /// Checks the copies, and publishes the result, the lag and the progress. Returns the error that it has published: `failed`,
+    /// or that of a keyspace.
+    fn report(
+        &self,
+        work: &Work,
+        claim: &Claim<'_>,
+        polled: Instant,
+        failed: Option<String>,
+    ) -> Option<String> {
+        let mut not_ready: BTreeMap<_, _> =
+            self.cluster_obstacle().map(|why| (String::new(), why)).into_iter().collect();
         let age = |ms: u64| Duration::from_millis(now_ms().saturating_sub(ms));
-        let mut behind =
-            heartbeat.map_or(Duration::ZERO, |heartbeat| age(heartbeat.uploaded_ms)).max(polled.elapsed());
-        let (mut trouble, mut loaded, mut total) = (failed, 0, 0);
+        let mut behind = polled.elapsed();
+        if let Primary { catalogue: Some((at_ms, catalogue, _)), heartbeat, .. } = &*self.primary.borrow() {
+            // Without a heartbeat, the catalogue is the last sign of the primary.
+            behind = behind.max(age(heartbeat.map_or(*at_ms, |heartbeat| heartbeat.uploaded_ms)));
+            let promoted = claim.record().groups;
+            for group in
+                catalogue.groups.iter().filter(|it| promoted.get(&it.name).is_some_and(|id| *id != it.id))
+            {
+                let why = "the primary has a new keyspace with the name of a promoted one, which this standby cannot follow";
+                not_ready.insert(group.name.clone(), why.to_owned());
+            }
+        }
+        let (mut loading, mut loaded, mut total) = (Vec::new(), 0, 0);
         self.each_followed(|group, followed| {
             let at = followed.applied.map(|(piece, _)| piece.at);
             followed.pending.retain(|pending| Some(pending.piece.at) > at);
@@ -259,9 +311,26 @@ impl Follower<'_> {
                 && followed.next_pieces().is_empty();
             let gap = has_gap.then_some("the backup has a gap; waiting for the primary's next full copy");
             if let Some(why) = followed.trouble.as_ref().map(|(why, _)| why.as_str()).or(gap) {
-                trouble.get_or_insert_with(|| format!("keyspace {}: {why}", group.name));
+                not_ready.insert(group.name.clone(), why.to_owned());
+            } else if at.is_none() || followed.defined.as_ref() != Some(group) {
+                loading.push((group.name.clone(), "its data or its definition is not loaded yet".to_owned()));
             }
         });
+        if self.primary.borrow().catalogue.is_none() {
+            loading.push((String::new(), "the primary's backup has not been read yet".to_owned()));
+        }
+        let first = not_ready.first_key_value();
+        let trouble = failed.clone().or_else(|| {
+            first.map(
+                |(name, why)| if name.is_empty() { why.clone() } else { format!("keyspace {name}: {why}") },
+            )
+        });
+        not_ready.extend(loading);
+        let mut primary = self.primary.borrow_mut();
+        primary.not_ready = Some(not_ready.clone());
+        not_ready.extend(failed.map(|why| (String::new(), why)));
+        let successor = primary.successor.clone().unwrap_or_default();
+        work.details(PromotionCheck { not_ready, other_owner: claim.has_other_owner(), successor });
         work.at(loaded, total, "keyspaces");
         work.behind(behind);
         work.trouble(trouble.as_deref().unwrap_or_default());

@@ -1,6 +1,6 @@
 //! Promotes a standby's keyspaces.
 //!
-//! 1. The standby writes the fence to the bucket. The primary stops each keyspace, and uploads a last piece that names the fence.
+//! 1. The standby writes the fence to the bucket (`claim.rs`). The primary stops each keyspace, and uploads a last piece that names the fence.
 //! 2. Once that piece is applied, or at once if the request is forced, the registry records the keyspace as promoted. It
 //!    refuses that if the request was cancelled, so that the primary and the standby never both get the keyspace.
 //! 3. The keyspace is opened. Each step can be repeated by another leader.
@@ -9,95 +9,35 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream};
-use pontoon_cluster::one_line;
-use pontoon_node::meta::{Promotion, RestoreCommand, Standby};
+use pontoon_node::meta::{OperatorRecord, OperatorRole, Promotion, RestoreCommand, Standby};
 
 use super::copy::StandbyCopy;
 use super::state::{Cluster, Primary, is_followed};
-use crate::format::catalogue::Catalogue;
-use crate::format::fence::Fence;
+use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::reader::selection::Data;
 use crate::restore::keyspace::RevisionBump;
 use crate::restore::operators::OperatorRestore;
-use crate::restore::{RestoreMode, audit_name, restore_group};
+use crate::restore::{RestoreMode, audit_name, owners, restore_group};
 use crate::{Download, Until};
 
 const CONCURRENT_KEYSPACES: usize = 128;
-/// The time for which one attempt to write the fence can delay a forced promotion.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The interval at which the fence is written again if it is missing, for example because a lifecycle rule has expired it.
-const FENCE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A forced promotion does not wait for pieces that are found later than this after its request. They come from a primary that
 /// runs, and does not obey the fence.
 const FORCED_DRAIN_TIME: Duration = Duration::from_secs(3);
 
-/// Returns the fence that the registry's record calls for.
-fn fence_of(standby: &Standby) -> Fence {
-    let all = standby.request_for_all().map(|request| request.fence);
-    let requested = standby.requests.iter().map(|(name, request)| (name, request.fence));
-    let promoted = standby.promoted.iter().map(|(name, promoted)| (name, promoted.fence));
-    let named = requested.chain(promoted).filter(|(_, fence)| Some(*fence) != all);
-    Fence { standby: standby.id, all, keyspaces: named.map(|(name, fence)| (name.clone(), fence)).collect() }
-}
-
-/// Keeps the fence in the bucket after the promotion, for a primary that returns late.
-pub(super) async fn keep_fence(cluster: &Cluster<'_>) {
-    let mut promoter = Promoter::new(cluster);
-    while let Some(standby) = cluster.registry().standby() {
-        if let Err(error) = promoter.write_fence(standby).await {
-            tracing::warn!("the former primary may not be fenced: {}", one_line(&error));
-        }
-        tokio::time::sleep(FENCE_CHECK_INTERVAL).await;
-    }
-}
-
 pub(super) struct Promoter<'a> {
     cluster: &'a Cluster<'a>,
-    /// The fence that the bucket was last known to have, and the time of that check.
-    written: Option<(Fence, Instant)>,
     /// The requests, and the time at which they were first seen.
     requests: (BTreeMap<String, Promotion>, Instant),
+    /// Whether the operators were restored after the promotion of all keyspaces.
+    has_operators: bool,
 }
 
 impl<'a> Promoter<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Self {
-        Self { cluster, written: None, requests: (BTreeMap::new(), Instant::now()) }
-    }
-
-    /// Brings the bucket's fence up to date. An empty fence announces the standby, and makes the primary send heartbeats.
-    pub(super) async fn write_fence(&mut self, standby: &Standby) -> anyhow::Result<()> {
-        let (bucket, wanted) = (&self.cluster.bucket, fence_of(standby));
-        if self
-            .written
-            .take_if(|(fence, at)| *fence != wanted || at.elapsed() >= FENCE_CHECK_INTERVAL)
-            .is_none()
-            && self.written.is_some()
-        {
-            return Ok(());
-        }
-        let write = async {
-            match Fence::read(bucket).await? {
-                Some(other) if other.standby != wanted.standby && other.newest().is_some() => {
-                    bail!(
-                        "another standby has fenced the primary; if that one is gone, run `pontoon standby unfence`"
-                    )
-                }
-                Some(stored)
-                    if stored == wanted || (stored.newest().is_none() && wanted.newest().is_none()) =>
-                {
-                    Ok(())
-                }
-                _ => Ok(wanted.write(bucket).await?),
-            }
-        };
-        tokio::time::timeout(FENCE_TIMEOUT, write)
-            .await
-            .ok()
-            .context("the bucket does not accept the fence")??;
-        self.written = Some((wanted, Instant::now()));
-        Ok(())
+        Self { cluster, requests: (BTreeMap::new(), Instant::now()), has_operators: false }
     }
 
     /// Promotes the keyspaces that are ready. `standby` must have been read before the last poll of the bucket.
@@ -125,7 +65,7 @@ impl<'a> Promoter<'a> {
         if ready.iter().any(Option::is_some) {
             cluster.change(&RestoreCommand::detach(ready.into_iter().flatten())).await?;
         }
-        self.open_promoted().await?;
+        self.open_promoted(standby, primary).await?;
         let catalogue = self.finished_catalogue(standby, &primary.borrow());
         if let Some(catalogue) = catalogue {
             self.restore_rest(catalogue).await.context("the logs and operators")?;
@@ -166,7 +106,7 @@ impl<'a> Promoter<'a> {
         ready.collect()
     }
 
-    async fn open_promoted(&self) -> anyhow::Result<()> {
+    async fn open_promoted(&self, standby: &Standby, primary: &RefCell<Primary>) -> anyhow::Result<()> {
         let (cluster, registry) = (self.cluster, self.cluster.registry());
         let closed = registry
             .standby()
@@ -184,6 +124,16 @@ impl<'a> Promoter<'a> {
             stream::iter(closed).map(open).buffer_unordered(CONCURRENT_KEYSPACES).collect().await;
         let opened: Vec<_> = results.iter().flatten().cloned().collect();
         if !opened.is_empty() {
+            // A promotion of all keyspaces restores the owners at its end, so that they delay no keyspace.
+            let is_partial = standby.request_for_all().is_none();
+            let catalogue =
+                primary.borrow().catalogue.as_ref().filter(|_| is_partial).map(|(_, it, _)| it.clone());
+            if let Some(catalogue) = catalogue {
+                skip_conflict(
+                    "owners",
+                    self.restore_owners(&catalogue, |it| opened.contains(&it.name)).await,
+                )?;
+            }
             cluster.change(&RestoreCommand::opened(opened)).await?;
         }
         results.into_iter().try_for_each(|result| result.map(drop))
@@ -209,18 +159,19 @@ impl<'a> Promoter<'a> {
         (is_finished && is_current).then(|| catalogue.clone())
     }
 
-    /// Restores the logs, the audit log and the operators. One that conflicts with this cluster's is left out with a warning.
-    async fn restore_rest(&self, catalogue: Catalogue) -> anyhow::Result<()> {
+    /// Restores the operators, the logs and the audit log.
+    async fn restore_rest(&mut self, catalogue: Catalogue) -> anyhow::Result<()> {
         let Cluster { session, bucket, .. } = self.cluster;
-        let skip_conflict = |what: &str, result: anyhow::Result<()>| match result.map_err(crate::Error::from)
-        {
-            Err(error @ crate::Error::Unavailable(_)) => Err(error),
-            Err(error) => {
-                tracing::warn!("the promotion leaves out {what}: {error}");
-                Ok(())
-            }
-            Ok(()) => Ok(()),
-        };
+        // The operators come first, because they do not need the bucket.
+        if !self.has_operators {
+            let restored = async {
+                let operators = catalogue.operators.clone().unwrap_or_default();
+                OperatorRestore::new(operators, session).await?.add_all_but_owners(session).await
+            };
+            skip_conflict("operators", restored.await)?;
+            skip_conflict("owners", self.restore_owners(&catalogue, |_| true).await)?;
+            self.has_operators = true;
+        }
         let rest: Vec<_> = catalogue.groups.iter().filter(|group| !is_followed(group)).collect();
         let ids: Vec<_> = rest.iter().map(|group| group.id).collect();
         let download =
@@ -235,16 +186,59 @@ impl<'a> Promoter<'a> {
             };
             skip_conflict(&group.name, restored.await)?;
         }
-        let restored = async {
-            let registry = self.cluster.registry();
-            let restored =
-                catalogue.groups.iter().filter(|group| registry.group_named(&group.name).is_some());
-            let names = restored.map(|group| (group.id, group.name.clone())).collect();
-            let operators =
-                OperatorRestore::new(catalogue.operators.clone().unwrap_or_default(), session).await?;
-            operators.add_all_but_owners(session).await?;
-            operators.add_owners(&names, session).await
-        };
-        Ok(skip_conflict("operators", restored.await)?)
+        Ok(skip_conflict("owners", self.restore_owners(&catalogue, |group| group.is_log).await)?)
+    }
+
+    /// Gives the selected groups their owners, if this cluster has these groups.
+    async fn restore_owners(
+        &self,
+        catalogue: &Catalogue,
+        is_selected: impl Fn(&SavedGroup) -> bool,
+    ) -> anyhow::Result<()> {
+        let (session, registry) = (self.cluster.session, self.cluster.registry());
+        let groups =
+            catalogue.groups.iter().filter(|it| is_selected(it) && registry.group_named(&it.name).is_some());
+        let names: HashMap<_, _> = groups.map(|group| (group.id, group.name.clone())).collect();
+        let (mut saved, own) = (catalogue.operators.clone().unwrap_or_default(), &registry.operators);
+        for (name, record) in std::mem::take(&mut saved.by_name) {
+            let owned: Vec<_> = record.owns.iter().filter_map(|id| names.get(id)).collect();
+            if record.role() != OperatorRole::Owner || owned.is_empty() {
+                continue;
+            }
+            // An operator of this cluster is the saved one only if they share a credential.
+            let shares_token = saved.tokens.iter().any(|(id, token)| {
+                token.operator == name
+                    && own.tokens.get(id).is_some_and(|it| it.operator == name && it.sha256 == token.sha256)
+            });
+            let is_same = |it: &&OperatorRecord| {
+                shares_token || it.certificates.iter().any(|it| record.certificates.contains(it))
+            };
+            let Some(existing) = own.by_name.get(&name).filter(is_same) else {
+                saved.by_name.insert(name, record);
+                continue;
+            };
+            for group in owned
+                .into_iter()
+                .filter_map(|name| registry.group_named(name))
+                .filter(|it| !existing.owns(it.id()))
+            {
+                let store = session.connect().await?;
+                let assigned = owners::assign(&store, &group.name, std::slice::from_ref(&name)).await;
+                assigned.map_err(|status| store.refusal(&status))?;
+            }
+        }
+        OperatorRestore::new(saved, session).await?.add_owners(&names, session).await
+    }
+}
+
+/// Turns a conflict with this cluster's own logs or operators into a warning.
+fn skip_conflict(what: &str, result: anyhow::Result<()>) -> Result<(), crate::Error> {
+    match result.map_err(crate::Error::from) {
+        Err(error @ crate::Error::Unavailable(_)) => Err(error),
+        Err(error) => {
+            tracing::warn!("the promotion leaves out {what}: {error}");
+            Ok(())
+        }
+        Ok(()) => Ok(()),
     }
 }

@@ -22,6 +22,8 @@ pub(super) struct Cluster<'a> {
     pub(super) node: &'a Node,
     pub(super) registry: &'a watch::Receiver<Arc<Registry>>,
     pub(super) session: &'a Session,
+    /// The primary's `--backup-to`, and the followed history in it.
+    pub(super) root: &'a Bucket,
     pub(super) bucket: Bucket,
     /// The registry's record when the follower began. Only its history and its id stay current.
     pub(super) standby: Standby,
@@ -117,6 +119,19 @@ pub(super) struct Primary {
     pub(super) heartbeat: Option<Heartbeat>,
     /// The groups, by their ids at the primary.
     pub(super) groups: BTreeMap<u64, Followed>,
+    /// The history of a cluster that has replaced the primary.
+    pub(super) successor: Option<String>,
+    /// The reasons why keyspaces are not ready for a planned promotion, by name; `None` before the first check. The empty name
+    /// stands for all keyspaces.
+    pub(super) not_ready: Option<BTreeMap<String, String>>,
+}
+
+impl Primary {
+    /// Whether this cluster could serve a keyspace, or all keyspaces if `name` is empty.
+    pub(super) fn is_ready(&self, name: &str) -> bool {
+        let applies = |other: &String| name.is_empty() || other.is_empty() || other == name;
+        self.not_ready.as_ref().is_some_and(|reasons| !reasons.keys().any(applies))
+    }
 }
 
 /// Whether a standby keeps a copy of a group. Logs and the audit log are restored at the promotion instead.

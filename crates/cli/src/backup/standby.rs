@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use pontoon_cluster::{UsageError, keyspace_name};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::{
-    CancelPromotionRequest, DescribeRecoveryRequest, DescribeRecoveryResponse, PromoteRequest,
+    CancelPromotionRequest, DescribeRecoveryRequest, DescribeRecoveryResponse, PromoteRequest, PromotionCheck,
 };
 use serde::Serialize;
 
@@ -18,8 +18,12 @@ use crate::output::note;
 use crate::{Global, consent, units};
 
 const POLL: Duration = Duration::from_millis(200);
+/// The interval at which a waiting command checks whether another standby has won.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The most keyspaces that a message names.
 const NAMED_MAX: usize = 10;
+const OTHER_OWNER: &str =
+    "another standby has fenced the primary; if that one is gone, run `pontoon standby unfence`";
 
 /// The subcommands of `standby`.
 #[derive(Debug, Subcommand)]
@@ -43,7 +47,11 @@ pub(crate) struct PromoteArgs {
     #[arg(long)]
     force: bool,
 
-    /// Show what would be promoted, and change nothing
+    /// Promote the old data although a restored cluster has replaced the primary; that cluster is not fenced
+    #[arg(long, requires = "force")]
+    ignore_newer_history: bool,
+
+    /// Check the standby, show what would be promoted, and change nothing
     #[arg(long)]
     dry_run: bool,
 
@@ -133,8 +141,58 @@ pub(crate) async fn standby(command: StandbyCommand, global: &Global) -> anyhow:
     }
 }
 
+/// Returns the standby's check of its copies; `None` while no store runs the follower.
+async fn promotion_check(global: &Global) -> Option<PromotionCheck> {
+    let reports = health(global, "").await.ok()?.reports;
+    let report = reports.into_iter().find(|report| report.standby.is_some())?;
+    // A store of release 0.2 makes no check. A later one checks again before it fences.
+    Some(report.promotion.unwrap_or_default())
+}
+
+/// Waits until the standby could serve the keyspaces. A forced promotion does not wait, and fails only if another cluster serves
+/// them.
+async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<()> {
+    let (begun, mut is_noted) = (Instant::now(), false);
+    loop {
+        let check = promotion_check(global).await;
+        if check.as_ref().is_some_and(|check| check.other_owner) {
+            bail!("{OTHER_OWNER}");
+        }
+        if let Some(PromotionCheck { successor, .. }) = &check
+            && !successor.is_empty()
+            && !args.ignore_newer_history
+        {
+            bail!(
+                "the history {successor} has replaced the one that this standby follows, so its data is old; bootstrap it again \
+                 with --standby-history {successor}, or promote the old data with --force --ignore-newer-history"
+            );
+        }
+        let applies = |name: &String| args.names.is_empty() || name.is_empty() || args.names.contains(name);
+        let why = match check.map(|check| check.not_ready.into_iter().find(|(name, _)| applies(name))) {
+            _ if args.force => return Ok(()),
+            Some(None) => return Ok(()),
+            Some(Some((name, why))) if name.is_empty() => why,
+            Some(Some((name, why))) => format!("keyspace {name}: {why}"),
+            // The follower ends with the promotion.
+            None if describe(global).await?.complete => return Ok(()),
+            None => "no store follows the primary".to_owned(),
+        };
+        if begun.elapsed() > args.wait {
+            bail!(
+                "not promoted yet: {why}; this command has fenced nothing; add --force if the primary is lost"
+            );
+        }
+        if !std::mem::replace(&mut is_noted, true) {
+            note(&format!("waiting until the standby is ready: {why}"));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 async fn promote(args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
-    let PromoteArgs { names, force, dry_run, wait } = args;
+    describe(global).await?;
+    check(&args, global).await?;
+    let PromoteArgs { names, force, dry_run, wait, .. } = args;
     let waiting = |state: &DescribeRecoveryResponse| -> Vec<String> {
         state.following.iter().filter(|name| names.is_empty() || names.contains(name)).cloned().collect()
     };
@@ -163,13 +221,19 @@ async fn promote(args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
         DisasterRecoveryClient::new(channel).promote(request.clone()).await
     })
     .await?;
-    let begun = Instant::now();
+    let (begun, mut checked) = (Instant::now(), Instant::now());
     loop {
         // The stores continue through an election or a restart, so one failed call does not end the wait.
         state = describe(global).await.unwrap_or(state);
         let pending = waiting(&state);
         if pending.is_empty() && (state.complete || !names.is_empty()) {
             return print(state, global);
+        }
+        if checked.elapsed() > CHECK_INTERVAL {
+            if promotion_check(global).await.is_some_and(|check| check.other_owner) {
+                bail!("{OTHER_OWNER}; `pontoon standby cancel` withdraws this promotion");
+            }
+            checked = Instant::now();
         }
         if begun.elapsed() > wait {
             print(state, global)?;
@@ -205,7 +269,7 @@ async fn unfence(args: UnfenceArgs, global: &Global) -> anyhow::Result<()> {
     };
     note(&format!("fenced in history {} of {from}: {what}", fence.history));
     if !args.dry_run {
-        let risk = "the primary will serve them again, without the writes that the standby has taken";
+        let risk = "the primary will serve them again, without the writes that the standby has taken, and their watchers list again";
         if !args.yes && !consent::can_ask() {
             return Err(UsageError::new(format!("{risk}; confirm with --yes")).into());
         } else if !args.yes {

@@ -1,4 +1,4 @@
-//! Metrics for the lag of continuous backups.
+//! Metrics for the lag of continuous backups, and of a standby.
 
 use pontoon_kv::Engine;
 use prometheus_client::collector::Collector;
@@ -13,6 +13,12 @@ pub(super) struct BackupMetrics(pub(super) Engine);
 impl Collector for BackupMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let mut works = self.0.works().list();
+        let help =
+            "Lag of this standby behind its primary; only the store that leads the registry reports it";
+        let lag = encoder.encode_descriptor("standby_behind_seconds", help, None, MetricType::Gauge)?;
+        if let Some((standby, _)) = works.iter().find(|(work, _)| work.kind == "standby") {
+            ConstGauge::new(standby.behind.as_secs_f64()).encode(lag)?;
+        }
         works.retain(|(work, _)| work.kind == "archive");
         let behind = works.iter().map(|(work, _)| work.behind.as_secs_f64()).fold(0.0, f64::max);
         let fails = works.iter().any(|(work, _)| !work.trouble.is_empty());

@@ -1,8 +1,12 @@
-//! Connects a standby's follower to its own store.
+//! Connects a standby's follower, and a primary's heartbeats, to their own store.
 
 use axum::http::Request;
+use futures_util::future::BoxFuture;
+use pontoon_admin::AdminService;
 use pontoon_archive::{Event, Session};
 use pontoon_gateway::ClientServer;
+use pontoon_proto::v1::admin_server::Admin as _;
+use pontoon_proto::v1::{HealthRequest, HealthResponse};
 use pontoon_tls::ConnectionInfo;
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -20,5 +24,15 @@ pub(super) fn session(server: &ClientServer) -> Session {
         if let Event::Note(text) = event {
             tracing::warn!("standby: {text}");
         }
+    })
+}
+
+/// Returns a function that collects the health reports of all stores.
+pub(super) fn ask_health(
+    admin: AdminService,
+) -> Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Send + Sync> {
+    Box::new(move || {
+        let (admin, request) = (admin.clone(), tonic::Request::new(HealthRequest::default()));
+        Box::pin(async move { admin.health(request).await.ok().map(tonic::Response::into_inner) })
     })
 }

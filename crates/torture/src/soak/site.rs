@@ -84,7 +84,7 @@ impl Site {
     /// Waits until a standby has a copy of at least `keyspaces` keyspaces besides `default`.
     pub(super) async fn until_following(&self, keyspaces: usize) -> anyhow::Result<()> {
         retry(async || {
-            let state = self.cli.run("standby promote --dry-run").await?;
+            let state = self.cli.run("standby promote --force --dry-run").await?;
             let following = state["following"].as_array().map_or(0, Vec::len);
             ensure!(following > keyspaces, "the standby follows only {following} keyspaces");
             Ok(())

@@ -3,56 +3,105 @@
 //! Each leader replicates the fence through its keyspace's log. Its next upload carries the fence's id, which tells the standby
 //! that no write follows.
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
 use pontoon_node::Need;
-use pontoon_node::meta::{AUDIT_NAME, META_GROUP};
+use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, META_GROUP};
+use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
-use pontoon_transport::FEATURE_RECOVERY;
 
-use super::{Archivist, millis};
+use super::{Archivist, AskHealth, millis};
 use crate::format::catalogue::Catalogue;
-use crate::format::fence::{Fence, Heartbeat};
+use crate::format::fence::{Fence, Heartbeat, Ownership};
 use crate::now_ms;
 
 /// The interval at which the fence is read while the cluster has a standby, and while it has none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval at which the store that sends the heartbeats asks the others for their lag.
+const PEER_LAG_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval at which old heartbeats are deleted.
+const CLEAN_INTERVAL: Duration = Duration::from_secs(600);
 const PROPOSALS_IN_FLIGHT_MAX: usize = 256;
 /// The most dormant (unloaded) keyspaces that are opened per poll.
 const WOKEN_MAX: usize = 500;
 
+/// The state that the heartbeats share with the task that asks the other stores for their lag.
+#[derive(Default)]
+struct PeerLag {
+    is_wanted: AtomicBool,
+    behind_ms: AtomicU64,
+}
+
 impl Archivist {
-    /// Applies the bucket's fence until the future is dropped. A fence stays in force if its object disappears.
-    pub(super) async fn obey_fences(&self, bucket: &Bucket) {
-        let (mut known, mut confirmed) = (None::<Fence>, 0);
-        loop {
-            // Ignore errors of the bucket: the uploads report them.
-            if let Ok(read) = Fence::read(bucket).await {
-                if read.as_ref().and_then(Fence::newest) > known.as_ref().and_then(Fence::newest) {
-                    tracing::warn!(
-                        "a standby is being promoted; its keyspaces are fenced here, and reject clients"
-                    );
+    /// Obeys the fences and sends heartbeats, until the future is dropped.
+    pub(super) async fn serve_standby(&self, bucket: &Bucket, health: &AskHealth) {
+        let peers = PeerLag::default();
+        // An unresponsive store delays the report, and must not delay a fence.
+        let ask_peers = async {
+            loop {
+                tokio::time::sleep(PEER_LAG_INTERVAL).await;
+                if !peers.is_wanted.swap(false, Ordering::Relaxed) {
+                    continue;
                 }
-                known = read;
-            }
-            if let Some(fence) = &known {
-                self.apply_fence(fence).await;
-                let is_retired = fence.all.is_some() && fence.newest() == Some(confirmed);
-                if self.node.leads(META_GROUP) && !is_retired {
-                    confirmed = self.write_heartbeat(bucket, fence, confirmed).await.unwrap_or(confirmed);
+                if let Some(health) = health().await {
+                    let others = health.reports.iter().filter(|report| report.store != health.store);
+                    let behind_ms =
+                        others.flat_map(|report| &report.backups).map(|backup| backup.behind_ms).max();
+                    peers.behind_ms.store(behind_ms.unwrap_or(0), Ordering::Relaxed);
                 }
             }
-            tokio::time::sleep(if known.is_some() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;
+        };
+        pontoon_platform::select! {
+            () = self.obey_fences(bucket, &peers) => {}
+            () = ask_peers => {}
         }
     }
 
-    async fn apply_fence(&self, fence: &Fence) {
+    /// Applies the bucket's fence until the future is dropped. A fence stays in force if its objects disappear.
+    async fn obey_fences(&self, bucket: &Bucket, peers: &PeerLag) {
+        let (mut ownership, mut confirmed, mut cleaned) = (Ownership::default(), 0, Instant::now());
+        loop {
+            let (known, fenced) = (ownership.current(), self.fenced_keyspaces());
+            // Ignore errors of the bucket: the uploads report them.
+            let is_fresh = ownership.read(bucket).await.is_ok();
+            let fence = ownership.current();
+            if fence.newest() > known.newest() {
+                tracing::warn!(
+                    "a standby is being promoted; its keyspaces are fenced here, and reject clients"
+                );
+            }
+            if ownership.exists() {
+                self.apply_fence(&fence, if is_fresh { fenced } else { HashMap::new() }).await;
+            }
+            let is_retired = fence.all.is_some() && fence.newest() == Some(confirmed);
+            if ownership.has_standby() && self.node.leads(META_GROUP) && !is_retired {
+                confirmed = self.write_heartbeat(bucket, &fence, peers, confirmed).await.unwrap_or(confirmed);
+                if cleaned.elapsed() >= CLEAN_INTERVAL {
+                    cleaned = Instant::now();
+                    // The next attempt deletes what this one has left.
+                    let _ = Heartbeat::clean(bucket, self.oldest_ms()).await;
+                }
+            }
+            tokio::time::sleep(if ownership.has_standby() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL })
+                .await;
+        }
+    }
+
+    fn fenced_keyspaces(&self) -> HashMap<GroupId, u64> {
+        self.engine.keyspaces().into_iter().filter_map(|it| Some((it.group(), it.fence()?))).collect()
+    }
+
+    /// Applies a record to the keyspaces that this store leads. `outdated` has the fences that were applied before the record
+    /// was read. Only those are lifted, because another store may have applied any other one from a newer record.
+    async fn apply_fence(&self, fence: &Fence, outdated: HashMap<GroupId, u64>) {
         let registry = Arc::clone(&self.registry.borrow());
-        if let Err(lacking) = self.node.all_know(&registry, FEATURE_RECOVERY) {
+        if let Err(lacking) = self.node.require(&registry, ClusterVersion::V0_2) {
             if fence.newest().is_some() {
                 tracing::error!("cannot fence the keyspaces of a promoted standby: {lacking}");
             }
@@ -63,7 +112,7 @@ impl Archivist {
             let record = registry
                 .group(group)
                 .filter(|record| record.retired.is_none() && record.name != AUDIT_NAME)?;
-            fence.of(&record.name)
+            fence.of(&record.name, group.0)
         };
         if fence.newest().is_some() {
             let dormant = self.node.dormant_groups(GroupId(0), usize::MAX).into_iter();
@@ -71,15 +120,35 @@ impl Archivist {
                 self.node.wake(group, Need::Soon);
             }
         }
-        let mut due = Vec::new();
+        let (mut due, mut blocked) = (Vec::new(), None);
         for keyspace in self.engine.keyspaces() {
-            let commands = keyspace.fence_commands(wanted(keyspace.group()));
-            if !commands.is_empty()
-                && self.node.leads(keyspace.group())
-                && keyspace.unfinished_restore().is_none()
-            {
-                due.push((keyspace.group(), commands));
+            let group = keyspace.group();
+            if !self.node.leads(group) || keyspace.unfinished_restore().is_some() {
+                continue;
             }
+            let (mut wanted, mut commands) = (wanted(group), Vec::new());
+            if let Some(raise) = fence.raises.get(&group.0)
+                && let Some(command) = keyspace.raise_command(raise.id, raise.by)
+            {
+                // The keyspace stays fenced until its revision is raised.
+                wanted = wanted.or(keyspace.fence()).or(Some(raise.id));
+                match self.node.require(&registry, ClusterVersion::V0_3) {
+                    Ok(()) => commands.push(command),
+                    Err(lacking) => blocked = Some(lacking),
+                }
+            }
+            let applied = keyspace.fence();
+            if applied.is_none() && wanted.is_some()
+                || applied.is_some() && applied == outdated.get(&group).copied()
+            {
+                commands.extend(keyspace.fence_commands(wanted));
+            }
+            if !commands.is_empty() {
+                due.push((group, commands));
+            }
+        }
+        if let Some(lacking) = blocked {
+            tracing::error!("cannot lift the fence of a lost standby: {lacking}");
         }
         let propose = |(group, commands): (GroupId, Vec<bytes::Bytes>)| async move {
             for command in commands {
@@ -98,6 +167,7 @@ impl Archivist {
         &self,
         bucket: &Bucket,
         fence: &Fence,
+        peers: &PeerLag,
         mut confirmed: u64,
     ) -> Result<u64, BucketError> {
         if let Some(newest) = fence.newest().filter(|newest| *newest != confirmed)
@@ -111,7 +181,9 @@ impl Archivist {
         let works = self.engine.works().list();
         let behind =
             works.iter().filter(|(work, _)| work.kind == "archive").map(|(work, _)| work.behind).max();
-        let uploaded_ms = now_ms().saturating_sub(millis(behind.unwrap_or_default()));
+        peers.is_wanted.store(true, Ordering::Relaxed);
+        let behind_ms = millis(behind.unwrap_or_default()).max(peers.behind_ms.load(Ordering::Relaxed));
+        let uploaded_ms = now_ms().saturating_sub(behind_ms);
         Heartbeat { uploaded_ms, fence: confirmed }.write(bucket).await.map(|()| confirmed)
     }
 }

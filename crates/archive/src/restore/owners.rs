@@ -1,4 +1,4 @@
-//! Preserves a keyspace's owners (the operators who may manage it) when an import deletes and recreates it.
+//! Preserves a keyspace's owners (the operators who may manage it) when an import or a promotion replaces it.
 //! Ownership is bound to the keyspace's id, and the new keyspace has another id.
 
 use pontoon_proto::v1::operators_client::OperatorsClient;
@@ -15,7 +15,7 @@ async fn list_owners(store: &Store) -> Result<Vec<Operator>, Status> {
 }
 
 /// Returns the names of a keyspace's owners. Only an admin may list them; any other caller gets a warning and no names.
-pub(super) async fn names(store: &Store, keyspace: &str) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn names(store: &Store, keyspace: &str) -> anyhow::Result<Vec<String>> {
     match list_owners(store).await {
         Ok(owners) => {
             let owners = owners.into_iter().filter(|owner| owner.groups.iter().any(|name| name == keyspace));
@@ -33,7 +33,7 @@ pub(super) async fn names(store: &Store, keyspace: &str) -> anyhow::Result<Vec<S
 
 /// Makes the named operators owners of a keyspace. It replaces each operator's whole record, so it reads the
 /// records again first, to keep changes made while the snapshot was copied.
-pub(super) async fn assign(store: &Store, keyspace: &str, names: &[String]) -> Result<(), Status> {
+pub(crate) async fn assign(store: &Store, keyspace: &str, names: &[String]) -> Result<(), Status> {
     if names.is_empty() {
         return Ok(());
     }

@@ -1,0 +1,128 @@
+//! The standby's side of the ownership log: it takes keyspaces from the primary, and gives back those whose promotion was
+//! cancelled.
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use pontoon_cluster::one_line;
+use pontoon_node::meta::{META_GROUP, RestoreCommand, Standby};
+
+use super::state::{Cluster, Primary};
+use crate::format::fence::{Fence, Ownership};
+
+/// The time for which one attempt to write the fence can delay a forced promotion.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The interval at which the fence is written again if it is missing, for example because a lifecycle rule has expired it.
+const FENCE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Keeps the fence in the bucket after the promotion, for a primary that returns late.
+pub(super) async fn keep_fence(cluster: &Cluster<'_>) {
+    let (mut claim, primary) = (Claim::new(cluster), RefCell::default());
+    loop {
+        if let Err(error) = claim.update(&primary).await {
+            tracing::warn!("the former primary may not be fenced: {}", one_line(&error));
+        }
+        tokio::time::sleep(FENCE_CHECK_INTERVAL).await;
+    }
+}
+
+pub(super) struct Claim<'a> {
+    cluster: &'a Cluster<'a>,
+    ownership: Ownership,
+    /// The time of the last successful check of the bucket.
+    checked_at: Option<Instant>,
+}
+
+impl<'a> Claim<'a> {
+    pub(super) fn new(cluster: &'a Cluster<'a>) -> Self {
+        Self { cluster, ownership: Ownership::default(), checked_at: None }
+    }
+
+    /// The record that was last read.
+    pub(super) fn record(&self) -> Fence {
+        self.ownership.current()
+    }
+
+    /// Whether that record has another standby's fences.
+    pub(super) fn has_other_owner(&self) -> bool {
+        let record = self.record();
+        record.standby != self.cluster.standby.id && record.newest().is_some()
+    }
+
+    /// Whether that record has revoked a request. The primary may have taken writes since it confirmed that one.
+    pub(super) fn is_revoked(&self, standby: &Standby) -> bool {
+        let revoked = self.record().revoked;
+        !standby.is_complete && standby.requests.values().any(|request| request.fence <= revoked)
+    }
+
+    /// Returns the record that the registry calls for, or `None` if the log has it. A planned promotion gets its fence only
+    /// once its keyspaces are ready.
+    fn due(&self, primary: &Primary) -> Option<Fence> {
+        let (registry, stored) = (self.cluster.registry(), self.record());
+        let standby = registry.standby()?;
+        let fence_of = |name: &str| {
+            let request = standby.request(name)?;
+            let is_written = stored.keyspaces.get(name).copied().or(stored.all) == Some(request.fence);
+            (request.force || is_written || standby.is_complete || primary.is_ready(name))
+                .then_some(request.fence)
+        };
+        let mut wanted = Fence { all: fence_of(""), ..stored.lifted(standby.id) };
+        let requested = standby.requests.keys().filter_map(|name| Some((name, fence_of(name)?)));
+        let promoted = standby.promoted.iter().map(|(name, promoted)| (name, promoted.fence));
+        for (name, fence) in requested.chain(promoted).filter(|(_, fence)| Some(*fence) != wanted.all) {
+            wanted.keyspaces.insert(name.clone(), fence);
+        }
+        for name in wanted.keyspaces.keys().filter(|name| standby.promoted.contains_key(*name)) {
+            let group = stored.groups.get(name).copied().or_else(|| {
+                let source = registry.restore_source(registry.group_named(name)?.group)?;
+                let mut saved =
+                    primary.catalogue.as_ref()?.1.groups.iter().filter(|group| group.name == *name);
+                saved.find(|group| self.cluster.source(group.id) == source).map(|group| group.id)
+            });
+            wanted.groups.extend(group.map(|group| (name.clone(), group)));
+        }
+        ((&wanted.all, &wanted.keyspaces, &wanted.groups) != (&stored.all, &stored.keyspaces, &stored.groups))
+            .then_some(wanted)
+    }
+
+    /// Brings the ownership log up to date, and announces the standby, which makes the primary send heartbeats.
+    pub(super) async fn update(&mut self, primary: &RefCell<Primary>) -> anyhow::Result<()> {
+        let is_checked = self.checked_at.is_some_and(|at| at.elapsed() < FENCE_CHECK_INTERVAL);
+        // A promotion is decided by a fresh record, which `standby unfence` may have replaced.
+        let is_pending = self.cluster.registry().standby().is_some_and(|standby| {
+            !standby.is_complete && standby.requests.keys().any(|name| !standby.promoted.contains_key(name))
+        });
+        if is_checked && !is_pending && self.due(&primary.borrow()).is_none() {
+            return Ok(());
+        }
+        self.checked_at = None;
+        let written = tokio::time::timeout(FENCE_TIMEOUT, self.write(primary)).await;
+        written.ok().context("the bucket does not accept the fence")??;
+        self.checked_at = Some(Instant::now());
+        Ok(())
+    }
+
+    async fn write(&mut self, primary: &RefCell<Primary>) -> anyhow::Result<()> {
+        let Cluster { bucket, node, .. } = self.cluster;
+        self.ownership.read(bucket).await?;
+        loop {
+            if self.has_other_owner() {
+                bail!(
+                    "another standby has fenced the primary; if that one is gone, run `pontoon standby unfence`"
+                );
+            }
+            // Read the registry after the log. A deposed leader could otherwise lift the fence that its successor has written.
+            node.read_barrier(META_GROUP).await?;
+            if self.cluster.registry().standby().is_some_and(|standby| self.is_revoked(standby)) {
+                self.cluster.change(&RestoreCommand::cancel()).await?;
+                bail!("`pontoon standby unfence` has withdrawn the promotion");
+            }
+            let Some(record) = self.due(&primary.borrow()) else { break };
+            if self.ownership.append(bucket, record).await? {
+                break;
+            }
+        }
+        Ok(self.ownership.mirror(bucket).await?)
+    }
+}
