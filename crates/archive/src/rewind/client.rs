@@ -21,6 +21,8 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which a publication is retried. Its proposals time out while the replica is writing it.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The codes after which a step is repeated. A connection that breaks during a call gives one of the last two.
+const TRANSIENT: [Code; 4] = [Code::Unavailable, Code::DeadlineExceeded, Code::Unknown, Code::Cancelled];
 
 /// A client of one keyspace.
 pub(super) struct Keyspace<'a> {
@@ -129,7 +131,7 @@ impl<'a> Keyspace<'a> {
         loop {
             match self.try_step(&step).await {
                 Err(status)
-                    if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
+                    if TRANSIENT.contains(&status.code())
                         && !status.metadata().contains_key(FENCED)
                         && begun.elapsed() < timeout => {}
                 done => return done.map_err(|status| self.refusal(&status)),
