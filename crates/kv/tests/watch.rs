@@ -454,6 +454,96 @@ async fn fragments_split_large_revisions() {
     }
 }
 
+/// Writes 1,200 values of 15 kB, and deletes them. With their previous values, the deletion's events are too large for the hub.
+/// Returns the revision of the deletion.
+async fn delete_a_large_range(server: &Running, before_deleting: impl Future<Output = ()>) -> i64 {
+    let (mut kv, value) = (kv(server).await, "v".repeat(15_000));
+    for first in (0..1200).step_by(80) {
+        let op = |n| RequestOp { request: Some(Op::RequestPut(put(&format!("k{n:04}"), &value))) };
+        kv.txn(TxnRequest { success: (first..first + 80).map(op).collect(), ..Default::default() })
+            .await
+            .unwrap();
+    }
+    before_deleting.await;
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    kv.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_revision_arrives_in_one_response_or_in_fragments() {
+    let server = Running::start().await;
+    let mut w = Watching::start(&server).await;
+    let watchers = [
+        (WatchCreateRequest { prev_kv: true, ..all() }, 0..1200),
+        (WatchCreateRequest { prev_kv: true, fragment: true, ..all() }, 0..1200),
+        (all(), 0..1200),
+        (WatchCreateRequest { prev_kv: true, ..one("k0700") }, 700..701),
+        (WatchCreateRequest { filters: vec![FilterType::Nodelete.into()], ..all() }, 0..0),
+    ];
+    let create = async {
+        for (create, _) in &watchers {
+            w.create(create.clone()).await;
+        }
+    };
+    let revision = delete_a_large_range(&server, create).await;
+    kv(&server).await.put(put("k0700", "next")).await.unwrap();
+    let mut received: BTreeMap<i64, Vec<WatchResponse>> = BTreeMap::new();
+    let mut complete = 0;
+    while complete < watchers.len() {
+        let response = w.next().await;
+        if response.events[0].kv.as_ref().unwrap().mod_revision > revision {
+            assert_eq!(response.events.len(), 1);
+            complete += 1;
+        } else {
+            assert_eq!(response.header.unwrap().revision, revision);
+            received.entry(response.watch_id).or_default().push(response);
+        }
+    }
+    for (id, (create, keys)) in (0..).zip(watchers) {
+        let responses = received.remove(&id).unwrap_or_default();
+        assert_eq!(responses.len() > 1, create.fragment, "watcher {id}");
+        assert!(responses.iter().rev().enumerate().all(|(n, response)| response.fragment == (n > 0)));
+        let events: Vec<_> = responses.into_iter().flat_map(|response| response.events).collect();
+        let previous_bytes = |event: &Event| event.prev_kv.as_ref().map(|kv| kv.value.len());
+        assert!(events.iter().all(|event| previous_bytes(event) == create.prev_kv.then_some(15_000)));
+        assert!(events.into_iter().map(|event| event.kv.unwrap().key).eq(keys.map(|n| format!("k{n:04}"))));
+    }
+}
+
+/// The compaction takes the previous values away. They were not read ahead, and the client must not get some without the others.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compaction_during_a_large_revision_ends_the_stream_and_the_watch_resumes() {
+    let server = Running::start().await;
+    let revision = delete_a_large_range(&server, async {}).await;
+    let create = WatchCreateRequest { prev_kv: true, fragment: true, start_revision: revision, ..all() };
+    let mut w = Watching::start(&server).await;
+    w.create(create.clone()).await;
+    assert!(w.next().await.fragment);
+    kv(&server).await.compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    let status = loop {
+        match w.responses.message().await {
+            Ok(response) => assert!(response.unwrap().fragment, "the revision was held in memory"),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!(status.code(), tonic::Code::Unavailable);
+    let mut w = Watching::start(&server).await;
+    w.create(WatchCreateRequest { fragment: false, ..create }).await;
+    assert_eq!(w.next().await.events.len(), 1200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_without_the_wrapper_merges_the_parts_of_a_large_revision() {
+    let server = Running::start().await;
+    let start_revision = delete_a_large_range(&server, async {}).await;
+    let create = RequestUnion::CreateRequest(WatchCreateRequest { start_revision, ..all() });
+    let requests = tokio_stream::once(WatchRequest { request_union: Some(create) });
+    let mut responses = WatchClient::new(server.services.watch()).watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    let response = responses.message().await.unwrap().unwrap();
+    assert_eq!((response.header.unwrap().revision, response.events.len()), (start_revision, 1200));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_need_a_leader_end_without_one() {
     let server = Running::start().await;

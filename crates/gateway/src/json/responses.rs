@@ -11,15 +11,27 @@ use tonic::Status;
 
 use super::schema::{Call, SCHEMA};
 use super::{errors, print};
+use crate::admission::{Account, Charge, RESPONSE_BYTES, Tenant};
 
 /// Splits a response body into gRPC messages.
 #[derive(Debug)]
 pub(super) struct Messages<B> {
     body: B,
     buffered: Bytes,
+    /// For a stream: the memory of a large message that arrives in chunks, and of its JSON. The service holds one chunk at a
+    /// time, so its own charge does not cover them.
+    charge: Option<Charge>,
 }
 
 const PREFIX_BYTES: usize = 5;
+
+/// A stream's message up to this size is assembled without a charge.
+const UNCHARGED_BYTES: usize = 256 << 10;
+/// A message and its JSON take this many times the message's size.
+const MEMORY_FACTOR: usize = 3;
+
+const NO_MEMORY: &str = "pontoon: a response is too large for this client's share of the store's memory; \
+                         watch with `fragment`, or use gRPC";
 
 impl<B> Messages<B>
 where
@@ -27,11 +39,15 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     pub(super) fn new(body: B) -> Self {
-        Self { body, buffered: Bytes::new() }
+        Self { body, buffered: Bytes::new(), charge: None }
+    }
+
+    fn next_length(&self) -> Option<usize> {
+        Some(self.buffered.get(1..PREFIX_BYTES)?.try_into().map(u32::from_be_bytes).ok()? as usize)
     }
 
     fn next_complete(&mut self) -> Option<Bytes> {
-        let length = self.buffered.get(1..PREFIX_BYTES)?.try_into().map(u32::from_be_bytes).ok()? as usize;
+        let length = self.next_length()?;
         if self.buffered.len() < PREFIX_BYTES + length {
             return None;
         }
@@ -44,6 +60,11 @@ where
         loop {
             if let Some(message) = self.next_complete() {
                 return Poll::Ready(Some(Ok(message)));
+            }
+            let length = self.next_length().filter(|length| *length > UNCHARGED_BYTES).unwrap_or(0);
+            if self.charge.as_mut().is_some_and(|charge| !charge.resize(length.saturating_mul(MEMORY_FACTOR)))
+            {
+                return Poll::Ready(Some(Err(Status::resource_exhausted(NO_MEMORY))));
             }
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
@@ -100,7 +121,10 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     pub(super) fn new(call: &'static Call, body: B, extensions: Extensions) -> Self {
-        Self { messages: Messages::new(body), call, first: None, is_done: false, extensions }
+        let account = Account::current();
+        account.assign(Tenant::UNKNOWN);
+        let messages = Messages { charge: Some(RESPONSE_BYTES.charge(account)), ..Messages::new(body) };
+        Self { messages, call, first: None, is_done: false, extensions }
     }
 
     /// Polls for the next response message, as a line of JSON.
@@ -203,5 +227,40 @@ where
             Self::Complete(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
             Self::Stream(_) => SizeHint::default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    /// A body that announces a message of this length, and never delivers it.
+    struct Announces(Option<u32>);
+
+    impl Body for Announces {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            let Some(length) = self.0.take() else { return Poll::Pending };
+            Poll::Ready(Some(Ok(Frame::data([&[0], &length.to_be_bytes()[..]].concat().into()))))
+        }
+    }
+
+    #[test]
+    fn a_message_of_a_stream_is_assembled_only_if_its_memory_is_granted() {
+        let poll = |length| {
+            let charge = Some(RESPONSE_BYTES.charge(Account::current()));
+            let mut messages = Messages { charge, ..Messages::new(Announces(Some(length))) };
+            let polled = messages.poll(&mut Context::from_waker(Waker::noop()));
+            (polled.map_err(|status| status.code()), messages.charge.as_ref().map(Charge::amount))
+        };
+        assert_eq!(poll(1 << 20), (Poll::Pending, Some(3 << 20)));
+        assert_eq!(poll(300 << 20), (Poll::Ready(Some(Err(tonic::Code::ResourceExhausted))), Some(0)));
     }
 }

@@ -266,7 +266,7 @@ impl ClientServer {
     pub fn in_process(&self) -> BoxCloneSyncService<Request<Body>, Response<Body>, tonic::transport::Error> {
         let etcd = &self.etcd;
         let services = self.services.clone();
-        let services = services.add_service(etcd.kv()).add_service(etcd.watch());
+        let services = services.add_service(etcd.kv()).add_service(Streams::new(etcd.watch()));
         let service = ServiceBuilder::new()
             .layer(DeadlineLayer)
             .layer(WorkClassLayer)

@@ -10,8 +10,8 @@
 //! the response is omitted: the command is executed, and its client gets [`EtcdError::AnswerTooLarge`].
 //!
 //! Streams have a third pool, for data that waits for their clients to read. Some clients never do, so no task waits
-//! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]). A watch cannot split a
-//! revision, so it takes the memory for a large one from the first pool (`limits/slow_watcher.rs`).
+//! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]). A watch cannot split an
+//! event, so it takes the memory for a large one, and for a part of a large revision, from the first pool (`limits/slow_watcher.rs`).
 //!
 //! Connections and keyspaces each get a share of these pools; see `limits/shares.rs`.
 
@@ -336,7 +336,7 @@ impl StreamMemory {
     /// Like [`meter`](Self::meter), but first waits for `bytes`, without a timeout.
     pub(crate) async fn meter_with(&self, bytes: usize) -> Meter {
         let mut meter = self.meter();
-        let permit = meter.pool.acquire(self.holder, units(bytes.min(meter.revision_bytes_max()))).await;
+        let permit = meter.pool.acquire(self.holder, units(bytes.min(meter.page_bytes_max()))).await;
         meter.charge = permit.map(|permit| Charge { permit });
         meter
     }
@@ -413,20 +413,18 @@ impl Meter {
         if is_granted { Ok(()) } else { Err(full) }
     }
 
-    /// The most memory that is charged for the watch events of one revision: half of the response limit. A
-    /// watch must deliver a revision of any size, and one stalled watcher must not hold its keyspace's whole
-    /// budget.
-    fn revision_bytes_max(&self) -> usize {
+    /// The most memory that is charged for one page of watch events: half of the response limit. A watch must deliver any
+    /// event, and one stalled watcher must not hold its keyspace's whole budget.
+    fn page_bytes_max(&self) -> usize {
         self.bytes_max / 2
     }
 
-    /// Charges the watch events of one revision, of which `bytes` have been read so far, to the memory pool.
+    /// Charges a page of watch events that takes `bytes` to the memory pool.
     ///
     /// # Errors
     /// The pool is empty. The error is the size to wait for.
-    pub(crate) fn cover_revision(&mut self, bytes: usize) -> Result<(), usize> {
-        let more = bytes.min(self.revision_bytes_max()).saturating_sub(self.used);
-        self.add(more).map_err(|_| 2 * self.used)
+    pub(crate) fn cover_page(&mut self, bytes: usize) -> Result<(), usize> {
+        self.add(bytes.min(self.page_bytes_max())).map_err(|_| self.used)
     }
 
     /// Returns the response's size so far and its memory pool; `None` if no memory has been taken from the pool.

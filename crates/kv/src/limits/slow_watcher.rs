@@ -1,6 +1,6 @@
-//! Takes the memory of a large revision back from a watch stream whose client does not read.
+//! Takes the memory of a large page of events back from a watch stream whose client does not read.
 //!
-//! A watch sends a revision in one response, so a large one is charged like the response to a read, and other responses may
+//! A large event, or a part of a large revision, is charged like the response to a read, and other responses may
 //! have to wait for its memory. Parts of it are in the stream's task, in its queue and in the connection. Only closing the
 //! stream frees them all. etcd's clients then resume the watch where it stopped.
 
@@ -95,10 +95,10 @@ mod tests {
         let (memory, abort) = (ResponsePools::new(2 << 20).stream(), StreamAbort::default());
         let charge = |bytes| {
             let mut meter = memory.meter();
-            meter.cover_revision(bytes).map(|()| PageCharge::new(meter, &abort))
+            meter.cover_page(bytes).map(|()| PageCharge::new(meter, &abort))
         };
-        let pages = [100_000, 1 << 30].map(|bytes| charge(bytes).expect("a revision takes at most half"));
-        assert_eq!(charge(100_000).map(drop), Err(200_000));
+        let pages = [100_000, 1 << 30].map(|bytes| charge(bytes).expect("a page takes at most half"));
+        assert_eq!(charge(100_000).map(drop), Err(100_000));
         let is_aborted_within = async |seconds| {
             sleep(Duration::from_secs(seconds)).await;
             abort.requested().now_or_never().is_some()

@@ -46,14 +46,12 @@ fn interest(key: &'static str, range_end: &'static str) -> Interest {
 }
 
 /// The events that a watcher gets while it catches up.
-fn catch_up(keyspace: &Keyspace, interest: &Interest, mut from: i64, bytes_max: usize) -> Vec<Event> {
-    let mut events = Vec::new();
-    while from <= keyspace.revision() {
-        let meter = &mut keyspace.answers().meter();
-        let page =
-            keyspace.events_for(std::slice::from_ref(interest), from, bytes_max, meter).unwrap().unwrap();
+fn catch_up(keyspace: &Keyspace, interest: &Interest, from: i64, bytes_max: usize) -> Vec<Event> {
+    let (mut events, mut from) = (Vec::new(), crate::mvcc::records::Revision { main: from, sub: 0 });
+    while from.main <= keyspace.revision() {
+        let page = keyspace.events_for(std::slice::from_ref(interest), from, bytes_max).unwrap();
+        (from.main, from.sub) = (page.next, page.rest.unwrap_or(0));
         events.extend(page.events);
-        from = page.next;
     }
     events
 }

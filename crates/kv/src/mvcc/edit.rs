@@ -61,6 +61,9 @@ pub(crate) fn put_validated(w: &mut Writer, r: &PutRequest) -> Result<PutRespons
         }
     }
     w.put(&r.key, &value, lease, old);
+    if r.ignore_value {
+        w.note_kept_value(value.len())?;
+    }
     Ok(PutResponse { header: header(w.revision()), prev_kv })
 }
 

@@ -9,7 +9,6 @@ use pontoon_proto::mvccpb::event::EventType;
 
 use crate::db::{self, Table};
 use crate::error::StoreError;
-use crate::limits::responses::Meter;
 use crate::mvcc::hub::{Interest, Page};
 use crate::mvcc::next_change::next_change;
 use crate::mvcc::read_snapshot::ReadSnapshot;
@@ -21,7 +20,7 @@ use crate::mvcc::{compaction, keys};
 const PAGE_BYTES: usize = 512 << 10;
 
 /// A revision whose events take more memory than this is not read for all up-to-date watchers at once. Each watch stream
-/// reads the events that it wants, within the memory budget for responses.
+/// reads the events that it wants, in parts (`services/watch/large_revision.rs`).
 const SHARED_REVISION_BYTES_MAX: usize = 16 << 20;
 
 /// Bounds on the new events that are distributed on a runtime thread: their memory, and the watchers that they may match.
@@ -33,18 +32,32 @@ const IN_PLACE_WATCHERS_MAX: usize = 128;
 const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// Replaces `SKIPPED_BYTES_MAX` when [`next_change`] can find the next change of a watched key through the
-/// index. It is lower, because jumping to that change is cheaper than scanning past changes to unwatched keys.
+/// index. It is lower, because jumping to that change is cheaper than scanning past changes to unwatched keys. It also bounds
+/// a read that starts inside a revision, which many watchers of single keys may repeat.
 const SKIPPED_BYTES_MAX_WITH_INDEX: usize = 128 << 10;
 
 /// With more watchers than this, events are read without filtering by key: testing each change against all
 /// watchers would cost more than it saves.
 const FILTERS_MAX: usize = 128;
 
+/// The bounds of one read of events. A read returns at least one event, if there is one within `skipped_bytes`.
+#[derive(Clone, Copy)]
+struct Bounds {
+    /// The memory of the events.
+    bytes: usize,
+    /// Replaces `bytes` for the first revision, of which a larger one is returned in parts.
+    first_revision_bytes: usize,
+    /// The size of the changes to unwatched keys.
+    skipped_bytes: usize,
+}
+
 impl Keyspace {
     /// Reads the events from a revision on: as many complete revisions as fit into `bytes_max` of memory, and at least
     /// one.
+    #[cfg(test)]
     pub(crate) fn events(&self, from: i64, bytes_max: usize, prev_kv: bool) -> Result<Page, StoreError> {
-        page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX, &mut |_| true)
+        let bounds = Bounds { bytes: bytes_max, first_revision_bytes: usize::MAX, skipped_bytes: usize::MAX };
+        page(&self.read_snapshot()?, Revision { main: from, sub: 0 }, bounds, prev_kv, &|_| true)
     }
 
     /// Reads the next batch of new events for the up-to-date watchers. Compacted revisions stay readable here
@@ -56,17 +69,15 @@ impl Keyspace {
         prev_kv: bool,
         revision_bytes_max: usize,
     ) -> Result<Option<Page>, StoreError> {
-        let bytes_max = PAGE_BYTES.min(revision_bytes_max);
-        let (read_snapshot, mut is_whole) = (self.read_snapshot()?, true);
-        let mut page = page(&read_snapshot, from, bytes_max, prev_kv, &|_| true, usize::MAX, &mut |bytes| {
-            is_whole = bytes <= revision_bytes_max;
-            is_whole
-        })?;
+        let bytes = PAGE_BYTES.min(revision_bytes_max);
+        let bounds = Bounds { bytes, first_revision_bytes: revision_bytes_max, skipped_bytes: usize::MAX };
+        let read_snapshot = self.read_snapshot()?;
+        let mut page = page(&read_snapshot, Revision { main: from, sub: 0 }, bounds, prev_kv, &|_| true)?;
         if page.compact_revision > from {
             let removed = compaction::cursor(&read_snapshot.snapshot, read_snapshot.slot)?.revision.main;
             page.compact_revision = page.compact_revision.min(removed + 1);
         }
-        Ok(is_whole.then_some(page))
+        Ok((page.rest.is_none() && page.events_memory() <= revision_bytes_max).then_some(page))
     }
 
     /// Distributes a few new events on the calling thread, which saves two hand-offs between threads. Returns false, and
@@ -81,98 +92,82 @@ impl Keyspace {
         true
     }
 
-    /// Like [`events`](Self::events), but may leave out changes that match none of `interests`. The first
-    /// revision is always read in full, however large, so its memory is charged to `meter`. If the pool lacks
-    /// that memory, the inner error is the number of bytes to wait for before a retry.
+    /// Reads the events from the change `from` on that fit into `bytes_max` of memory, or one larger event. May leave out
+    /// changes that match none of `interests`. The page ends with a complete revision, unless it has a [`Page::rest`].
     pub(crate) fn events_for(
         &self,
         interests: &[Interest],
-        from: i64,
+        mut from: Revision,
         bytes_max: usize,
-        meter: &mut Meter,
-    ) -> Result<Result<Page, usize>, StoreError> {
-        let mut charged = Ok(());
-        let page = self.filtered_page(interests, from, bytes_max, &mut |bytes| {
-            charged = meter.cover_revision(bytes);
-            charged.is_ok()
-        })?;
-        Ok(charged.map(|()| page))
-    }
-
-    fn filtered_page(
-        &self,
-        interests: &[Interest],
-        from: i64,
-        bytes_max: usize,
-        fits: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Page, StoreError> {
-        let prev_kv = interests.iter().any(|interest| interest.prev_kv);
+        let (read_snapshot, prev_kv) = (self.read_snapshot()?, interests.iter().any(|it| it.prev_kv));
+        let skipped_bytes = SKIPPED_BYTES_MAX_WITH_INDEX;
+        let mut bounds = Bounds { bytes: bytes_max, first_revision_bytes: bytes_max, skipped_bytes };
         if interests.len() > FILTERS_MAX {
-            return page(&self.read_snapshot()?, from, bytes_max, prev_kv, &|_| true, usize::MAX, fits);
+            return page(&read_snapshot, from, bounds, prev_kv, &|_| true);
         }
-        let read_snapshot = self.read_snapshot()?;
         let ranges: Vec<_> = interests.iter().map(|i| KeyRange::new(&i.key, &i.range_end)).collect();
-        let (from, skipped_max) = match next_change(&read_snapshot, &ranges, from)? {
-            Some(revision) => (revision, SKIPPED_BYTES_MAX_WITH_INDEX),
-            None => (from, SKIPPED_BYTES_MAX),
-        };
-        page(
-            &read_snapshot,
-            from,
-            bytes_max,
-            prev_kv,
-            &|key| ranges.iter().any(|range| range.contains(key)),
-            skipped_max,
-            fits,
-        )
+        if from.sub == 0 {
+            match next_change(&read_snapshot, &ranges, from.main)? {
+                Some(revision) => from.main = revision,
+                None => bounds.skipped_bytes = SKIPPED_BYTES_MAX,
+            }
+        }
+        page(&read_snapshot, from, bounds, prev_kv, &|key| ranges.iter().any(|range| range.contains(key)))
     }
 }
 
-/// Reads one batch (page) of watch events, starting at the revision `from`. While the first revision is read,
-/// `fits` is called with its size so far, and can abort the read by returning `false`.
+/// Reads one batch (page) of watch events, starting at the change `from`.
 fn page(
     read_snapshot: &ReadSnapshot<'_>,
-    from: i64,
-    bytes_max: usize,
+    from: Revision,
+    bounds: Bounds,
     prev_kv: bool,
     is_wanted: &dyn Fn(&[u8]) -> bool,
-    skipped_max: usize,
-    fits: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Page, StoreError> {
     let meta = &read_snapshot.meta;
     let mut page = Page {
         events: Vec::new(),
         next: meta.revision + 1,
+        rest: None,
         revision: meta.revision,
         compact_revision: compaction::first_watchable(&read_snapshot.snapshot, read_snapshot.slot, meta)?,
     };
-    let after = Revision { main: from.max(1) - 1, sub: u32::MAX };
+    let after = match from.sub.checked_sub(1) {
+        Some(sub) => Revision { sub, ..from },
+        None => Revision { main: from.main.max(1) - 1, sub: u32::MAX },
+    };
     // `whole` is the number of events that belong to completely read revisions.
-    let (mut bytes, mut skipped, mut whole, mut last) = (0, 0, 0, 0);
+    let (mut bytes, mut skipped, mut whole, mut first, mut last) = (0, 0, 0, None, 0);
     let mut changes = read_snapshot
         .snapshot
         .range(Table::History, compaction::between(read_snapshot.slot, after, meta.revision));
     while let Some((key, record)) = changes.next_ref()? {
         let revision = keys::revision_of(key)?;
         if revision.main != last {
-            if skipped > skipped_max {
-                page.next = revision.main;
-                break;
-            }
             (whole, last) = (page.events.len(), revision.main);
         }
-        if !is_wanted(Version::decode(record)?.key) {
-            skipped += key.len() + record.len();
-            continue;
+        let is_first = *first.get_or_insert(revision.main) == revision.main;
+        if skipped <= bounds.skipped_bytes {
+            if !is_wanted(Version::decode(record)?.key) {
+                skipped += key.len() + record.len();
+                continue;
+            }
+            let event = event(read_snapshot, revision, record, prev_kv)?;
+            bytes += Page::memory(&event);
+            let bytes_max = if is_first { bounds.first_revision_bytes } else { bounds.bytes };
+            if bytes <= bytes_max || page.events.is_empty() {
+                page.events.push(event);
+                continue;
+            }
         }
-        let event = event(read_snapshot, revision, record, prev_kv)?;
-        bytes += Page::memory(&event);
-        if whole > 0 && bytes > bytes_max || whole == 0 && !fits(bytes) {
+        page.next = revision.main;
+        if is_first {
+            page.rest = Some(revision.sub);
+        } else {
             page.events.truncate(whole);
-            page.next = revision.main;
-            break;
         }
-        page.events.push(event);
+        break;
     }
     Ok(page)
 }

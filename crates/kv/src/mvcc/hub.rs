@@ -36,12 +36,14 @@ const FAN_OUT_WATCHERS: usize = 64;
 /// behind all the streams.
 const RESPONSES_PER_TURN: usize = 8;
 
-/// The events of complete revisions, in order.
+/// The events of complete revisions, or of a part of one large revision, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     pub(crate) events: Vec<Event>,
     /// The first revision after this page of events, from which the next read continues.
     pub(crate) next: i64,
+    /// Set if the events are only a part of the revision `next`: the number of its first change that was not read.
+    pub(crate) rest: Option<u32>,
     /// The keyspace's revision when these events were read. If `next` is greater than this, there are no later
     /// events to read.
     pub(crate) revision: i64,
@@ -59,6 +61,11 @@ impl Page {
     /// key and value.
     pub(crate) fn memory(event: &Event) -> usize {
         size_of::<Event>() + Self::bytes(event)
+    }
+
+    /// The bytes of memory that all events of this page take.
+    pub(crate) fn events_memory(&self) -> usize {
+        self.events.iter().map(Self::memory).sum()
     }
 }
 
@@ -273,6 +280,7 @@ impl Hub {
 
     /// Queues the events of `page`, which begins at the revision `from`, for the watchers that they match.
     pub(super) fn distribute(&self, from: i64, with_prev: bool, page: &Page) {
+        assert!(page.rest.is_none(), "a delivery holds complete revisions");
         let mut state = lock(&self.state);
         if page.compact_revision > from && from <= page.revision {
             // Compaction may have removed events, so unsubscribe all watchers. Each watch stream determines
@@ -413,7 +421,7 @@ mod tests {
     }
 
     fn page(events: Vec<Event>, next: i64) -> Page {
-        Page { events, next, revision: next - 1, compact_revision: 0 }
+        Page { events, next, rest: None, revision: next - 1, compact_revision: 0 }
     }
 
     fn told(held: &Held) -> Vec<(u64, Vec<i64>)> {

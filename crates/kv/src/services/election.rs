@@ -17,6 +17,8 @@ use super::session::Session;
 use super::wait_queue::{check_name, if_made_at, nearest, permit_queue};
 use super::{EtcdServices, blocking, streams};
 use crate::consensus::Consensus;
+use crate::mvcc::hub::Interest;
+use crate::mvcc::records::Revision;
 
 /// The size limit of one read of past events, when an `Observe` stream looks for its election leader's next
 /// value.
@@ -76,13 +78,17 @@ impl<C: Consensus> Observer<C> {
 
     /// Scans the events from the revision `from` on, and returns the next value that the election's `leader`
     /// has published, if any. Leaves `self.following` as `None` if that leader is gone.
-    async fn follow(&mut self, leader: KeyValue, mut from: i64) -> Result<Option<KeyValue>, Status> {
-        while from <= self.keyspace.revision() {
+    async fn follow(&mut self, leader: KeyValue, from: i64) -> Result<Option<KeyValue>, Status> {
+        let (key, range_end) = (leader.key.clone(), bytes::Bytes::new());
+        let interest = Interest { key, range_end, puts: true, deletions: true, prev_kv: false };
+        let mut from = Revision { main: from, sub: 0 };
+        while from.main <= self.keyspace.revision() {
+            let interests = [interest.clone()];
             let page = blocking(&self.keyspace.keyspace, move |keyspace| {
-                Ok(keyspace.events(from, PAGE_BYTES, false)?)
+                Ok(keyspace.events_for(&interests, from, PAGE_BYTES)?)
             })
             .await?;
-            if page.compact_revision >= from {
+            if page.compact_revision >= from.main {
                 return Ok(None);
             }
             for event in page.events {
@@ -96,9 +102,9 @@ impl<C: Consensus> Observer<C> {
                     _ => {}
                 }
             }
-            from = page.next;
+            from = Revision { main: page.next, sub: page.rest.unwrap_or(0) };
         }
-        self.following = Some((leader, from));
+        self.following = Some((leader, from.main));
         Ok(None)
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! tonic keeps one encoding buffer for each stream, which never shrinks. After one large event, every watch stream would
 //! hold that much memory until it ends. The handler therefore returns an empty stream with the real body in the response's
-//! extensions, and the [`Streams`] wrapper swaps that in. That body holds no buffer between messages.
+//! extensions, and the [`Streams`] wrapper swaps that in. That body holds no buffer between messages, and can send one
+//! message in [parts](Part).
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -30,6 +31,13 @@ const PREFIX_BYTES: usize = 5;
 
 type Messages<M> = BoxStream<'static, Result<M, Status>>;
 
+/// A message, or a part of one. Protobuf merges concatenated messages, so the parts' encodings form one message.
+pub(super) struct Part<M> {
+    pub(super) message: M,
+    /// The encoded length of the message's later parts; 0 for the last or only part.
+    pub(super) following_bytes: usize,
+}
+
 /// A request extension: the service is wrapped in [`Streams`].
 #[derive(Clone, Copy, Debug)]
 struct Wrapped;
@@ -38,7 +46,8 @@ struct Wrapped;
 #[derive(Clone)]
 struct Replacement(Arc<Mutex<Option<Body>>>);
 
-/// Wraps the watch, election or KV service, so that its response streams hold no buffer between messages.
+/// Wraps the watch, election or KV service, so that its response streams hold no buffer between messages. Without it,
+/// a watch service also builds each revision in memory, however large, for a watcher that does not accept fragments.
 #[derive(Clone, Debug)]
 pub struct Streams<S>(S);
 
@@ -84,14 +93,33 @@ pub(super) fn is_wrapped<T>(request: &Request<T>) -> bool {
 }
 
 /// Returns the response for a stream of messages. tonic encodes them unless the request [`is_wrapped`].
-pub(super) fn respond<M: Message + 'static>(
+pub(super) fn respond<M: Message + Default + 'static>(
     is_wrapped: bool,
     messages: Messages<M>,
 ) -> Response<Messages<M>> {
+    let parts = messages.map(|message| message.map(|message| Part { message, following_bytes: 0 }));
+    respond_in_parts(is_wrapped, parts.boxed())
+}
+
+/// Like [`respond`], for messages that may come in parts. tonic needs complete messages, so the parts are merged for it.
+pub(super) fn respond_in_parts<M: Message + Default + 'static>(
+    is_wrapped: bool,
+    parts: Messages<Part<M>>,
+) -> Response<Messages<M>> {
     if !is_wrapped {
-        return Response::new(messages);
+        let mut earlier = Vec::new();
+        let mut merge = move |part: Result<Part<M>, Status>| match part {
+            Ok(Part { message, following_bytes: 0 }) if earlier.is_empty() => Some(Ok(message)),
+            Ok(Part { message, following_bytes }) => {
+                message.encode_raw(&mut earlier);
+                let merged = (following_bytes == 0).then(|| Bytes::from(std::mem::take(&mut earlier)))?;
+                Some(M::decode(merged).map_err(|error| Status::internal(error.to_string())))
+            }
+            Err(status) => Some(Err(status)),
+        };
+        return Response::new(parts.filter_map(move |part| std::future::ready(merge(part))).boxed());
     }
-    let body = Body::new(EncodedStream { messages: Some(messages), end: None });
+    let body = Body::new(EncodedStream { messages: Some(parts), owed_bytes: 0, end: None });
     let mut response = Response::new(stream::empty().boxed());
     response.extensions_mut().insert(Replacement(Arc::new(Mutex::new(Some(body)))));
     response
@@ -99,19 +127,26 @@ pub(super) fn respond<M: Message + 'static>(
 
 struct EncodedStream<M> {
     /// The source of the response messages; `None` once the stream has ended or failed.
-    messages: Option<Messages<M>>,
+    messages: Option<Messages<Part<M>>>,
+    /// The bytes that the last message prefix has announced, and that have not been encoded yet.
+    owed_bytes: usize,
     /// The stream's outcome, until the trailers report it.
     end: Option<Result<(), Box<Status>>>,
 }
 
-fn encode(message: &impl Message, chunk: &mut Vec<u8>) -> Result<(), Status> {
-    let length = message.encoded_len();
-    let prefix = u32::try_from(length)
-        .map_err(|_| Status::resource_exhausted("pontoon: a response must be smaller than 4 GiB"))?;
+fn encode(part: &Part<impl Message>, owed_bytes: &mut usize, chunk: &mut Vec<u8>) -> Result<(), Status> {
+    let length = part.message.encoded_len();
     chunk.reserve(PREFIX_BYTES + length);
-    chunk.put_u8(0);
-    chunk.put_u32(prefix);
-    message.encode_raw(chunk);
+    if *owed_bytes == 0 {
+        let prefix = u32::try_from(length + part.following_bytes)
+            .map_err(|_| Status::resource_exhausted("pontoon: a response must be smaller than 4 GiB"))?;
+        chunk.put_u8(0);
+        chunk.put_u32(prefix);
+    } else {
+        assert_eq!(*owed_bytes, length + part.following_bytes, "the parts add up to the announced length");
+    }
+    *owed_bytes = part.following_bytes;
+    part.message.encode_raw(chunk);
     Ok(())
 }
 
@@ -132,7 +167,7 @@ impl<M: Message> http_body::Body for EncodedStream<M> {
             && let Some(messages) = &mut this.messages
             && let Poll::Ready(next) = messages.poll_next_unpin(cx)
         {
-            let end = match next.map(|message| encode(&message?, &mut chunk)) {
+            let end = match next.map(|message| encode(&message?, &mut this.owed_bytes, &mut chunk)) {
                 Some(Ok(())) => continue,
                 Some(Err(status)) => Err(Box::new(status)),
                 None => Ok(()),

@@ -3,12 +3,14 @@
 //! Each stream has one task and one mailbox. Watchers that are caught up follow the keyspace's hub (`mvcc/hub.rs`),
 //! which reads new events once for all streams. For lagging watchers the stream reads `history` itself, a page of
 //! complete revisions at a time, until they can follow. A watcher that starts in the past and a slow one are thus
-//! handled alike, and a slow client slows no other.
+//! handled alike, and a slow client slows no other. A revision that exceeds a page is streamed (`watch/large_revision.rs`).
 //!
 //! A client that never reads must cost little. New events are queued for it while its memory budget allows
 //! ([`StreamMemory`](crate::limits::responses::StreamMemory)), and are otherwise reread later. While a stream catches up, only
-//! one response is in flight. So no client waits for one that does not read, except for the memory of a revision that is
-//! larger than a page; `limits/slow_watcher.rs` bounds that wait.
+//! one response is in flight. So no client waits for one that does not read, except for the memory of a large event or of a
+//! part of a large revision; `limits/slow_watcher.rs` bounds that wait.
+
+mod large_revision;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
@@ -30,7 +32,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::leaders::leaderless_max;
 use super::session::{Credentials, needs_leader};
-use super::{EtcdServices, blocking, streams};
+use super::streams::{self, Part};
+use super::{EtcdServices, blocking};
 use crate::auth::Access;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
@@ -40,11 +43,11 @@ use crate::limits::shares::{WatcherPermit, WatcherShare};
 use crate::limits::slow_watcher::{PageCharge, StreamAbort};
 use crate::mvcc::events;
 use crate::mvcc::hub::{Followed, Interest, Mailbox, Page, SyncedWatcher};
-use crate::mvcc::records::KeyRange;
+use crate::mvcc::records::{KeyRange, Revision};
 use crate::mvcc::state::{Keyspace, QuotaPermit};
 
 /// The bytes of past events (one page) that a stream reads at once for its lagging watchers. A page holds at
-/// least one revision, however large. The limit is small because each stream may hold one page outside any
+/// least one event, however large. The limit is small because each stream may hold one page outside any
 /// memory budget.
 const PAGE_BYTES: usize = 64 << 10;
 
@@ -67,6 +70,8 @@ const NO_WATCHER: i64 = -1;
 const OVER_SHARE: &str = "pontoon: the connection or its keyspace has used up its share of this store's \
                           watchers; cancel some, or watch at another store";
 
+const REPLICA_ENDED: &str = "pontoon: this store no longer serves the keyspace; watch at another store";
+
 struct Watcher {
     follower: Arc<SyncedWatcher>,
     fragment: bool,
@@ -81,8 +86,20 @@ struct Watcher {
     _permits: (OwnedSemaphorePermit, Option<WatcherPermit>, QuotaPermit),
 }
 
+impl Watcher {
+    /// Returns this lagging watcher's events in `page`, up to the revision `last`.
+    fn events_in(&self, page: &Page, last: i64) -> Vec<Event> {
+        let interest = &self.follower.interest;
+        let range = KeyRange::new(&interest.key, &interest.range_end);
+        let concerns =
+            |kv: &KeyValue| (self.next..=last).contains(&kv.mod_revision) && range.contains(&kv.key);
+        let concerning = page.events.iter().filter(|event| event.kv.as_ref().is_some_and(concerns));
+        concerning.filter_map(|event| interest.share(event)).collect()
+    }
+}
+
 /// A response, with the memory charge that is held until the client has received it.
-type Charged = (Result<WatchResponse, Status>, Option<ResponseCharge>);
+type Charged = (Result<Part<WatchResponse>, Status>, Option<ResponseCharge>);
 
 /// The error that ends a watch stream's task: the client has disconnected, or has been sent a final error.
 struct StreamClosed;
@@ -140,8 +157,7 @@ impl<C: Consensus> Stream<C> {
                 },
                 () = responses.closed() => break,
                 () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => {
-                    self.end(Status::unavailable("pontoon: this store no longer serves the keyspace; watch at another store"))
-                        .await
+                    self.end(Status::unavailable(REPLICA_ENDED)).await
                 }
                 () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(EtcdError::Fenced.status()).await,
                 _ = leader.tick(), if self.needs_leader => self.check_leader().await,
@@ -169,10 +185,18 @@ impl<C: Consensus> Stream<C> {
         charge: Option<ResponseCharge>,
     ) -> Result<(), StreamClosed> {
         response.header = self.services.header(&self.keyspace, revision);
-        self.responses.send((Ok(response), charge)).await.map_err(|_| StreamClosed)
+        self.send_part(Part { message: response, following_bytes: 0 }, charge).await
     }
 
-    async fn end(&self, status: Status) -> Result<(), StreamClosed> {
+    async fn send_part(
+        &self,
+        part: Part<WatchResponse>,
+        charge: Option<ResponseCharge>,
+    ) -> Result<(), StreamClosed> {
+        self.responses.send((Ok(part), charge)).await.map_err(|_| StreamClosed)
+    }
+
+    async fn end<T>(&self, status: Status) -> Result<T, StreamClosed> {
         // The stream ends whether or not the client receives this.
         let _ = self.responses.send((Err(status), None)).await;
         Err(StreamClosed)
@@ -376,49 +400,55 @@ impl<C: Consensus> Stream<C> {
         self.answer_progress().await
     }
 
-    /// Reads the page of history that starts at the lagging watchers' lowest revision, and waits for memory if that
-    /// revision is large. Returns `None` if no watcher lags, or the stream is about to end.
-    async fn read_page(&self) -> Result<Option<(Page, PageCharge)>, Status> {
-        let lagging = || self.lagging.iter().filter_map(|id| self.watchers.get(id));
-        let Some(from) = lagging().map(|w| w.next).min() else { return Ok(None) };
+    /// Reads a page of history for the watchers `ids`, and waits for memory if it is large.
+    async fn read_page(
+        &self,
+        ids: &[i64],
+        from: Revision,
+        bytes_max: usize,
+    ) -> Result<(Page, PageCharge), StreamClosed> {
         let (mut meter, mut ended) = (self.mailbox.memory.meter(), self.keyspace.ended());
-        loop {
-            let interests: Vec<_> = lagging().map(|w| w.follower.interest.clone()).collect();
+        while !self.responses.is_closed() {
+            let watchers = ids.iter().filter_map(|id| self.watchers.get(id));
+            let interests: Vec<_> = watchers.map(|w| w.follower.interest.clone()).collect();
             let read = move |keyspace: &Arc<Keyspace>| {
-                let page = keyspace.events_for(&interests, from, PAGE_BYTES, &mut meter)?;
-                Ok(page.map(|page| (page, meter)))
+                let page = keyspace.events_for(&interests, from, bytes_max)?;
+                Ok(meter.cover_page(page.events_memory()).map(|()| (page, meter)))
             };
-            meter = match blocking(&self.keyspace, read).await? {
-                Ok((page, meter)) => return Ok(Some((page, PageCharge::new(meter, &self.abort)))),
-                Err(wanted) => pontoon_platform::select! {
-                    meter = self.mailbox.memory.meter_with(wanted) => meter,
-                    () = self.responses.closed() => return Ok(None),
-                    () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => return Ok(None),
-                },
+            let wanted = match blocking(&self.keyspace, read).await {
+                Ok(Ok((page, meter))) => return Ok((page, PageCharge::new(meter, &self.abort))),
+                Ok(Err(wanted)) => wanted,
+                Err(status) => return self.end(status).await,
+            };
+            meter = pontoon_platform::select! {
+                meter = self.mailbox.memory.meter_with(wanted) => meter,
+                () = self.responses.closed() => break,
+                () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => break,
             };
         }
+        self.end(Status::unavailable(REPLICA_ENDED)).await
     }
 
     /// Sends one page of history to the lagging watchers. Those that catch up are subscribed to new events again.
     async fn catch_up(&mut self) -> Result<(), StreamClosed> {
-        let (page, charge) = match self.read_page().await {
-            Ok(Some((page, charge))) => (page, Arc::new(charge)),
-            Ok(None) => return Ok(()),
-            Err(status) => return self.end(status).await,
-        };
-        self.cancel_compacted(&page).await?;
         let ids: Vec<i64> = self.lagging.iter().copied().collect();
+        let from = ids.iter().filter_map(|id| self.watchers.get(id)).map(|w| w.next).min();
+        let Some(main) = from else { return Ok(()) };
+        let (page, charge) = self.read_page(&ids, Revision { main, sub: 0 }, PAGE_BYTES).await?;
+        self.cancel_compacted(&page).await?;
+        if page.rest.is_some() {
+            let revision = page.next;
+            drop((page, charge));
+            return self.send_large_revision(revision).await;
+        }
+        let charge = Arc::new(charge);
         for &id in &ids {
             // Send one lagging watcher's response at a time. Preparing all responses at once could keep one
             // copy of the events per watcher in memory.
             let turn = Arc::clone(&self.page_permit).acquire_owned().await;
             charge.record_progress();
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
-            let interest = &watcher.follower.interest;
-            let range = KeyRange::new(&interest.key, &interest.range_end);
-            let concerns = |kv: &KeyValue| kv.mod_revision >= watcher.next && range.contains(&kv.key);
-            let concerning = page.events.iter().filter(|event| event.kv.as_ref().is_some_and(concerns));
-            let events: Vec<Event> = concerning.filter_map(|event| interest.share(event)).collect();
+            let events = watcher.events_in(&page, page.revision);
             // Take the maximum, because a watcher's start revision may be later than this page of events.
             watcher.next = watcher.next.max(page.next);
             if !events.is_empty() {
@@ -584,7 +614,7 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             let (response, charge): Charged = taken.recv().await?;
             Some((response, (taken, charge)))
         });
-        let mut response = streams::respond(is_wrapped, responses.boxed());
+        let mut response = streams::respond_in_parts(is_wrapped, responses.boxed());
         response.extensions_mut().insert(ChargedStream);
         Ok(response)
     }

@@ -51,8 +51,11 @@ impl KeyspaceMachine {
 
     /// Whether a command touches only a few keys, and commits nothing by itself.
     fn is_small(&self, command: &Command) -> bool {
-        // With authentication, a put with a lease is authorized for all keys of that lease.
-        let is_small_put = |put: &PutRequest| put.lease == 0 || !self.writer.control.auth.is_enabled();
+        // With authentication, a put with a lease is authorized for all keys of that lease. A put that keeps its value may
+        // commit a step.
+        let is_small_put = |put: &PutRequest| {
+            !put.ignore_value && (put.lease == 0 || !self.writer.control.auth.is_enabled())
+        };
         match command {
             Command::Put(put) => is_small_put(put),
             Command::DeleteRange(delete) => delete.range_end.is_empty(),

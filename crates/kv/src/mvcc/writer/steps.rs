@@ -1,4 +1,5 @@
-//! Large deletions and rewinds, written in steps of bounded size.
+//! Commands that write far more than they contain, in steps of bounded size: large deletions, rewinds, and puts with
+//! `ignore_value`.
 //!
 //! A step commits the versions that the running batch has written so far, but not the keyspace's revision and applied
 //! index. Other keyspaces commit between the steps, and checkpoints include them. Two mechanisms keep the command atomic:
@@ -169,6 +170,12 @@ impl Writer {
         } else if let Some(old) = old {
             self.delete(key, old);
         }
+        self.step_if_full()
+    }
+
+    /// Accounts for a value that a put has copied from the key's previous version.
+    pub(crate) fn note_kept_value(&mut self, bytes: usize) -> Result<(), StoreError> {
+        self.pending.get_or_insert_default().step_bytes += bytes;
         self.step_if_full()
     }
 

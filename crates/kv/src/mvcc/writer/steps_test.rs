@@ -95,3 +95,35 @@ fn the_steps_of_a_transaction_include_the_earlier_writes_of_its_batch() {
     let txn = Command::Txn(TxnRequest { success, ..TxnRequest::default() });
     check(overwrites.chain([put("a", "v"), put("l", "v"), txn]).collect(), 3);
 }
+
+/// A command of a few bytes copies 6 MB.
+#[test]
+fn puts_that_keep_their_values_are_written_in_steps() {
+    Disk::run(|disk| {
+        let (engine, mut machine) = open();
+        apply(&mut machine, (0..64).map(|n| put(format!("k{n}"), noise(n, 100_000))));
+        machine.sync().unwrap();
+        let keep =
+            |n| PutRequest { key: format!("k{n}").into(), ignore_value: true, ..PutRequest::default() };
+        let success = (0..64).map(|n| RequestOp { request: Some(Request::RequestPut(keep(n))) }).collect();
+        let batch = entries(&machine, [Command::Txn(TxnRequest { success, ..TxnRequest::default() })]);
+        let (before, copy) = (records(&engine), batch.clone());
+        let applying = thread::Builder::new().spawn(move || machine.apply(&copy).map(|_| machine)).unwrap();
+        let mut image = None;
+        while !applying.is_finished() {
+            assert!(engine.write_buffer_bytes() < 3 << 20, "other commits would wait");
+            if is_unfinished(&engine.tables().snapshot(), SLOT).unwrap() {
+                image = Some(disk.state().after_power_cut(false));
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        let after = records(&engine);
+        drop((applying.join().unwrap().unwrap(), engine));
+
+        disk.state().restore(image.expect("the command had steps"));
+        let (engine, mut machine) = open();
+        assert!(records(&engine) == before, "the steps were not undone");
+        machine.apply(&batch).unwrap();
+        assert!(records(&engine) == after, "the replay differs");
+    });
+}
