@@ -527,12 +527,9 @@ impl StoreError {
             Self::Engine(error) => error,
         };
         match (io_cause(error), error) {
+            // `at` has turned the `EIO` of a failed read into `InvalidData`. That of a write or a sync may pass.
             (Some(e), _) => {
-                let is_wrong = matches!(
-                    e.kind(),
-                    ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData
-                );
-                is_wrong || e.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+                matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
             }
             (None, EngineError::Locked | EngineError::Poisoned) => false,
             #[cfg(feature = "fjall-migration")]

@@ -18,6 +18,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 use crate::codec;
 use crate::cold::{self, Changes, Meta, Tombstone, tier};
 use crate::damage::{Finding, Part};
+use crate::error::is_damage;
 use crate::index::{CLEAN, ColdGarbage, EntryLocation, GroupIndex};
 use crate::journal::segment::{self, Segment};
 use crate::state::Shared;
@@ -91,11 +92,6 @@ fn io(action: &'static str) -> impl Fn(std::io::Error) -> Failure {
         let what = format!("{action}: {e}");
         if is_damage(&e) { Failure::Damaged(what) } else { Failure::Io(what) }
     }
-}
-
-/// Returns whether an error means that stored data is corrupt or truncated, so that a retry cannot help.
-fn is_damage(e: &std::io::Error) -> bool {
-    matches!(e.kind(), std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof)
 }
 
 /// Waits until the write batch `batch` is durable.

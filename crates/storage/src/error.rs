@@ -136,7 +136,7 @@ pub enum OpenError {
         /// Bytes of keys and values that the sled database should have, according to its stored digest.
         expected_bytes: u64,
     },
-    /// The sled database (the cold tier) cannot be opened or read.
+    /// The sled database (the cold tier) is damaged. An error of the file system is [`Io`](Self::Io) instead.
     #[error(
         "the cold tier {path} cannot be used: {reason}; if its files are intact, moving snap.* aside lets it rebuild itself, else {REJOIN}"
     )]
@@ -161,6 +161,19 @@ impl OpenError {
         let path = path.into();
         move |source| Self::Io { action, path, source }
     }
+
+    /// Converts an error of the cold tier at `path`.
+    pub(crate) fn cold(path: &str) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| match path.to_owned() {
+            path if is_damage(&source) => Self::Cold { path, reason: source.to_string() },
+            path => Self::Io { action: "use the cold tier", path, source },
+        }
+    }
+}
+
+/// Returns whether an error means that stored data is corrupt or truncated, so that a retry cannot help.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 /// The store has failed and accepts no more writes in this process. After a failed write or sync the state of

@@ -175,7 +175,7 @@ impl StoreRecords {
             let rule = "MARKER says that this store has a cold tier";
             return Err(OpenError::MissingFile { file: name, rule });
         }
-        let unusable = |e: io::Error| OpenError::Cold { path: name.clone(), reason: e.to_string() };
+        let unusable = OpenError::cold(&name);
         let cold = place.open_copy(marker.cold_generation, copies).map_err(unusable)?;
         let mut replay = Replay::default();
         replay.load_cold(&*cold, &marker, &name, files.entries_max())?;

@@ -166,11 +166,11 @@ fn finish(
 
     // If the previous process was killed, the replayed records may be only in the page cache.
     scanned.active.file.sync().map_err(OpenError::io("sync", &name))?;
+    let cold_name = tier.place.name(marker.cold_generation);
+    let reason = OpenError::cold(&cold_name);
     if !marker.cold_has_digest {
         // Upgrade from format 1, in which sled has no digest of its contents. Make the digest durable first,
         // because the new `MARKER` file will require it.
-        let path = || tier.place.name(marker.cold_generation);
-        let reason = |e: std::io::Error| OpenError::Cold { path: path(), reason: e.to_string() };
         tier.apply(Changes::default()).map_err(reason)?;
         tier.sync().map_err(reason)?;
         marker.cold_has_digest = true;
@@ -179,10 +179,6 @@ fn finish(
         // A checkpoint wrote its number to sled, but was interrupted before it updated the `MARKER` file.
         // Adopt that number so that the next checkpoint does not reuse it. Otherwise, finding the number in
         // sled would not prove that the next checkpoint is complete.
-        let reason = |e: std::io::Error| OpenError::Cold {
-            path: tier.place.name(marker.cold_generation),
-            reason: e.to_string(),
-        };
         tier.sync().map_err(reason)?;
         marker.checkpoint = replayed.checkpoint;
     }
@@ -275,7 +271,7 @@ fn open_cold(place: &ColdLocation, generation: u64, must_be_there: bool) -> Resu
             rule: "MARKER says that this store has a cold tier",
         });
     }
-    place.open(generation).map_err(|e| OpenError::Cold { path: name, reason: e.to_string() })
+    place.open(generation).map_err(OpenError::cold(&name))
 }
 
 /// Creates a new store. The `MARKER` file is written last, so no write can have been acknowledged before it
@@ -307,7 +303,8 @@ fn create(
         return Err(missing("the cold tier has been rewritten"));
     }
     let cold = open_cold(place, 0, false)?;
-    let reason = |e: std::io::Error| OpenError::Cold { path: place.name(0), reason: e.to_string() };
+    let cold_name = place.name(0);
+    let reason = OpenError::cold(&cold_name);
     if cold.get(&cold::checkpoint_key()).map_err(reason)?.is_some() {
         return Err(missing("the cold tier has been written by a checkpoint"));
     }

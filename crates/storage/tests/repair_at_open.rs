@@ -211,3 +211,21 @@ fn the_cold_tier_is_rebuilt_from_a_complete_journal_or_from_its_data_file() {
         }
     }
 }
+
+/// A caller takes any other error for lost data, and gives up the store.
+#[test]
+fn write_errors_while_opening_or_repairing_are_io_errors_and_pass() {
+    let (intact, model) = stopped(3, 5);
+    let damages: [fn(&MemoryDisk); 3] =
+        [|_| (), |disk| disk.remove("MARKER").unwrap(), |disk| disk.damage(SEGMENT, |bytes| bytes[9] ^= 1)];
+    for damage in damages {
+        for fail in [MemoryDisk::fail_writes_after, MemoryDisk::fail_syncs_after] {
+            let disk = intact.copy();
+            damage(&disk);
+            fail(&disk, 0);
+            let error = open_memory(&disk, repairing()).map(drop).unwrap_err();
+            assert!(matches!(error, pontoon_storage::OpenError::Io { .. }), "{error}");
+            check(&open_memory(&disk.copy(), repairing()).unwrap().0, &model);
+        }
+    }
+}

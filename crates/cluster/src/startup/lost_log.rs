@@ -26,18 +26,17 @@ const QUARANTINE: &str = "damaged";
 #[doc(hidden)]
 #[must_use]
 pub fn is_lost(error: &OpenError) -> bool {
-    match error {
+    matches!(
+        error,
         OpenError::Damaged { .. }
-        | OpenError::MissingFile { .. }
-        | OpenError::SequenceGap { .. }
-        | OpenError::ShorterThanMarker { .. }
-        | OpenError::ColdBehindMarker { .. }
-        | OpenError::ColdIncomplete { .. }
-        | OpenError::Group { .. } => true,
-        // sled's errors reach here only as text.
-        OpenError::Cold { reason, .. } => !reason.contains("(os error"),
-        _ => false,
-    }
+            | OpenError::MissingFile { .. }
+            | OpenError::SequenceGap { .. }
+            | OpenError::ShorterThanMarker { .. }
+            | OpenError::ColdBehindMarker { .. }
+            | OpenError::ColdIncomplete { .. }
+            | OpenError::Cold { .. }
+            | OpenError::Group { .. }
+    )
 }
 
 /// Marks the data directory for [`resume`] if `error` shows that its log has lost data. Returns whether it did.

@@ -12,8 +12,8 @@
 //! - If the process is killed while sled writes its internal snapshot, sled treats the partial file as
 //!   corrupt and refuses to open. This module removes such files first.
 //! - sled panics on corruption. Panics are caught and returned as errors.
-//! - sled's file lock can briefly outlive a dropped handle. Opening is retried for ten seconds on that error
-//!   only.
+//! - sled's file lock can briefly outlive a dropped handle. sled reports that only as text, so this module
+//!   waits for the lock itself, for up to ten seconds.
 //! - A bit flip near the end of the file silently drops the last writes. `marker` detects that, and
 //!   `contents` detects other losses.
 //! - sled never syncs its blob files. Values are small enough (`VALUE_BYTES_MAX`) that it creates none; if it
@@ -21,6 +21,7 @@
 //! - The database file never shrinks; see `rewrite`.
 //! - This module uses one tree, and neither `flush_async` nor transactions.
 
+use std::fs::{File, TryLockError};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -59,7 +60,8 @@ pub(crate) struct SledCold {
     unsynced: AtomicUsize,
 }
 
-/// Runs `f` and converts a panic into an error that contains the panic message. Corruption is `InvalidData`.
+/// Makes a call to sled, and classifies its failure. An error of the file system keeps its kind. All other errors, and
+/// panics, mean that sled cannot use its files, and become `InvalidData` ([`is_damage`](crate::error::is_damage)).
 fn guarded<T>(f: impl FnOnce() -> Result<T, sled::Error>) -> io::Result<T> {
     match catch_unwind(AssertUnwindSafe(f)) {
         Ok(Ok(value)) => Ok(value),
@@ -76,8 +78,20 @@ fn guarded<T>(f: impl FnOnce() -> Result<T, sled::Error>) -> io::Result<T> {
     }
 }
 
-fn is_lock_race(e: &io::Error) -> bool {
-    e.kind() == io::ErrorKind::WouldBlock || e.to_string().contains("could not acquire lock")
+/// Waits until no other instance of sled has locked the database in `dir`.
+fn wait_for_lock(dir: &Path) -> io::Result<()> {
+    // sled creates a missing file, and reports any other error.
+    let Ok(file) = File::open(dir.join("db")) else { return Ok(()) };
+    let began = Instant::now();
+    loop {
+        match file.try_lock() {
+            Ok(()) => return file.unlock(),
+            Err(TryLockError::WouldBlock) if began.elapsed() < LOCK_TIMEOUT => {
+                thread::sleep(Duration::from_millis(10));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
 }
 
 /// Removes partial snapshots that sled was writing when the process died. No data is lost: sled renames a
@@ -121,17 +135,9 @@ impl SledCold {
             .cache_capacity(cache_bytes)
             .segment_size(SEGMENT_BYTES)
             .flush_every_ms(Some(FLUSH_EVERY_MS));
+        wait_for_lock(dir)?;
         remove_unfinished(dir)?;
-        let began = Instant::now();
-        let db = loop {
-            match guarded(|| config.open()) {
-                Ok(db) => break db,
-                Err(e) if is_lock_race(&e) && began.elapsed() < LOCK_TIMEOUT => {
-                    thread::sleep(Duration::from_millis(10));
-                }
-                Err(e) => return Err(e),
-            }
-        };
+        let db = guarded(|| config.open())?;
         let files = disk.subdirectory(name)?;
         let file = files.open("db")?;
         let cold = Self { db, files, file, unsynced: AtomicUsize::new(0) };
@@ -207,7 +213,10 @@ impl SledCold {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
+    use crate::OpenError;
     use crate::disk::RealDisk;
 
     /// sled records the segment size at creation, which makes it part of the data directory's format.
@@ -221,14 +230,9 @@ mod tests {
         let conf = String::from_utf8_lossy(&conf);
         assert!(conf.contains(&format!("segment_size: {SEGMENT_BYTES}")), "{conf}");
         let other = sled::Config::new().path(&cold).segment_size(SEGMENT_BYTES / 2);
-        let began = Instant::now();
-        let refused = loop {
-            match guarded(|| other.open()) {
-                Err(e) if is_lock_race(&e) && began.elapsed() < Duration::from_secs(60) => {}
-                outcome => break outcome.map(drop).unwrap_err(),
-            }
-        };
-        assert!(refused.to_string().contains("io buffer size") && !is_lock_race(&refused), "{refused}");
+        wait_for_lock(&cold).unwrap();
+        let refused = guarded(|| other.open()).map(drop).unwrap_err();
+        assert!(refused.to_string().contains("io buffer size"), "{refused}");
         drop(SledCold::open(&disk, "cold", &cold, 1 << 20).unwrap());
     }
 
@@ -255,13 +259,21 @@ mod tests {
     }
 
     #[test]
-    fn only_the_lock_race_is_tried_again() {
-        let race = io::Error::new(io::ErrorKind::WouldBlock, "x");
-        assert!(is_lock_race(&race));
-        let sleds = "IO error: could not acquire lock on \"cold/db\": Os { code: 11, kind: WouldBlock }";
-        assert!(is_lock_race(&io::Error::other(sleds)));
-        for other in ["corruption encountered", "sled panicked: lock", "No space left on device"] {
-            assert!(!is_lock_race(&io::Error::other(other)), "{other}");
+    fn only_corruption_counts_as_damage() {
+        let classified = |error: sled::Error| {
+            // sled clones the first error for all later callers, which loses its OS error code.
+            [error.clone(), error]
+                .map(|error| OpenError::cold("cold")(guarded::<()>(|| Err(error)).unwrap_err()))
+        };
+        for errno in [Errno::IO, Errno::NOSPC, Errno::ROFS, Errno::MFILE] {
+            let errors = classified(sled::Error::Io(errno.into()));
+            assert!(matches!(errors, [OpenError::Io { .. }, OpenError::Io { .. }]), "{errors:?}");
+        }
+        for error in [
+            sled::Error::Corruption { at: None, bt: () },
+            sled::Error::Io(io::ErrorKind::UnexpectedEof.into()),
+        ] {
+            assert!(matches!(classified(error), [OpenError::Cold { .. }, OpenError::Cold { .. }]));
         }
     }
 

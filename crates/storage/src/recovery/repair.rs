@@ -17,7 +17,7 @@ use crate::cold::tier::{self, ColdLocation};
 use crate::cold::{self, Changes};
 use crate::config::Options;
 use crate::disk::{self, Disk};
-use crate::error::OpenError;
+use crate::error::{OpenError, is_damage};
 use crate::journal::record::{HEAD_BYTES, Head};
 use crate::journal::segment::{self, RECORDS_AT};
 use crate::metadata::header::{self, Header};
@@ -36,6 +36,8 @@ struct Repair<'a> {
     count: u64,
     /// The entries that stay damaged in a record that was repaired around them.
     entries: Vec<(GroupId, LogIndex)>,
+    /// An error of the file system that has kept a step from finishing.
+    obstacle: Option<io::Error>,
 }
 
 /// Opens a store, and repairs it first if that is necessary and allowed.
@@ -45,7 +47,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered,
         return recover();
     }
     let place = ColdLocation::new(Arc::clone(disk), options.cold_cache_bytes);
-    let mut repair = Repair { disk: &**disk, place, count: 0, entries: Vec::new() };
+    let mut repair = Repair { disk: &**disk, place, count: 0, entries: Vec::new(), obstacle: None };
     // Recovery takes a directory without `HEADER` for an uninitialised one, so this step always runs.
     repair.attempt(Repair::header);
     let mut opened = recover();
@@ -56,7 +58,17 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered,
             Err(_) => {}
         }
     }
-    let recovered = opened?;
+    let recovered = match (opened, repair.obstacle) {
+        (
+            Err(error @ (OpenError::Io { .. } | OpenError::NewerFormat { .. } | OpenError::Foreign { .. })),
+            _,
+        ) => {
+            return Err(error);
+        }
+        // The damage may be repairable, so the caller must not conclude that data is lost.
+        (Err(_), Some(source)) => return Err(OpenError::io("repair", disk.place())(source)),
+        (opened, _) => opened?,
+    };
     let shared = &recovered.shared;
     for (group, index) in repair.entries {
         // A later batch may have replaced the entry.
@@ -76,12 +88,24 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered,
     Ok(recovered)
 }
 
+/// Converts the error of validating a repair, which is damage unless the file system has failed.
+fn rejection(error: OpenError) -> io::Error {
+    match error {
+        OpenError::Io { source, .. } => source,
+        other => io::Error::new(io::ErrorKind::InvalidData, other),
+    }
+}
+
 impl Repair<'_> {
-    /// Runs a step, and returns whether it repaired something. If it fails, recovery's error stands.
+    /// Runs a step, and returns whether it repaired something.
     fn attempt(&mut self, step: fn(&mut Self) -> io::Result<()>) -> bool {
         let before = self.count;
         if let Err(error) = step(self) {
             tracing::warn!(%error, "cannot repair the log");
+            let is_missing = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::Unsupported);
+            if !is_damage(&error) && !is_missing {
+                self.obstacle = Some(error);
+            }
         }
         self.count > before
     }
@@ -168,7 +192,7 @@ impl Repair<'_> {
             cold_has_digest: true,
             format: marker::FORMAT,
         };
-        self.validate(&marker).map_err(io::Error::other)?;
+        self.validate(&marker).map_err(rejection)?;
         marker.write(self.disk)?;
         self.repaired(marker::FILE, "rebuilt it from the other files");
         Ok(())
@@ -192,7 +216,7 @@ impl Repair<'_> {
         } else {
             (self.place.copy_data(old.cold_generation, generation), "rebuilt it from its data file")
         };
-        if let Err(e) = made.and_then(|()| self.validate(&marker).map_err(io::Error::other)) {
+        if let Err(e) = made.and_then(|()| self.validate(&marker).map_err(rejection)) {
             let _ = self.place.remove(generation); // the next successful start removes it if this fails
             return Err(e);
         }

@@ -159,7 +159,7 @@ impl Replay {
             }
             Ok(())
         })
-        .map_err(|e| OpenError::Cold { path: path.to_owned(), reason: e.to_string() })?;
+        .map_err(OpenError::cold(path))?;
         self.gathered(pieces, &mut slots);
         self.checkpoint = checkpoint;
         match journal {
