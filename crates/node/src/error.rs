@@ -305,7 +305,7 @@ pub enum OpenGroupError {
     /// The state machine has state, but the log store does not have the group.
     #[error(
         "group {group} has state up to entry {applied} but no log: the log directory was lost or replaced; \
-         wipe this data directory and rejoin as a learner"
+         keep this data directory, which may hold the only copy of some data, and replace the store"
     )]
     LogLost {
         /// The group.
@@ -316,7 +316,7 @@ pub enum OpenGroupError {
     /// The state machine's applied index is outside the log.
     #[error(
         "group {group}: its state is at entry {applied}, its log holds {first} to {last}; they do not belong together; \
-         wipe this data directory and rejoin as a learner"
+         keep this data directory, which may hold the only copy of some data, and replace the store"
     )]
     Disagree {
         /// The group.

@@ -3,9 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-/// Remedy for a data directory that can no longer be trusted.
-pub(crate) const REJOIN: &str =
-    "do not start this store with it: wipe this data directory and rejoin as a learner";
+/// Remedy for a data directory that can no longer be trusted. The other stores may be damaged too, or there may be none.
+pub(crate) const REPLACE: &str = "keep this data directory, which may hold the only copy of some data, and replace the store with a new one";
 
 /// The store could not be opened. Nothing was changed on disk unless the message says so.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +40,7 @@ pub enum OpenError {
     },
     /// A newer version of this software wrote the directory.
     #[error(
-        "{file} has format version {found}, and this program knows up to {known}: it was written by a newer version; start that one, or wipe this data directory and rejoin as a learner"
+        "{file} has format version {found}, and this program knows up to {known}: it was written by a newer version; start that one, or else {REPLACE}"
     )]
     NewerFormat {
         /// The file with the newer format version.
@@ -53,7 +52,7 @@ pub enum OpenError {
     },
     /// The directory contains a file of another store.
     #[error(
-        "{file} belongs to another store (journal {found:016x}, expected {expected:016x}): files of two stores are mixed; {REJOIN}"
+        "{file} belongs to another store (journal {found:016x}, expected {expected:016x}): files of two stores are mixed; {REPLACE}"
     )]
     Foreign {
         /// The file that belongs to another store.
@@ -64,7 +63,7 @@ pub enum OpenError {
         expected: u64,
     },
     /// A required file is missing.
-    #[error("{file} is missing: {rule}; {REJOIN}")]
+    #[error("{file} is missing: {rule}; {REPLACE}")]
     MissingFile {
         /// The missing file or journal segment.
         file: String,
@@ -73,7 +72,7 @@ pub enum OpenError {
     },
     /// Durable data is corrupt.
     #[error(
-        "{file}, offset {offset}: {what}; this is corruption, not a torn write, because {evidence}; {REJOIN}"
+        "{file}, offset {offset}: {what}; this is corruption, not a torn write, because {evidence}; {REPLACE}"
     )]
     Damaged {
         /// The corrupt file.
@@ -87,7 +86,7 @@ pub enum OpenError {
     },
     /// The sequence numbers of the journal's write batches have a gap.
     #[error(
-        "{file}, offset {offset}: expected batch {expected}, found batch {found}: batches are missing; {REJOIN}"
+        "{file}, offset {offset}: expected batch {expected}, found batch {found}: batches are missing; {REPLACE}"
     )]
     SequenceGap {
         /// The journal segment file in which the gap was found.
@@ -102,7 +101,7 @@ pub enum OpenError {
     /// The journal ends before a batch that the `MARKER` file records as durable, so acknowledged writes are
     /// lost.
     #[error(
-        "the journal ends at batch {found}, but batch {reached} was durable when MARKER was written: acknowledged writes are lost; {REJOIN}"
+        "the journal ends at batch {found}, but batch {reached} was durable when MARKER was written: acknowledged writes are lost; {REPLACE}"
     )]
     ShorterThanMarker {
         /// The number of the last write batch found in the journal.
@@ -112,7 +111,7 @@ pub enum OpenError {
     },
     /// The sled database (the cold tier) lacks a checkpoint that the `MARKER` file records as complete.
     #[error(
-        "the cold tier is at checkpoint {found}, but MARKER says that checkpoint {expected} is in it: it lost acknowledged writes; {REJOIN}"
+        "the cold tier is at checkpoint {found}, but MARKER says that checkpoint {expected} is in it: it lost acknowledged writes; {REPLACE}"
     )]
     ColdBehindMarker {
         /// The number of the last checkpoint in the sled database.
@@ -122,7 +121,7 @@ pub enum OpenError {
     },
     /// The contents of the sled database (the cold tier) do not match its stored digest.
     #[error(
-        "the cold tier {path} has {found_keys} keys with {found_bytes} bytes, but its stored digest says {expected_keys} keys with {expected_bytes} bytes: data was lost or corrupted; {REJOIN}"
+        "the cold tier {path} has {found_keys} keys with {found_bytes} bytes, but its stored digest says {expected_keys} keys with {expected_bytes} bytes: data was lost or corrupted; {REPLACE}"
     )]
     ColdIncomplete {
         /// Path of the sled database.
@@ -138,7 +137,7 @@ pub enum OpenError {
     },
     /// The sled database (the cold tier) is damaged. An error of the file system is [`Io`](Self::Io) instead.
     #[error(
-        "the cold tier {path} cannot be used: {reason}; if its files are intact, moving snap.* aside lets it rebuild itself, else {REJOIN}"
+        "the cold tier {path} cannot be used: {reason}; if its files are intact, moving snap.* aside lets it rebuild itself, else {REPLACE}"
     )]
     Cold {
         /// Path of the sled database.
@@ -147,7 +146,7 @@ pub enum OpenError {
         reason: String,
     },
     /// A group's log or state is inconsistent.
-    #[error("group {group}: {what}; {REJOIN}")]
+    #[error("group {group}: {what}; {REPLACE}")]
     Group {
         /// The id of the inconsistent group.
         group: u64,

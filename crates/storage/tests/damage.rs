@@ -95,7 +95,7 @@ fn a_torn_record_after_a_clean_shutdown_is_corruption() {
     let refused = open_memory(&disk, one_segment()).unwrap_err();
     let text = refused.to_string();
     assert!(matches!(refused, OpenError::ShorterThanMarker { .. } | OpenError::Damaged { .. }), "{text}");
-    assert!(text.contains("wipe this data directory and rejoin as a learner"), "{text}");
+    assert!(text.contains("keep this data directory, which may hold the only copy of some data"), "{text}");
 }
 
 /// Opens a corrupted store, which must either be rejected or have the correct contents. Returns whether it
@@ -158,7 +158,7 @@ fn a_missing_file_is_named() {
             }
             Err(e) => {
                 let text = e.to_string();
-                assert!(text.contains("rejoin as a learner"), "{name}: {text}");
+                assert!(text.contains("keep this data directory"), "{name}: {text}");
                 named += 1;
             }
         }
@@ -199,7 +199,7 @@ fn flips(usual: u64) -> u64 {
 fn outcome<T>(opened: &Result<T, OpenError>) -> &'static str {
     let Err(error) = opened else { return "right" };
     let text = error.to_string();
-    assert!(text.contains("rejoin as a learner"), "{text}");
+    assert!(text.contains("keep this data directory"), "{text}");
     match error {
         OpenError::Damaged { .. } => "damaged",
         OpenError::Foreign { .. } => "foreign",

@@ -11,7 +11,7 @@ use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_storage::{OpenError, Options};
 
 const JOURNAL: u64 = 0x77;
-const REMEDY: &str = "wipe this data directory and rejoin as a learner";
+const REMEDY: &str = "keep this data directory, which may hold the only copy of some data";
 
 /// A data directory with three batches in two journal segments, and one group in the cold tier (the
 /// checkpointed state).

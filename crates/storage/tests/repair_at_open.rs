@@ -91,7 +91,7 @@ fn wider_damage_is_confined_to_commands_or_rejected() {
                     check(&store, &model);
                 }
                 Err(e) => {
-                    assert!(e.to_string().contains("rejoin as a learner"), "{e}");
+                    assert!(e.to_string().contains("keep this data directory"), "{e}");
                     rejected += 1;
                 }
             }

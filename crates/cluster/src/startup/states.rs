@@ -49,8 +49,8 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
         let groups: Vec<_> = only_here.iter().map(ToString::to_string).collect();
         return Err(UsageError::new(format!(
             "{}: {damage}; the only replica of group {} is in it, so no other store can restore that state; put back the \
-             contents of {}, or move it away: groups with other replicas are then fetched from those, and the remaining \
-             keyspaces must be deleted and restored from a backup",
+             contents of {}, or export them with `pontoon salvage` and move that directory away: groups with other replicas \
+             are then fetched from those, and the remaining keyspaces must be deleted, and restored from the export or a backup",
             kv.display(),
             groups.join(", "),
             kv.display(),

@@ -376,7 +376,7 @@ fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
     }
     let damaged = |what: &str| {
         MachineError::new(format!(
-            "{}: {what}; wipe this data directory and rejoin as a learner",
+            "{}: {what}; keep this data directory, which may hold the only copy of some data, and replace the store",
             path.display()
         ))
     };

@@ -139,7 +139,14 @@ impl Prepared {
             super::placement::resume_rejoin(config)?;
             log = open().await;
         }
-        let log = log.map_err(|error| if passes(&error) { error.into() } else { wrong_state(error) })?;
+        let log = log.map_err(|error| match error {
+            error if passes(&error) => error.into(),
+            error if lost_log::is_lost(&error) => anyhow::Error::new(UsageError::new(format!(
+                "{error}; if no other store has the data, export it with `pontoon salvage {} --to DIR`",
+                config.data_dir.display()
+            ))),
+            error => wrong_state(error),
+        })?;
         Ok(Self { listeners, tls, log })
     }
 }
