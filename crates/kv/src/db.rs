@@ -21,7 +21,7 @@
 //! | `entries.rs`, `page.rs`, `edit.rs` | pages in memory, and the B+tree algorithms |
 //! | `draft.rs` | changing pages outside the write lock |
 //! | `segments.rs`, `manifest.rs` | the files, and the page cache |
-//! | `no_wait.rs` | reads that must not wait for the disk |
+//! | `no_wait.rs`, `direct.rs` | reads that must not wait for the disk, and reads that must reach it |
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
 //! | `worker.rs` | the thread that schedules those three |
 //! | `survey.rs`, `isolation.rs`, `holes.rs`, `recount.rs` | finding damaged pages, and keeping other keys available |
@@ -32,6 +32,7 @@
 mod batch;
 mod checkpoint;
 mod cleaner;
+mod direct;
 mod draft;
 mod edit;
 mod entries;

@@ -490,3 +490,30 @@ fn a_directory_with_a_hole_opens_and_never_takes_a_lost_key_for_absent() {
     assert!(read(store.machine(1), "lost", "").unwrap_err().contains("is damaged"));
     assert_eq!(store.scrub(), BTreeSet::from([1]));
 }
+
+/// The bytes that this thread has made the kernel fetch from devices.
+fn device_read_bytes() -> Option<u64> {
+    let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_scrub_reads_the_device_although_the_kernel_has_the_files_cached() {
+    let (mut pair, random) = (Pair::new(), &mut rng(1));
+    (0..20).for_each(|n| pair.apply(1, &put(&n.to_string(), &noise(random, 50_000))));
+    pair.checkpoint();
+    let read_files = || segments(&pair.dir()).into_iter().for_each(|file| drop(fs::read(file)));
+    for file in segments(&pair.dir()).into_iter().filter_map(|file| fs::File::open(file).ok()) {
+        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    }
+    let uncached = device_read_bytes();
+    read_files();
+    let cached = device_read_bytes();
+    if cached == uncached {
+        eprintln!("skipped: the temporary directory is not on a block device");
+        return;
+    }
+    assert_eq!(pair.victim.scrub(), BTreeSet::new());
+    assert!(device_read_bytes() >= cached.map(|bytes| bytes + 1_000_000));
+}

@@ -17,8 +17,8 @@ use quick_cache::sync::Cache;
 use rustix::fs::{Advice, fadvise};
 use tokio::sync::Notify;
 
-use super::no_wait;
 use super::page::{Address, Page};
+use super::{direct, no_wait};
 use crate::error::StoreError;
 
 /// The subdirectory with the segment files.
@@ -41,6 +41,8 @@ pub(super) struct Pin;
 
 /// The pins with which one database snapshot keeps its segment files from being deleted, by segment number.
 pub(super) type Pins = BTreeMap<u64, Arc<Pin>>;
+
+type ReadExactAt<'a> = dyn Fn(&File, &mut [u8], u64) -> io::Result<()> + 'a;
 
 #[derive(Clone)]
 struct ByMemory;
@@ -226,8 +228,21 @@ impl Segments {
         self.pages.remove(&(address.segment, address.offset)).map(|(_, page)| page)
     }
 
-    /// Reads and verifies a page, without the cache.
+    /// Reads and verifies a page, without the page cache of the database.
     pub(super) fn read(&self, address: Address) -> Result<Arc<Page>, StoreError> {
+        self.read_with(address, &no_wait::read_exact_at)
+    }
+
+    /// Like [`read`](Self::read), but also bypasses the kernel's cache, where the file system allows that.
+    pub(super) fn read_from_device(&self, address: Address) -> Result<Arc<Page>, StoreError> {
+        self.read_with(address, &|file, buffer, offset| {
+            let direct = fs::as_real(file)
+                .and_then(|_| direct::read_exact_at(&self.path(address.segment), buffer, offset));
+            direct.unwrap_or_else(|| no_wait::read_exact_at(file, buffer, offset))
+        })
+    }
+
+    fn read_with(&self, address: Address, read_exact_at: &ReadExactAt<'_>) -> Result<Arc<Page>, StoreError> {
         let Address { segment, offset, len, crc } = address;
         let open =
             || self.files.get_or_insert_with(&segment, || File::open(self.path(segment)).map(Arc::new));
@@ -247,7 +262,7 @@ impl Segments {
                 format!("the page at offset {offset} of {} is damaged: {how}", self.path(segment).display());
             StoreError::from(PageError { what, attached: Some(address) })
         };
-        if let Err(cause) = file.and_then(|file| no_wait::read_exact_at(&file, &mut stored, offset.into())) {
+        if let Err(cause) = file.and_then(|file| read_exact_at(&file, &mut stored, offset.into())) {
             let error = StoreError::at(&self.path(segment), &cause);
             return Err(if error.is_damage() { damaged(&cause) } else { error });
         }

@@ -114,12 +114,15 @@ impl Walk<'_> {
             }
         }
         *self.bytes += u64::from(address.len);
-        let (copy, cause) = match files.read(address) {
+        // The survey of a failed read must see what that read saw. All others check the device.
+        let read =
+            if self.segments.is_some() { files.read(address) } else { files.read_from_device(address) };
+        let (copy, cause) = match read {
             Ok(page) if !files.is_unlinked(address.segment) => return Ok(Some(page)),
             Ok(page) => (Some(page), format!("{} is missing", files.path(address.segment).display())),
             Err(error) if error.is_damage() => {
                 let empty = || (child.totals.records == 0).then(Arc::default);
-                (files.cached(address).or_else(empty), error.to_string())
+                (files.cached(address).or_else(|| files.read(address).ok()).or_else(empty), error.to_string())
             }
             Err(error) => return Err(error),
         };
