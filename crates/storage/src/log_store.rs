@@ -479,13 +479,11 @@ impl LogStore {
         self.inner.shared.lock().failed.clone()
     }
 
-    /// Returns how long the current group commit has been in flight, in microseconds, or 0 if there is none.
-    /// Lock-free.
+    /// Returns how long the current group commit has been in flight, in microseconds, or 0 if there is none. A longer stall
+    /// of a state machine's disk, reported through [`space_report`](Self::space_report), takes its place. Lock-free.
     pub fn sync_pending_micros(&self) -> u64 {
-        match self.inner.shared.counters.round_began.load(Relaxed) {
-            0 => 0,
-            _ => self.inner.shared.round_micros(),
-        }
+        let shared = &self.inner.shared;
+        shared.round_micros().max(shared.state_space.stall_micros())
     }
 
     /// Returns the duration of a recent sync in microseconds if the disk is persistently slow, or else 0. It is slow while six

@@ -1,8 +1,9 @@
 //! The free disk space status. A background thread updates it, and reading it is one atomic load.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 /// Free space on the store's file system, relative to [`Options::space_reserve_bytes`](crate::Options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -56,7 +57,14 @@ impl AtomicSpace {
 /// A handle through which a state machine reports a lack of space on its own disk. The log store then reports
 /// the worse of that status and its own, so that writes stop before either disk is full. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct SpaceReport(Arc<(AtomicSpace, Mutex<Option<NoSpace>>)>);
+pub struct SpaceReport(Arc<Reported>);
+
+#[derive(Debug, Default)]
+struct Reported {
+    space: AtomicSpace,
+    shortage: Mutex<Option<NoSpace>>,
+    stall_micros: AtomicU64,
+}
 
 impl SpaceReport {
     /// Reports the free-space status of the file system of `dir`, where the state machine needs
@@ -64,19 +72,30 @@ impl SpaceReport {
     pub fn set(&self, space: Space, dir: &Path, reserve_bytes: u64) {
         let shortage = (space != Space::Enough)
             .then(|| NoSpace { dir: dir.display().to_string(), reserve_mib: reserve_bytes >> 20 });
-        *self.0.1.lock().unwrap_or_else(PoisonError::into_inner) = shortage;
-        self.0.0.set(space);
+        *self.0.shortage.lock().unwrap_or_else(PoisonError::into_inner) = shortage;
+        self.0.space.set(space);
+    }
+
+    /// Reports for how long the state machine has been blocked by a disk that makes no progress; zero when that ends. It counts
+    /// like a pending sync of the log ([`LogStore::sync_pending_micros`](crate::LogStore::sync_pending_micros)).
+    #[doc(hidden)]
+    pub fn set_stall(&self, stall: Duration) {
+        self.0.stall_micros.store(u64::try_from(stall.as_micros()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    pub(crate) fn stall_micros(&self) -> u64 {
+        self.0.stall_micros.load(Relaxed)
     }
 
     pub(crate) fn space(&self) -> Space {
-        self.0.0.get()
+        self.0.space.get()
     }
 
     pub(crate) fn no_space(&self) -> Option<NoSpace> {
         if self.space() == Space::Enough {
             return None;
         }
-        self.0.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.shortage.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use pontoon_platform::sync::{Condvar, Mutex, MutexGuard};
+use pontoon_platform::time::Instant;
 use pontoon_storage::SpaceReport;
 
 use super::batch::Batch;
@@ -24,6 +25,10 @@ use crate::error::StoreError;
 /// A commit that waits for a checkpoint checks at this interval whether the database has failed.
 const FAILURE_POLL: Duration = Duration::from_millis(100);
 
+/// The disk counts as stalled once commits have waited this long for a checkpoint that writes nothing. A busy disk can take a
+/// second to sync a segment.
+const STALL_DELAY: Duration = Duration::from_secs(2);
+
 pub(super) type Callback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Requests to the database's worker thread, which writes checkpoints and cleans segment files.
@@ -37,7 +42,23 @@ pub(super) struct Requests {
     /// The bytes of garbage that the cleaner should return to the file system, although the total is within its bound.
     pub(super) reclaim_bytes: u64,
     pub(super) space_report: Option<SpaceReport>,
+    /// While commits wait for a checkpoint: the total of bytes written to segments, and the time since which it is unchanged.
+    last_progress: Option<(u64, Instant)>,
     pub(super) stop: bool,
+}
+
+impl Requests {
+    /// Reports a stalled checkpoint to the log store, so that this store gives up its leaderships. `written_bytes` is `None`
+    /// when a commit stops waiting.
+    fn report_stall(&mut self, written_bytes: Option<u64>) {
+        if self.last_progress.map(|(bytes, _)| bytes) != written_bytes {
+            self.last_progress = written_bytes.map(|bytes| (bytes, Instant::now()));
+        }
+        if let Some(report) = &self.space_report {
+            let waited = self.last_progress.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+            report.set_stall(waited.saturating_sub(STALL_DELAY));
+        }
+    }
 }
 
 pub(super) struct Shared {
@@ -203,9 +224,11 @@ impl Shared {
         if must_wait() {
             let mut requests = self.requests();
             while must_wait() {
+                requests.report_stall(Some(self.latest().segments.written_bytes.load(Ordering::Relaxed)));
                 let waited = self.checkpointed.wait_timeout(requests, FAILURE_POLL);
                 requests = waited.unwrap_or_else(PoisonError::into_inner).0;
             }
+            requests.report_stall(None);
         }
     }
 

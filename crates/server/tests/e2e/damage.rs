@@ -278,3 +278,23 @@ async fn a_single_store_reports_its_damage_and_can_be_salvaged_or_repaired() {
     let (code, text) = offline(&cluster, "verify", &[]);
     assert_eq!(code, Some(0), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_checkpoints_hang_gives_up_its_leadership() {
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, NO_SCRUB, "--memory-budget=16MiB"]);
+    let hung = cluster.leader(&[0, 1, 2]).await;
+    let others = [(hung + 1) % 3, (hung + 2) % 3];
+    // A checkpoint blocks when it opens this named pipe.
+    let pipe = cluster.data_dir(hung).join("kv/MANIFEST.new");
+    retry("a named pipe", || async {
+        let made = std::process::Command::new("mkfifo").arg(&pipe).status().expect("runs");
+        Some(()).filter(|()| made.success()).ok_or_else(|| "a checkpoint is in flight".to_owned())
+    })
+    .await;
+    for n in 0..24 {
+        cluster.put(others[0], &format!("k/{n}"), &"x".repeat(1 << 20)).await;
+    }
+    cluster.leader(&others).await;
+    until_logged(&cluster, hung, "the disk hangs").await;
+    cluster.put(others[1], "k/last", "written").await;
+}
