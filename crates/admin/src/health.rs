@@ -406,6 +406,7 @@ impl AdminService {
             failure,
             without_state: node.lost_states().contains(&group),
             damage: self.engine.damage().state(group).map(|state| state.what).unwrap_or_default(),
+            repair_lacks_bytes: self.engine.damage().lacking_bytes(group),
             ..Default::default()
         };
         if let Some(keyspace) = self.directory.keyspace(group) {

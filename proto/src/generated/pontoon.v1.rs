@@ -2413,6 +2413,9 @@ pub struct ReplicaHealth {
     /// The damaged files of its state, until it is repaired.
     #[prost(string, tag = "20")]
     pub damage: ::prost::alloc::string::String,
+    /// The free disk space that the store lacks for replacing its damaged state; 0 if the repair fits.
+    #[prost(uint64, tag = "21")]
+    pub repair_lacks_bytes: u64,
 }
 /// A member of a group as its leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

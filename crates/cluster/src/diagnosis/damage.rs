@@ -2,7 +2,7 @@
 
 use pontoon_proto::v1::{GroupHealth, ReplicaHealth, StoreHealth};
 
-use super::facts::{Facts, counted, listed, titled};
+use super::facts::{Facts, counted, listed, size, titled};
 use super::{Problem, Severity};
 
 /// Reports a group whose state is damaged on some store.
@@ -15,6 +15,21 @@ pub(super) fn of_group(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
     let evidence = damaged.iter().map(|replica| format!("{}: {}", facts.name(replica.store), replica.damage));
     let is_unfit = |replica: &&ReplicaHealth| !replica.damage.is_empty() || replica.without_state;
     let has_no_good_copy = group.replicas.iter().filter(is_unfit).count() >= group.stores.len();
+    if let Some(full) = damaged.iter().find(|replica| replica.repair_lacks_bytes > 0) {
+        let (store, lacking) = (facts.name(full.store), size(full.repair_lacks_bytes));
+        let what = format!("{} is damaged on {store}, whose disk is too full for the repair", titled(group));
+        let next = format!(
+            "free {lacking} on the disk of {store}, or enlarge it; the repair then starts within a minute, and needs that \
+             space until it ends"
+        );
+        let severity = if has_no_good_copy { Severity::Down } else { Severity::Risk };
+        return Some(
+            Problem::new("data-damaged", severity, what, next)
+                .because(evidence)
+                .at(stores)
+                .of([&group.group]),
+        );
+    }
     let (what, severity, next) = if has_no_good_copy {
         (
             format!("no store has an intact copy of {}: requests for the damaged part fail", titled(group)),

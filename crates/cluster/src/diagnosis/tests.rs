@@ -267,6 +267,26 @@ fn replicas_that_failed_or_differ() {
 }
 
 #[test]
+fn a_repair_that_does_not_fit_asks_for_space() {
+    let mut health = cluster(3);
+    let mut group = keyspace("a", 7, Some(1), &[1, 2, 3]);
+    group.replicas.push(ReplicaHealth {
+        store: 2,
+        damage: "damaged pages".into(),
+        ..ReplicaHealth::default()
+    });
+    health.unwell.push(group);
+    assert!(problems(&health)[0].next.starts_with("wait"));
+    health.unwell[0].replicas[0].repair_lacks_bytes = 60 << 20;
+    assert_eq!(names(&health), ["data-damaged"]);
+    assert!(
+        problems(&health)[0].next.starts_with("free 60 MiB on the disk of n2"),
+        "{:?}",
+        problems(&health)
+    );
+}
+
+#[test]
 fn stores_that_do_not_reach_each_other() {
     let mut health = cluster(3);
     health.reports[1].unreached = vec![3];

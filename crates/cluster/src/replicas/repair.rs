@@ -5,7 +5,7 @@
 //!
 //! 1. The engine mends the state from its other records.
 //! 2. The state is set aside, and the replica gets a new one from its own log, or from its leader. That happens only if
-//!    the log is complete, or a peer has confirmed that it holds an intact state.
+//!    the log is complete, or a peer has confirmed that it holds an intact state, and only if both states fit on the disk.
 //! 3. Otherwise the replica keeps serving all that it can read, and a state that was set aside is taken back.
 //!
 //! The log and the registry's files repair themselves (`pontoon_node`); this task drives and reports that too.

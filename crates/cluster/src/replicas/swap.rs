@@ -44,9 +44,11 @@ pub(crate) async fn swap_states(node: &Node, damage: Damage, directory: &Keyspac
 fn is_due(node: &Node, damage: &Damage, group: GroupId, swap: Swap) -> bool {
     let Some(compacted) = node.log().group(group).map(|log| log.snapshot.index) else { return false };
     match swap {
-        Swap::Fetch => damage.of(group).is_some(),
-        Swap::Replay => damage.of(group).is_some() && compacted == LogIndex::ZERO,
-        Swap::Failing => true,
+        Swap::Fetch => damage.of(group).is_some() && damage.replacement_fits(group),
+        Swap::Replay => {
+            damage.of(group).is_some() && compacted == LogIndex::ZERO && damage.replacement_fits(group)
+        }
+        Swap::Failing => damage.replacement_fits(group),
         // The log must continue from the old state.
         Swap::TakeBack => damage.awaited_index(group).is_ok_and(|applied| applied >= Some(compacted)),
     }

@@ -305,6 +305,11 @@ impl Snapshot {
         holes.flat_map(|hole| hole.within(range).map(move |range| (range, file(hole)))).collect()
     }
 
+    /// The bytes that the pages of all holes take on disk, with the pages below them.
+    pub(crate) fn hole_bytes(&self) -> u64 {
+        self.0.holes.0.iter().map(|hole| hole.page.totals.stored).sum()
+    }
+
     /// A number that is greater in every database that continues this one's next checkpoint.
     pub(crate) fn generation(&self) -> u64 {
         self.0.segments.next_number()

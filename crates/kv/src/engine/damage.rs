@@ -26,8 +26,11 @@ use crate::engine::tables::Tables;
 use crate::engine::{Engine, format, quarantine};
 use crate::error::StoreError;
 use crate::mvcc::compaction::{self, Removal};
-use crate::mvcc::mend;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
+use crate::mvcc::{keys, mend};
+
+/// The replacement of a state may use this much of the disk's reserve, so that small states are repaired on a full disk too.
+const RESERVE_USE_BYTES_MAX: u64 = 4 << 20;
 
 /// A damaged state on this store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +67,8 @@ pub(crate) struct Ledger {
     failing: BTreeSet<GroupId>,
     /// The compacted revision and the damage count at which a repair in place was last found impossible.
     unmendable: BTreeMap<GroupId, (i64, u64)>,
+    /// The free space that was lacking when the replacement of a damaged state was last considered.
+    lacking_bytes: BTreeMap<GroupId, u64>,
     last_scrub: Option<ScrubPass>,
 }
 
@@ -178,6 +183,7 @@ impl Damage {
             damaged.entry(*group).or_insert(DamagedState { what, is_set_aside: true });
         }
         ledger.unmendable.retain(|group, _| damaged.contains_key(group));
+        ledger.lacking_bytes.retain(|group, _| damaged.contains_key(group));
         let before = std::mem::replace(&mut ledger.damaged, damaged);
         let repaired: Vec<_> =
             before.into_keys().filter(|group| !ledger.damaged.contains_key(group)).collect();
@@ -253,6 +259,31 @@ impl Damage {
     #[must_use]
     pub fn take_failing(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.ledger().failing)
+    }
+
+    /// Returns whether a second copy of a group's state fits on the disk, in addition to the replacements in progress. It
+    /// must leave the reserve free, or the store would reject the writes of all keyspaces.
+    #[must_use]
+    pub fn replacement_fits(&self, group: GroupId) -> bool {
+        let (snapshot, usage) = (self.tables().snapshot().unchecked(), self.0.disk_usage());
+        // A page that cannot be read here becomes a hole, which the next call counts.
+        let size = |slot| snapshot.page_bytes(&keys::slot_prefix(slot)).unwrap_or(0);
+        let slot = pointer(&snapshot, group).ok().flatten();
+        let needed = slot.map_or(0, |slot| size(slot) + lost_bytes(&snapshot, slot));
+        let others = self.ledger().aside.clone().into_iter().filter(|(other, _)| *other != group);
+        let promised: u64 = others.map(|(_, slot)| size(slot)).sum();
+        let spare = usage.free_bytes.saturating_sub(usage.reserve_bytes).max(RESERVE_USE_BYTES_MAX);
+        let lacking =
+            if needed > spare { (needed + usage.reserve_bytes).saturating_sub(usage.free_bytes) } else { 0 };
+        self.ledger().lacking_bytes.insert(group, lacking);
+        needed + promised <= spare
+    }
+
+    /// The free space that the last [`replacement_fits`](Self::replacement_fits) found lacking for this state alone. Does not
+    /// block.
+    #[must_use]
+    pub fn lacking_bytes(&self, group: GroupId) -> u64 {
+        self.ledger().lacking_bytes.get(&group).copied().unwrap_or(0)
     }
 
     /// Sets a group's state aside, so that the group has none. Its state machine must be closed.
@@ -439,6 +470,13 @@ fn pointer(snapshot: &Snapshot, group: GroupId) -> Result<Option<u64>, StoreErro
     snapshot.get(Table::Meta, slot::group_key(group))?.map(|record| slot::decode_group(&record)).transpose()
 }
 
+/// Estimates the size on disk of a slot's records in holes. A hole may span many slots, so the slot's own size bounds it.
+fn lost_bytes(snapshot: &Snapshot, slot: u64) -> u64 {
+    let written = compaction::meta_in(snapshot, slot).ok().flatten().map_or(0, |meta| meta.written_bytes);
+    let freed = compaction::cursor(snapshot, slot).map_or(0, |cursor| cursor.freed_bytes);
+    snapshot.hole_bytes().min(written.saturating_sub(freed))
+}
+
 /// Turns the error of a damaged record into `None`.
 fn readable<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     match read {
@@ -453,5 +491,43 @@ fn overwrite(batch: &mut Batch, key: &[u8], value: Option<&[u8]>) {
     match value {
         Some(value) => batch.insert(Table::Meta, key, value),
         None => batch.remove(Table::Meta, key),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_node::state_machine::StateMachine as _;
+
+    use super::*;
+    use crate::db::simulated_disk::Disk;
+    use crate::mvcc::test_store::{apply, noise, open, put};
+
+    #[test]
+    fn replacements_start_only_as_far_as_they_leave_the_reserve_free() {
+        Disk::run(|disk| {
+            let (engine, first) = open();
+            for mut machine in [first, engine.open_keyspace(GroupId(2)).unwrap()] {
+                apply(&mut machine, (0..60).map(|n| put(format!("k{n}"), noise(n, 100_000))));
+                machine.sync().unwrap();
+            }
+            drop(engine.open_keyspace(GroupId(3)).unwrap());
+            let damage = engine.damage();
+            let leave_spare = |bytes: u64| {
+                let used = disk.state().used_bytes();
+                disk.state().capacity_bytes = used + engine.disk_usage().reserve_bytes + bytes;
+                // A checkpoint measures the free space.
+                engine.tables().db.commit(&Batch::default()).unwrap();
+                damage.persist().unwrap();
+            };
+            let verdict = |group| {
+                (damage.replacement_fits(GroupId(group)), damage.lacking_bytes(GroupId(group)) / 1_000_000)
+            };
+            leave_spare(900_000);
+            assert_eq!([verdict(1), verdict(3)], [(false, 5), (true, 0)]);
+            leave_spare(9_000_000);
+            assert_eq!([verdict(1), verdict(2)], [(true, 0), (true, 0)]);
+            damage.set_aside(GroupId(1)).unwrap();
+            assert_eq!(verdict(2), (false, 0), "it waits for the first repair");
+        });
     }
 }

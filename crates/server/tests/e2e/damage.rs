@@ -100,7 +100,7 @@ async fn flip_stopped(cluster: &mut Cluster, stores: usize, victims: impl Fn(usi
     cluster.restart_all();
 }
 
-fn problem(cluster: &Cluster, name: &str) -> Option<Value> {
+pub(crate) fn problem(cluster: &Cluster, name: &str) -> Option<Value> {
     let (_, out, _) = pontoon(cluster, &["status", "--problems", "--output", "json"]);
     let status: Value = serde_json::from_str(&out).ok()?;
     status["problems"].as_array()?.iter().find(|problem| problem["name"] == name).cloned()

@@ -296,3 +296,39 @@ async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
     disk.free();
     retry("the store to lead again", || check_leads(true)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_that_does_not_fit_waits_for_space_and_says_so() {
+    let mut cluster = Cluster::new(1, &[KEEP_HISTORY, "--memory-budget", "16MiB", "--scrub-interval=1s"]);
+    cluster.restart_all();
+    cluster.kill(0);
+    let Some(disk) = SmallDisk::mount(&cluster.data_dir(0).join("kv"), 256) else {
+        return pontoon_testing::skip("root, to mount a tmpfs");
+    };
+    cluster.restart_all();
+    run(&cluster, &["keyspace", "create", "other"]);
+    // The log is not compacted at this size, so the store can rebuild the state alone.
+    fill(&cluster, &["default"], 16, 16).await;
+    cluster.signal(0, "TERM");
+    assert_eq!(cluster.wait_exit(0), Some(0));
+    let files = fs::read_dir(cluster.data_dir(0).join("kv/segments")).expect("a directory");
+    let largest = files
+        .map(|file| file.expect("a file").path())
+        .max_by_key(|file| file.metadata().expect("a file").len());
+    let largest = largest.expect("a segment");
+    let mut bytes = fs::read(&largest).expect("reads");
+    bytes[250_000] ^= 1;
+    fs::write(largest, bytes).expect("writes");
+    // That is 5 MiB more than the reserve.
+    disk.fill(77 * MIB);
+    cluster.restart_all();
+    retry("the advice", || async {
+        let advises = |problem: &Value| problem.to_string().contains("too full for the repair");
+        crate::damage::problem(&cluster, "data-damaged").filter(advises).ok_or_else(|| cluster.log(0))
+    })
+    .await;
+    put(&cluster, "other", "k".into(), "v").await.expect("other keyspaces have space");
+    assert!(!cluster.log(0).contains("setting a damaged state aside"));
+    disk.free();
+    crate::damage::until_repaired(&cluster).await;
+}
