@@ -25,7 +25,7 @@
 //! | `checkpoint.rs`, `cleaner.rs`, `space.rs` | writing pages, reclaiming garbage, watching the free space |
 //! | `worker.rs` | the thread that schedules those three |
 //! | `survey.rs`, `isolation.rs`, `holes.rs`, `recount.rs` | finding damaged pages, and keeping other keys available |
-//! | `stopped.rs` | reading the files of a stopped store |
+//! | `stopped.rs`, `scavenge.rs` | reading the files of a stopped store, even without its manifest or a root |
 //! | `write_buffer.rs`, `steps.rs` | backpressure for commits, and for bulk work |
 //! | `shared.rs`, `health.rs` | the state that callers share with that thread; failures |
 
@@ -43,6 +43,7 @@ mod manifest;
 mod no_wait;
 mod page;
 mod recount;
+mod scavenge;
 mod segments;
 mod shared;
 #[cfg(test)]
@@ -81,7 +82,7 @@ use self::shared::Shared;
 use self::snapshot::State;
 pub(crate) use self::snapshot::{Iter, Layout, Measure, Snapshot, prefix_range};
 pub use self::space::DiskUsage;
-pub(crate) use self::stopped::read_stopped;
+pub(crate) use self::stopped::Stopped;
 pub(crate) use self::survey::Survey;
 pub(crate) use self::table::Table;
 use self::worker::Worker;

@@ -1,4 +1,7 @@
-//! Verifies the engine of a stopped store, and exports what is readable. Changes no file.
+//! Verifies the engine of a stopped store, and exports what is readable. Changes none of its files.
+
+mod replay;
+mod shapes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -25,6 +28,11 @@ pub struct StoppedEngine {
     snapshot: Snapshot,
     /// The bytes of pages that were checked.
     pub checked_bytes: u64,
+    /// The damage of the manifest, if it has any.
+    pub manifest_error: Option<StoreError>,
+    lost_manifest: Option<PathBuf>,
+    /// Whether the snapshot has records in its holes, which no checksum confirms (`db/scavenge.rs`).
+    is_scavenged: bool,
     _lock: Option<File>,
 }
 
@@ -48,6 +56,21 @@ pub struct StoppedState {
     /// The files with damaged pages that may hold records of this state.
     pub damaged_files: Vec<PathBuf>,
     meta: Option<SlotMeta>,
+}
+
+impl StoppedState {
+    /// The stand-in for a group that has a log, but no state.
+    #[must_use]
+    pub fn absent(group: GroupId) -> Self {
+        Self {
+            slot: 0,
+            group: Some(group),
+            applied: None,
+            is_set_aside: false,
+            damaged_files: Vec::new(),
+            meta: None,
+        }
+    }
 }
 
 /// Adjacent keys whose values are lost.
@@ -85,18 +108,32 @@ impl StoppedEngine {
     /// Opens the engine in `dir`, and checks all its pages.
     ///
     /// # Errors
-    /// A store has the directory open, or its manifest is damaged.
+    /// A store has the directory open, or a file cannot be opened.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let lock = if fs::exists(dir.join("lock"))? { format::lock_to_read(dir)? } else { None };
-        let (snapshot, checked_bytes) = db::read_stopped(dir, layout::needed)?;
-        Ok(Self { snapshot: snapshot.unchecked(), checked_bytes, _lock: lock })
+        let db::Stopped { snapshot, checked_bytes, manifest_error, lost_manifest, is_scavenged } =
+            db::Stopped::read(dir, layout::needed, shapes::table_of)?;
+        Ok(Self {
+            snapshot: snapshot.unchecked(),
+            checked_bytes,
+            manifest_error,
+            lost_manifest,
+            is_scavenged,
+            _lock: lock,
+        })
+    }
+
+    /// Whether the list of states is damaged, so that [`states`](Self::states) may lack some.
+    #[must_use]
+    pub fn may_lack_states(&self) -> bool {
+        !self.snapshot.holes(Table::Meta, &layout::all_keys()).is_empty()
     }
 
     /// Returns the files with damaged pages whose records may still be needed.
     #[must_use]
     pub fn damaged_files(&self) -> BTreeSet<PathBuf> {
         let holes = Table::ALL.into_iter().flat_map(|table| self.snapshot.holes(table, &layout::all_keys()));
-        holes.map(|(_, file)| file).collect()
+        holes.map(|(_, file)| self.lost_manifest.clone().unwrap_or(file)).collect()
     }
 
     /// Returns the states that are in use or set aside, and those whose metadata is lost.
@@ -110,7 +147,10 @@ impl StoppedEngine {
             group,
             applied: meta.as_ref().map(|meta| meta.applied),
             is_set_aside: meta.as_ref().is_some_and(|meta| meta.state != SlotState::Live),
-            damaged_files: layout::damaged_files(snapshot, slot),
+            damaged_files: self
+                .lost_manifest
+                .clone()
+                .map_or_else(|| layout::damaged_files(snapshot, slot), |file| vec![file]),
             meta,
         };
         let (mut states, mut unknown) = (Vec::new(), BTreeMap::new());
@@ -123,7 +163,7 @@ impl StoppedEngine {
         for record in snapshot.prefix(Table::Meta, [slot::GROUP_PREFIX]) {
             let (key, value) = record?;
             let slot = slot::decode_group(&value)?;
-            if is_lost(snapshot, &slot::meta_key(slot)) {
+            if is_lost(snapshot, &slot::meta_key(slot)) && compaction::meta_in(snapshot, slot)?.is_none() {
                 unknown.insert(slot, Some(GroupId(slot::slot_of_meta_key(&key)?)));
             }
         }
@@ -140,11 +180,7 @@ impl StoppedEngine {
         let (snapshot, slot) = (&self.snapshot, state.slot);
         let is_damaged = |table| !Lost::of(snapshot, table, slot).0.is_empty();
         let mut salvaged = Salvaged::default();
-        let mut newest = 1;
-        let mut versions = snapshot.range(Table::History, keys_of(slot));
-        while let Some((key, _)) = versions.next_ref()? {
-            newest = keys::revision_of(key)?.main;
-        }
+        let newest = self.newest_revision(slot)?;
         salvaged.revision = state.meta.as_ref().map_or(newest, |meta| meta.revision.max(newest));
         let mut header =
             Header { revision: salvaged.revision, compact_revision: salvaged.revision, ..Header::default() };
@@ -153,8 +189,11 @@ impl StoppedEngine {
             (header.compact_revision, header.cursor) =
                 (meta.compact_revision, compaction::cursor(snapshot, slot)?.revision);
         }
-        let current =
-            if is_damaged(Table::History) { Some(self.current_versions(slot, &mut salvaged)?) } else { None };
+        let current = if is_damaged(Table::History) {
+            Some(self.current_versions(state, &mut salvaged)?)
+        } else {
+            None
+        };
         let kinds = [
             (Table::History, "past revisions"),
             (Table::Lease, "leases"),
@@ -163,6 +202,7 @@ impl StoppedEngine {
         salvaged
             .lost_other
             .extend(kinds.into_iter().filter(|(table, _)| is_damaged(*table)).map(|(_, kind)| kind));
+        salvaged.lost_other.extend(self.unverified(state));
 
         let mut file = Frames::begin(&header, out)?;
         let mut leased = BTreeSet::new();
@@ -195,18 +235,46 @@ impl StoppedEngine {
         Ok(salvaged)
     }
 
+    /// Describes the doubt about an export of `state` that may have records whose checksums are lost.
+    #[must_use]
+    pub fn unverified(&self, state: &StoppedState) -> Option<&'static str> {
+        let is_exported = |table| ![Table::Current, Table::Index, Table::Once].contains(&table);
+        let is_damaged =
+            |(table, range)| is_exported(table) && !self.snapshot.holes(table, &range).is_empty();
+        (self.is_scavenged && layout::records_of(state.slot).any(is_damaged)).then_some(
+            "any record, because some pages were found by a search, and may be outdated or damaged",
+        )
+    }
+
+    fn newest_revision(&self, slot: u64) -> Result<i64, StoreError> {
+        let (mut newest, mut versions) = (1, self.snapshot.range(Table::History, keys_of(slot)));
+        while let Some((key, _)) = versions.next_ref()? {
+            newest = keys::revision_of(key)?.main;
+        }
+        Ok(newest)
+    }
+
     /// Returns the readable current versions of a keyspace with a damaged history, and lists the lost keys.
-    fn current_versions(&self, slot: u64, salvaged: &mut Salvaged) -> Result<BTreeSet<Revision>, StoreError> {
-        let snapshot = &self.snapshot;
+    fn current_versions(
+        &self,
+        state: &StoppedState,
+        salvaged: &mut Salvaged,
+    ) -> Result<BTreeSet<Revision>, StoreError> {
+        let (snapshot, slot) = (&self.snapshot, state.slot);
         let [versions, currents] =
             [Table::History, Table::Current].map(|table| Lost::of(snapshot, table, slot));
         let (mut readable, mut follows_loss) = (BTreeSet::new(), false);
         let mut records = snapshot.range(Table::Current, keys_of(slot));
         while let Some((key, record)) = records.next_ref()? {
+            let is_confirmed = !currents.contains(key);
             let (key, revision) = (keys::after_slot(key).to_vec(), Current::decode(record)?.revision);
-            let is_lost = versions.contains(&keys::history_key(slot, revision));
+            let position = keys::history_key(slot, revision);
+            let is_version_of_key =
+                |record: Bytes| Version::decode(&record).is_ok_and(|version| version.key == key);
+            let is_lost = versions.contains(&position)
+                && !snapshot.get(Table::History, position)?.is_some_and(is_version_of_key);
             match salvaged.lost_keys.last_mut() {
-                _ if !is_lost => _ = readable.insert(revision),
+                _ if !is_lost => readable.extend(is_confirmed.then_some(revision)),
                 Some(range) if follows_loss => {
                     (range.last, range.count) = (Some(key), range.count.map(|n| n + 1));
                 }
@@ -222,7 +290,14 @@ impl StoppedEngine {
             let version = Version::decode(record)?;
             keys::current_key(&mut key, slot, version.key);
             if currents.contains(&key) {
-                latest.insert(key.clone(), Some(keys::revision_of(position)?).filter(|_| !version.deletion));
+                // A scavenged version may be garbage whose deletion a compaction has removed.
+                let revision = keys::revision_of(position)?;
+                let is_compacted =
+                    state.meta.as_ref().is_some_and(|meta| revision.main <= meta.compact_revision);
+                let is_garbage = is_compacted
+                    && versions.contains(position)
+                    && snapshot.get(Table::Current, &key)?.is_none();
+                latest.insert(key.clone(), Some(revision).filter(|_| !version.deletion && !is_garbage));
             }
         }
         readable.extend(latest.into_values().flatten());

@@ -2,7 +2,7 @@
 //!
 //! Each test applies the same commands to a victim and to an undamaged twin, which is both the oracle and the peer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use pontoon_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
 };
 use pontoon_proto::mvccpb::KeyValue;
-use pontoon_raft_core::types::{EntryId, GroupId, Term};
+use pontoon_raft_core::types::{Entry, EntryId, GroupId, LogIndex, Payload, Term};
 use proptest::prelude::{Rng as _, RngExt as _};
 use proptest::test_runner::{RngAlgorithm, TestRng};
 
@@ -471,6 +471,129 @@ fn salvage_exports_the_readable_keys_and_lists_the_lost_ones() {
     assert_eq!(salvaged.lost_keys, [lost]);
     let has = |key: &str| !positions(&file, key.as_bytes()).is_empty();
     assert_eq!(["kept", "deleted", "overwritten"].map(has), [true, false, false]);
+}
+
+/// Exports each keyspace of a closed engine that is found, and restores it. Returns its keys, and whether any loss was reported.
+fn salvage_all(dir: &Path) -> BTreeMap<usize, (Vec<KeyValue>, bool)> {
+    let (stopped, scratch) = (StoppedEngine::open(dir).unwrap(), tempfile::tempdir().unwrap());
+    let (mut store, mut found) = (Store::open(scratch.path()), BTreeMap::new());
+    for state in stopped.states().unwrap() {
+        let (at, mut file) = (state.slot as usize - 1, Vec::new());
+        let salvaged = stopped.export_keyspace(&state, &mut file).unwrap();
+        // Make the export a snapshot at index 1: set the header's applied index, and the checksum.
+        let end = file.len() - 4;
+        file[5..13].copy_from_slice(&1u64.to_le_bytes());
+        let crc = crc32c::crc32c(&file[..end]);
+        file[end..].copy_from_slice(&crc.to_le_bytes());
+        let mut sink = store.machine(at).stage(LogIndex(1)).unwrap();
+        sink.write(file.into()).and_then(|()| sink.finish()).unwrap();
+        store.machine(at).activate(LogIndex(1)).unwrap();
+        let reports_loss = !(salvaged.lost_keys.is_empty() && salvaged.lost_other.is_empty());
+        found.insert(at, (read(store.machine(at), "\0", "filler").unwrap(), reports_loss));
+    }
+    found
+}
+
+/// Returns the keys of each keyspace, and the directory of the closed engine.
+fn filled_and_closed(seed: u64) -> (Vec<Vec<KeyValue>>, tempfile::TempDir) {
+    let mut pair = Pair::new();
+    pair.fill(&mut rng(seed));
+    let expected = (0..KEYSPACES).map(|at| read_all(pair.twin.machine(at)).unwrap()).collect();
+    // The last leaf of values holds only this key, so damage to the end of the last checkpoint must cost no other.
+    for _ in 0..2 {
+        pair.checkpoint();
+        pair.apply(KEYSPACES - 1, &put("filler", &noise(&mut rng(seed), 20_000)));
+    }
+    let Pair { victim, twin, dirs: [dir, _] } = pair;
+    drop((victim, twin));
+    (expected, dir)
+}
+
+#[test]
+fn salvage_finds_all_keys_without_an_intact_manifest() {
+    for seed in seeds().step_by(6) {
+        let (expected, dir) = filled_and_closed(seed);
+        let manifest = dir.path().join("MANIFEST");
+        let len = fs::metadata(&manifest).unwrap().len();
+        let check = |reports_loss| {
+            assert!(StoppedEngine::open(dir.path()).unwrap().manifest_error.is_some());
+            let all = expected.iter().map(|keys| (keys.clone(), reports_loss)).enumerate().collect();
+            assert!(salvage_all(dir.path()) == all, "seed {seed}");
+        };
+        for at in [len / 2, len - 1] {
+            flip(&manifest, at, 3);
+            check(false);
+            flip(&manifest, at, 3);
+        }
+        fs::write(&manifest, vec![0; len as usize]).unwrap();
+        check(true);
+    }
+}
+
+/// The roots are at the end of the newest segment.
+#[test]
+fn salvage_finds_the_keys_below_a_damaged_root_and_reports_every_difference() {
+    let (expected, dir) = filled_and_closed(seeds().start);
+    let total: usize = expected.iter().map(Vec::len).sum();
+    let newest = segments(dir.path()).pop().unwrap();
+    let intact = fs::read(&newest).unwrap();
+    let check = |what: String, lost_max: usize| {
+        let (found, mut lost) = (salvage_all(dir.path()), 0);
+        for (at, expected) in expected.iter().enumerate().filter(|(_, keys)| !keys.is_empty()) {
+            let Some((keys, reports_loss)) = found.get(&at) else {
+                assert!(StoppedEngine::open(dir.path()).unwrap().may_lack_states(), "{what}");
+                lost += expected.len();
+                continue;
+            };
+            assert!(keys == expected || *reports_loss, "{what}: keyspace {at} differs silently");
+            lost += expected.iter().filter(|kv| !keys.contains(kv)).count();
+        }
+        eprintln!("{what}: {lost} of {total} keys lost");
+        assert!(lost <= lost_max, "{what}");
+        fs::write(&newest, &intact).unwrap();
+    };
+    for from_end in (1..intact.len().min(4000)).step_by(250) {
+        flip(&newest, (intact.len() - from_end) as u64, 2);
+        check(format!("a bit {from_end} bytes from the end"), 0);
+    }
+    let mut zeroed = intact.clone();
+    zeroed[intact.len().saturating_sub(4096)..].fill(0);
+    fs::write(&newest, zeroed).unwrap();
+    check("the last block".to_owned(), total / 10);
+    fs::remove_file(&newest).unwrap();
+    check("the last segment".to_owned(), total / 10);
+}
+
+#[test]
+fn a_replay_continues_a_damaged_state_until_a_command_needs_a_lost_value() {
+    let Pair { victim, twin, dirs } = with_a_lost_page();
+    drop((victim, twin));
+    let stopped = StoppedEngine::open(dirs[0].path()).unwrap();
+    let state = stopped.states().unwrap().into_iter().find(|state| state.group == Some(group(1))).unwrap();
+    let keep = PutRequest { key: "overwritten".into(), ignore_value: true, ..PutRequest::default() };
+    let entries: Vec<_> = (7..)
+        .zip([put("lost", b"written again"), Command::Put(keep), put("too late", b"v")])
+        .map(|(index, command)| Entry {
+            index: LogIndex(index),
+            term: Term(1),
+            id: EntryId::NONE,
+            payload: Payload::Command(command.encode()),
+        })
+        .collect();
+    let scratch = tempfile::tempdir().unwrap();
+    let (replayed, state) =
+        StoppedEngine::replay(Some((&stopped, &state)), group(1), false, &entries, scratch.path())
+            .unwrap()
+            .unwrap();
+    assert_eq!(state.applied, Some(LogIndex(7)));
+    let mut file = Vec::new();
+    let lost = replayed.export_keyspace(&state, &mut file).unwrap().lost_keys;
+    assert_eq!(
+        lost,
+        [LostKeys { first: b"overwritten".to_vec(), last: Some(b"overwritten".to_vec()), count: Some(1) }]
+    );
+    let has = |text: &str| !positions(&file, text.as_bytes()).is_empty();
+    assert_eq!(["kept", "written again", "too late"].map(has), [true, true, false]);
 }
 
 /// `tests/golden/manifest-2` is the directory of [`with_a_lost_page`] after a scrub. `PONTOON_WRITE_GOLDEN` names a directory

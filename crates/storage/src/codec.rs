@@ -11,7 +11,7 @@ use crate::batch::GroupWrite;
 
 mod entry;
 mod primitive;
-mod syndrome;
+pub(crate) mod syndrome;
 
 pub(crate) use self::entry::*;
 pub(crate) use self::primitive::*;

@@ -124,6 +124,8 @@ mod state;
 mod stats;
 
 pub use batch::{Batch, BatchSeq, GroupState, GroupWrite};
+#[doc(hidden)]
+pub use codec::syndrome::flipped_bit;
 pub use config::Options;
 pub use damage::Damage;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};

@@ -43,6 +43,10 @@ pub(super) fn open(dir: &Path) -> anyhow::Result<Result<StoppedEngine, String>> 
     }
 }
 
+pub(super) fn lacks_states(dir: &Path) -> String {
+    format!("the list of states in {} is damaged, so whole keyspaces may be missing", dir.display())
+}
+
 pub(super) fn name_of(state: &StoppedState, names: &Names) -> Option<String> {
     names.get(&state.group?).map(|(name, _)| name.clone())
 }
@@ -62,6 +66,9 @@ pub(super) fn findings(data_dir: &Path, names: &Names) -> anyhow::Result<Vec<Fin
         Ok(engine) => engine,
         Err(what) => return Ok(vec![Finding { group: None, group_id: None, what }]),
     };
+    if let Some(error) = &engine.manifest_error {
+        return Ok(vec![Finding { group: None, group_id: None, what: error.to_string() }]);
+    }
     let damaged =
         engine.states()?.into_iter().filter(|state| !state.is_set_aside && !state.damaged_files.is_empty());
     let finding = |state: StoppedState| Finding {
@@ -69,5 +76,9 @@ pub(super) fn findings(data_dir: &Path, names: &Names) -> anyhow::Result<Vec<Fin
         group_id: state.group.map(|group| group.0),
         what: format!("damaged pages in {}", file_list(&state.damaged_files).join(", ")),
     };
-    Ok(damaged.map(finding).collect())
+    let mut findings: Vec<_> = damaged.map(finding).collect();
+    if findings.is_empty() && engine.may_lack_states() {
+        findings.push(Finding { group: None, group_id: None, what: lacks_states(&kv) });
+    }
+    Ok(findings)
 }

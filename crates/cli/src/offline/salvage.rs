@@ -2,6 +2,7 @@
 //!
 //! The field names of the JSON document are a contract with scripts; a field is never renamed or removed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -15,14 +16,20 @@ use pontoon_cluster::{UsageError, one_line};
 use pontoon_kv::SnapshotWriter;
 use pontoon_kv::repair::{LostKeys, StoppedEngine, StoppedState};
 use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_raft_core::types::{Entry, GroupId, LogIndex};
+use pontoon_storage::GroupState;
+use pontoon_storage::records::StoreRecords;
 use serde::Serialize;
 
-use super::damage::{Names, file_list, name_of, open};
+use super::damage::{Names, file_list, lacks_states, name_of, open};
 use crate::output::{or_dash, report_error, table};
 use crate::{Global, units};
 
 /// The most ranges of lost keys that the text shows for one keyspace. The JSON document has all.
 const RANGES_SHOWN_MAX: usize = 20;
+
+const TORN_TAIL: &str = "the log's last record is incomplete: that is harmless if a power failure has interrupted it, but \
+                         acknowledged writes are missing if the disk has damaged it";
 
 /// Arguments of `verify`.
 #[derive(Args, Debug)]
@@ -55,7 +62,7 @@ struct Document {
     states: Vec<StateDocument>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct StateDocument {
     directory: String,
     group: Option<String>,
@@ -64,8 +71,10 @@ struct StateDocument {
     set_aside: bool,
     /// The last log entry that the state includes.
     applied: Option<u64>,
-    /// The committed log entries that follow it. The store applies them when it starts; an export lacks them.
+    /// The committed log entries that follow it. The store applies them when it starts.
     later_entries: Option<u64>,
+    /// The log entries that were applied for the export, including those not known to be committed.
+    replayed_entries: u64,
     damaged_files: Vec<String>,
     revision: Option<i64>,
     lost_keys: Vec<RangeDocument>,
@@ -110,7 +119,7 @@ impl StateDocument {
     }
 }
 
-/// Checks a stopped store. Exits with 1 if anything is damaged.
+/// Checks a stopped store. Exits with 1 if anything is damaged or missing.
 pub(crate) fn verify(args: &VerifyArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let document = examine(&args.dir, None)?;
     global.output.print(&document, text)?;
@@ -144,13 +153,37 @@ pub(crate) fn salvage(args: &SalvageArgs, global: &Global) -> anyhow::Result<Exi
     Ok(ExitCode::from(1))
 }
 
+/// A state to check or to export.
+struct Subject<'a> {
+    dir: &'a Path,
+    /// `None` if the group has a log, but no state.
+    engine: Option<&'a StoppedEngine>,
+    state: StoppedState,
+    name: Option<String>,
+    is_log: bool,
+    /// The group's Raft log, if it is readable.
+    raft_log: Option<&'a GroupState>,
+}
+
+impl Subject<'_> {
+    /// Whether the Raft log alone yields a better state than the engine has.
+    fn is_rebuilt(&self) -> bool {
+        (self.engine.is_none() || !self.state.damaged_files.is_empty())
+            && self.raft_log.is_some_and(|log| log.snapshot.index == LogIndex::ZERO)
+    }
+
+    /// Returns the group if its export needs entries of its Raft log.
+    fn replayed_group(&self) -> Option<GroupId> {
+        let is_behind = self.raft_log.is_some_and(|log| self.state.applied < Some(log.last_index));
+        // A group's kind is known only with its name.
+        self.state.group.filter(|_| self.name.is_some() && (is_behind || self.is_rebuilt()))
+    }
+}
+
 fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document> {
     let is_data_dir = |dir: &&Path| dir.join("log").is_dir();
-    let engines = StoppedEngine::find(&if is_data_dir(&dir) || dir.join("kv").is_dir() {
-        dir.join("kv")
-    } else {
-        dir.to_owned()
-    });
+    let kv = if is_data_dir(&dir) || dir.join("kv").is_dir() { dir.join("kv") } else { dir.to_owned() };
+    let engines = StoppedEngine::find(&kv);
     let data_dir = dir.ancestors().take(3).find(is_data_dir);
     if engines.is_empty() && data_dir != Some(dir) {
         let what =
@@ -161,59 +194,160 @@ fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document>
     let mut document = Document { intact: true, checked_bytes: 0, errors: Vec::new(), states: Vec::new() };
     let (names, stopped) = data_dir.map(|dir| read_log(dir, &mut document.errors)).unwrap_or_default();
     if engines.is_empty() {
-        document.errors.push(format!("{} holds no engine of the current format", dir.join("kv").display()));
+        document.errors.push(format!("{} holds no engine of the current format", kv.display()));
     }
-    for (dir, engine) in engines {
+    if data_dir.is_none() && (export.is_some() || kv != dir) {
+        document.errors.push(format!(
+            "{} has no log, so the writes after the last checkpoint are missing",
+            dir.display()
+        ));
+    }
+    let raft_logs: BTreeMap<_, _> = stopped
+        .iter()
+        .flat_map(|it| &it.records.groups)
+        .filter_map(|(id, group)| Some((*id, group.state.as_ref()?)))
+        .collect();
+    let subject = |dir, engine, state: StoppedState| Subject {
+        dir,
+        engine,
+        name: name_of(&state, &names),
+        is_log: state.group.and_then(|group| names.get(&group)).is_some_and(|(_, kind)| *kind == "log"),
+        raft_log: state.group.and_then(|group| raft_logs.get(&group).copied()),
+        state,
+    };
+    // The log lists the groups of the engine that the store uses.
+    let is_listed = |dir: &Path| stopped.is_some() && !dir.ends_with("damaged");
+    let mut subjects = Vec::new();
+    for (dir, engine) in &engines {
         let engine = match engine {
             Ok(engine) => engine,
             Err(error) => {
-                document.errors.push(error);
+                document.errors.push(error.clone());
                 continue;
             }
         };
         document.checked_bytes += engine.checked_bytes;
-        document.intact &= engine.damaged_files().is_empty();
-        for state in engine.states()? {
-            let group = name_of(&state, &names);
-            if export.is_some_and(|it| {
-                !it.only.is_empty() && !group.as_ref().is_some_and(|name| it.only.contains(name))
-            }) {
-                continue;
+        document.intact &= engine.damaged_files().is_empty() && engine.manifest_error.is_none();
+        document
+            .errors
+            .extend(engine.manifest_error.as_ref().filter(|_| export.is_none()).map(ToString::to_string));
+        document.errors.extend((engine.may_lack_states() && !is_listed(dir)).then(|| lacks_states(dir)));
+        subjects
+            .extend(engine.states()?.into_iter().map(|state| subject(dir.as_path(), Some(engine), state)));
+    }
+    let in_use: BTreeSet<_> = subjects
+        .iter()
+        .filter(|it| it.dir == kv && !it.state.is_set_aside)
+        .filter_map(|it| it.state.group)
+        .collect();
+    let is_absent = |group: &&GroupId| {
+        is_listed(&kv)
+            && !in_use.contains(*group)
+            && names.get(*group).is_some_and(|(_, kind)| *kind != "meta")
+    };
+    subjects.extend(
+        raft_logs.keys().filter(is_absent).map(|group| subject(&kv, None, StoppedState::absent(*group))),
+    );
+
+    if let Some(args) = export {
+        subjects.retain(|it| {
+            args.only.is_empty() || it.name.as_ref().is_some_and(|name| args.only.contains(name))
+        });
+        let groups: Vec<_> = subjects.iter().filter_map(Subject::replayed_group).collect();
+        let log =
+            data_dir.filter(|_| !groups.is_empty()).map(|dir| StoreRecords::read(&dir.join("log"), &groups));
+        let (records, mut paths) =
+            (log.transpose()?.map(|log| log.groups).unwrap_or_default(), BTreeSet::new());
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&args.to)
+            .with_context(|| format!("cannot create {}", args.to.display()))?;
+        for subject in &subjects {
+            let entries =
+                subject.state.group.and_then(|group| records.get(&group)).map_or(&[][..], |it| &it.entries);
+            // A damaged list of states can have two for one group.
+            let mut path = args.to.join(file_name(subject, subject.name.as_deref()));
+            if !paths.insert(path.clone()) {
+                path = args.to.join(file_name(subject, None));
             }
-            let log = stopped
-                .as_ref()
-                .zip(state.group)
-                .and_then(|(it, id)| it.records.groups.get(&id)?.state.as_ref());
-            let mut described = StateDocument {
-                directory: dir.display().to_string(),
-                group,
-                group_id: state.group.map(|group| group.0),
-                set_aside: state.is_set_aside,
-                applied: state.applied.map(|index| index.0),
-                later_entries: log
-                    .zip(state.applied)
-                    .map(|(log, applied)| log.commit.0.saturating_sub(applied.0)),
-                damaged_files: file_list(&state.damaged_files),
-                revision: None,
-                lost_keys: Vec::new(),
-                lost_entries: Vec::new(),
-                lost_other: Vec::new(),
-                file: None,
-            };
-            let is_log =
-                state.group.and_then(|group| names.get(&group)).is_some_and(|(_, kind)| *kind == "log");
-            if let Some(args) = export {
-                let path = args.to.join(file_name(dir, &state, &described, is_log));
-                write_file(&path, |out| read_state(&engine, &state, is_log, &mut described, out))?;
-                described.file = Some(path.display().to_string());
-            } else if !state.damaged_files.is_empty() {
-                read_state(&engine, &state, is_log, &mut described, &mut io::sink())?;
-            }
-            document.states.push(described);
+            document.states.push(export_state(subject, entries, &args.to, &path)?);
+        }
+    } else {
+        // The store creates a state from a complete log when it needs one.
+        for subject in subjects.iter().filter(|it| it.engine.is_some() || !it.is_rebuilt()) {
+            document.states.push(check_state(subject)?);
         }
     }
-    document.intact &= document.errors.is_empty();
+    document.intact &= document.errors.is_empty() && !document.states.iter().any(StateDocument::has_losses);
     Ok(document)
+}
+
+fn describe(Subject { dir, state, name, raft_log, .. }: &Subject<'_>) -> StateDocument {
+    StateDocument {
+        directory: dir.display().to_string(),
+        group: name.clone(),
+        group_id: state.group.map(|group| group.0),
+        set_aside: state.is_set_aside,
+        applied: state.applied.map(|index| index.0),
+        later_entries: raft_log
+            .zip(state.applied)
+            .map(|(log, applied)| log.commit.0.saturating_sub(applied.0)),
+        damaged_files: file_list(&state.damaged_files),
+        ..StateDocument::default()
+    }
+}
+
+/// Describes the log entries after `applied` and up to `last` as lost, if there are any.
+fn missing_entries(applied: Option<LogIndex>, last: LogIndex) -> Option<String> {
+    let first = applied.unwrap_or(LogIndex::ZERO).next();
+    (first <= last).then(|| format!("the writes of the Raft log's entries {first} to {last}"))
+}
+
+fn check_state(subject: &Subject<'_>) -> anyhow::Result<StateDocument> {
+    let (mut described, state) = (describe(subject), &subject.state);
+    if let Some(engine) = subject.engine.filter(|_| !state.damaged_files.is_empty()) {
+        read_state(engine, state, subject.is_log, &mut described, &mut io::sink())?;
+    }
+    let in_use = subject.raft_log.filter(|_| !state.is_set_aside && !subject.dir.ends_with("damaged"));
+    described.lost_other.extend(in_use.and_then(|log| missing_entries(state.applied, log.snapshot.index)));
+    Ok(described)
+}
+
+/// Applies the later `entries` of the Raft log to a copy of the state in the directory `to`, and writes the result to `path`.
+fn export_state(
+    subject: &Subject<'_>,
+    entries: &[Entry],
+    to: &Path,
+    path: &Path,
+) -> anyhow::Result<StateDocument> {
+    let (mut described, stored) = (describe(subject), subject.engine.map(|engine| (engine, &subject.state)));
+    let (base, scratch) = (stored.filter(|_| !subject.is_rebuilt()), tempfile::tempdir_in(to)?);
+    let replayed = match subject.replayed_group() {
+        Some(group) => StoppedEngine::replay(base, group, subject.is_log, entries, scratch.path())
+            .with_context(|| format!("cannot replay the log of {} in {}", described.title(), to.display()))?,
+        None => None,
+    };
+    let replayed = replayed.as_ref().filter(|(_, state)| state.applied >= subject.state.applied);
+    let source = replayed.map(|(engine, state)| (engine, state)).or(stored);
+    if let Some((engine, state)) = source {
+        write_file(path, |out| read_state(engine, state, subject.is_log, &mut described, out))?;
+        described.file = Some(path.display().to_string());
+    }
+    let index_of =
+        |it: Option<(_, &StoppedState)>| it.and_then(|(_, state)| state.applied).unwrap_or(LogIndex::ZERO);
+    if replayed.is_some() {
+        described.replayed_entries = index_of(source).0 - index_of(base).0;
+        if base.is_some() && !subject.state.damaged_files.is_empty() {
+            described
+                .lost_other
+                .push("the results of the commands that were replayed on the damaged state".to_owned());
+        }
+    }
+    described
+        .lost_other
+        .extend(subject.raft_log.and_then(|log| missing_entries(Some(index_of(source)), log.last_index)));
+    Ok(described)
 }
 
 /// Reads the log and the registry, which name the groups. Their damage is added to `errors`.
@@ -221,6 +355,9 @@ fn read_log(dir: &Path, errors: &mut Vec<String>) -> (Names, Option<Stopped>) {
     match Stopped::read(dir) {
         Ok(mut stopped) => {
             errors.extend(stopped.records.refused.take().map(|refused| one_line(&refused.into())));
+            if stopped.records.torn_tail.is_some() || stopped.records.doubt {
+                errors.push(TORN_TAIL.to_owned());
+            }
             (stopped.group_names(), Some(stopped))
         }
         Err(error) => {
@@ -232,19 +369,19 @@ fn read_log(dir: &Path, errors: &mut Vec<String>) -> (Names, Option<Stopped>) {
 }
 
 /// Names a state's file. A group can have several states: in use, set aside, and in the quarantine.
-fn file_name(engine: &Path, state: &StoppedState, described: &StateDocument, is_log: bool) -> String {
-    let unnamed = || format!("state-{}", state.slot);
-    let name = described.group.clone().filter(|name| !name.contains('/')).unwrap_or_else(unnamed);
-    let quarantined = if engine.ends_with("damaged") { ".quarantined" } else { "" };
+fn file_name(Subject { dir, state, is_log, .. }: &Subject<'_>, name: Option<&str>) -> String {
+    let name = name
+        .filter(|name| !name.contains('/'))
+        .map_or_else(|| format!("state-{}", state.slot), str::to_owned);
+    let quarantined = if dir.ends_with("damaged") { ".quarantined" } else { "" };
     let aside = if state.is_set_aside { ".set-aside" } else { "" };
-    format!("{name}{quarantined}{aside}.{}", if is_log { "jsonl" } else { "save" })
+    format!("{name}{quarantined}{aside}.{}", if *is_log { "jsonl" } else { "save" })
 }
 
 /// Writes a file atomically, so that an interrupted export can be run again.
 fn write_file(path: &Path, write: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let written = || {
         let dir = path.parent().context("it has no directory")?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let mut file = BufWriter::new(tempfile::NamedTempFile::new_in(dir)?);
         write(&mut file)?;
         file.into_inner()?.persist(path)?.sync_all()?;
@@ -266,6 +403,7 @@ fn read_state(
             let (index, id, data) = (entry.index.0, entry.id.0, hex::encode(entry.data));
             writeln!(out, r#"{{"index":{index},"id":"{id:032x}","data_hex":"{data}"}}"#)
         })?;
+        described.lost_other.extend(engine.unverified(state).map(str::to_owned));
         return Ok(());
     }
     let mut file = SnapshotWriter::new(out);
@@ -287,7 +425,7 @@ fn read_state(
 
 fn text(document: &Document) -> String {
     let rows = document.states.iter().map(|state| {
-        let condition = match (state.damaged_files.is_empty(), state.set_aside) {
+        let condition = match (state.damaged_files.is_empty() && !state.has_losses(), state.set_aside) {
             (_, true) => "set aside",
             (true, false) => "intact",
             (false, false) => "DAMAGED",
@@ -298,7 +436,10 @@ fn text(document: &Document) -> String {
     let mut lines = vec![table(&["group", "state", "applied>", "later entries>", "in"], rows)];
     for state in document.states.iter().filter(|state| !state.damaged_files.is_empty() || state.has_losses())
     {
-        lines.push(format!("\n{}: damaged pages in {}", state.title(), state.damaged_files.join(", ")));
+        lines.push(match state.damaged_files.join(", ") {
+            files if files.is_empty() => format!("\n{}:", state.title()),
+            files => format!("\n{}: damaged pages in {files}", state.title()),
+        });
         for range in state.lost_keys.iter().take(RANGES_SHOWN_MAX) {
             let last = range.last.as_ref().map_or_else(|| "the end".to_owned(), |last| format!("\"{last}\""));
             lines.push(match range.count {
@@ -317,6 +458,9 @@ fn text(document: &Document) -> String {
         if !state.has_losses() {
             lines.push("  no key or entry is lost".to_owned());
         }
+    }
+    if let replayed @ 1.. = document.states.iter().map(|state| state.replayed_entries).sum::<u64>() {
+        lines.push(format!("\nreplayed {replayed} entries of the Raft log"));
     }
     lines.extend(document.errors.iter().map(|error| format!("\nDAMAGED: {error}")));
     let verdict = if document.intact { "no damage" } else { "damage" };

@@ -61,6 +61,20 @@ impl Manifest {
             .ok_or_else(|| StoreError::damaged(format!("{} fails its checksum", path.display())))
     }
 
+    /// Reads a manifest in which one bit has flipped. Other damage passes for that with a probability of 2^-32 per bit.
+    pub(super) fn read_corrected(dir: &Path) -> Option<Self> {
+        let mut bytes = fs::read(dir.join(FILE)).ok()?;
+        let (body, crc) = bytes.split_last_chunk_mut()?;
+        let computed = crc32c::crc32c(body);
+        match computed ^ u32::from_le_bytes(*crc) {
+            syndrome if syndrome.is_power_of_two() => *crc = computed.to_le_bytes(),
+            syndrome => {
+                pontoon_storage::flipped_bit(syndrome, body.len()).map(|(at, mask)| body[at] ^= mask)?
+            }
+        }
+        Self::decode(&bytes)
+    }
+
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_last_chunk()?;
         let input =

@@ -186,6 +186,11 @@ impl Page {
 
     /// Decodes the page that begins at `start` and ends with `buffer`.
     pub(super) fn decode(buffer: &Bytes, start: usize) -> Option<Self> {
+        Self::decode_at(buffer, start).filter(|(_, end)| *end == buffer.len()).map(|(page, _)| page)
+    }
+
+    /// Decodes the page that begins at `start`, and returns it with the position of its end.
+    pub(super) fn decode_at(buffer: &Bytes, start: usize) -> Option<(Self, usize)> {
         let (&height, mut rest) = buffer.get(start..)?.split_first()?;
         let entries = Entries::decode(buffer, &mut rest)?;
         let mut page = Self { height, entries, ..Self::default() };
@@ -197,6 +202,6 @@ impl Page {
                 page.children.push(child);
             }
         }
-        (rest.is_empty() && page.is_leaf() == page.children.is_empty()).then_some(page)
+        (page.is_leaf() == page.children.is_empty()).then_some((page, buffer.len() - rest.len()))
     }
 }

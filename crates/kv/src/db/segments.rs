@@ -24,8 +24,8 @@ use crate::error::StoreError;
 /// The subdirectory with the segment files.
 pub(super) const DIRECTORY: &str = "segments";
 
-const PLAIN: u8 = 0;
-const LZ4: u8 = 1;
+pub(super) const PLAIN: u8 = 0;
+pub(super) const LZ4: u8 = 1;
 
 /// A segment file is closed when it reaches this size. It is the unit in which space is returned to the file
 /// system.

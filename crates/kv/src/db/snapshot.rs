@@ -294,6 +294,15 @@ impl Snapshot {
         Self(Arc::new(State { is_checked: false, ..State::clone(&self.0) }))
     }
 
+    /// Returns an [unchecked](Self::unchecked) view of this snapshot that reports the holes of `original`, its source.
+    pub(crate) fn with_holes_of(&self, original: &Self) -> Self {
+        Self(Arc::new(State {
+            is_checked: false,
+            holes: Arc::clone(&original.0.holes),
+            ..State::clone(&self.0)
+        }))
+    }
+
     pub(crate) fn has_holes(&self) -> bool {
         !self.0.holes.is_empty()
     }

@@ -1,10 +1,14 @@
 //! Reads the database of a stopped store, without changing its files.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::holes::{END_OF_KEYS, Hole, Holes};
 use super::isolation::isolate;
-use super::manifest::Manifest;
+use super::manifest::{self, Manifest};
+use super::page::{Address, Child, Link, Page, Totals};
+use super::scavenge::{Classify, scavenge};
 use super::segments::Segments;
 use super::snapshot::{Layout, Snapshot, State};
 use super::survey::Survey;
@@ -14,19 +18,63 @@ use crate::error::StoreError;
 const CACHE_BYTES: u64 = 32 << 20;
 const OPEN_FILES_MAX: usize = 64;
 
-/// Checks every page of the last checkpoint in `dir`. Returns a snapshot with a hole for each damaged page, and the
-/// number of bytes checked.
-pub(crate) fn read_stopped(dir: &Path, layout: Layout) -> Result<(Snapshot, u64), StoreError> {
-    let manifest = Manifest::read(dir)?;
-    let segments = Segments::new(dir, CACHE_BYTES, OPEN_FILES_MAX, manifest.next_segment);
-    let mut state = State::new(manifest.roots, manifest.holes, Arc::default(), segments, layout);
-    let (bytes, bad) = Survey::of_tables(&Table::ALL).step(&state, u64::MAX)?;
-    for page in bad {
-        isolate(&mut state, &page, &mut Vec::new())?;
+/// The last checkpoint of a closed database.
+pub(crate) struct Stopped {
+    /// Has a hole for each damaged page.
+    pub(crate) snapshot: Snapshot,
+    pub(crate) checked_bytes: u64,
+    pub(crate) manifest_error: Option<StoreError>,
+    /// The manifest's file, if it could not be corrected. All keys are then in holes.
+    pub(crate) lost_manifest: Option<PathBuf>,
+    /// Whether the holes were filled with the records of pages that no intact page refers to (`scavenge.rs`).
+    pub(crate) is_scavenged: bool,
+}
+
+impl Stopped {
+    /// Checks every page of the database in `dir`.
+    pub(crate) fn read(dir: &Path, layout: Layout, classify: Classify) -> Result<Self, StoreError> {
+        let (manifest, manifest_error) = match Manifest::read(dir) {
+            Ok(manifest) => (Some(manifest), None),
+            Err(error) if error.is_damage() => (Manifest::read_corrected(dir), Some(error)),
+            Err(error) => return Err(error),
+        };
+        let lost_manifest = manifest.is_none().then(|| dir.join(manifest::FILE));
+        let manifest = manifest.unwrap_or_else(all_in_holes);
+        let segments = Segments::new(dir, CACHE_BYTES, OPEN_FILES_MAX, manifest.next_segment);
+        let mut state = State::new(manifest.roots, manifest.holes, Arc::default(), segments, layout);
+        let (checked_bytes, bad) = Survey::of_tables(&Table::ALL).step(&state, u64::MAX)?;
+        for page in bad {
+            isolate(&mut state, &page, &mut Vec::new())?;
+        }
+        // The ranges of a hole are exact only once its neighbours are isolated too.
+        let mut holes = state.holes.0.clone();
+        holes.iter_mut().for_each(|hole| state.narrow(hole));
+        Arc::make_mut(&mut state.holes).0 = holes;
+        // A damaged leaf hides no other page. An older copy of a leaf of `meta` still names the states.
+        let is_scavenged =
+            state.holes.has_branch() || state.holes.0.iter().any(|hole| hole.table == Table::Meta);
+        if is_scavenged {
+            scavenge(&mut state, classify, lost_manifest.is_some())?;
+        }
+        Ok(Self {
+            snapshot: Snapshot(Arc::new(state)),
+            checked_bytes,
+            manifest_error,
+            lost_manifest,
+            is_scavenged,
+        })
     }
-    // The ranges of a hole are exact only once its neighbours are isolated too.
-    let mut holes = state.holes.0.clone();
-    holes.iter_mut().for_each(|hole| state.narrow(hole));
-    Arc::make_mut(&mut state.holes).0 = holes;
-    Ok((Snapshot(Arc::new(state)), bytes))
+}
+
+/// The stand-in for a lost manifest.
+fn all_in_holes() -> Manifest {
+    let nowhere = Link::Stored(Address { segment: 0, offset: 0, len: 0, crc: 0 });
+    let page = Child { link: nowhere, totals: Totals::default() };
+    let hole = |table| Hole { table, page: page.clone(), ranges: vec![Vec::new()..END_OF_KEYS.to_vec()] };
+    Manifest {
+        next_segment: u64::MAX,
+        roots: Table::ALL.map(|_| Child::dirty(Page::default())),
+        segments: BTreeMap::new(),
+        holes: Holes(Table::ALL.map(hole).into()),
+    }
 }

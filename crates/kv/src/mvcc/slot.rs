@@ -161,6 +161,11 @@ fn key(prefix: u8, slot: u64) -> [u8; 9] {
     key
 }
 
+/// Whether `key` has the form of a key of the table `meta`.
+pub(crate) fn is_meta_table_key(key: &[u8]) -> bool {
+    key.len() == 9 && [META_PREFIX, CURSOR_PREFIX, GROUP_PREFIX, ASIDE_PREFIX].contains(&key[0])
+}
+
 pub(crate) fn meta_key(slot: u64) -> [u8; 9] {
     key(META_PREFIX, slot)
 }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use serde_json::Value;
@@ -279,18 +279,73 @@ async fn a_single_store_reports_its_damage_and_can_be_salvaged_or_repaired() {
     assert_eq!(code, Some(0), "{text}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_checkpoints_hang_gives_up_its_leadership() {
-    let cluster = Cluster::start(3, &[KEEP_HISTORY, NO_SCRUB, "--memory-budget=16MiB"]);
-    let hung = cluster.leader(&[0, 1, 2]).await;
-    let others = [(hung + 1) % 3, (hung + 2) % 3];
-    // A checkpoint blocks when it opens this named pipe.
-    let pipe = cluster.data_dir(hung).join("kv/MANIFEST.new");
+/// Makes the next checkpoint of a store block for ever, when it opens a named pipe. Returns the pipe.
+async fn hang_checkpoints(data_dir: &Path) -> PathBuf {
+    let pipe = data_dir.join("kv/MANIFEST.new");
     retry("a named pipe", || async {
         let made = std::process::Command::new("mkfifo").arg(&pipe).status().expect("runs");
         Some(()).filter(|()| made.success()).ok_or_else(|| "a checkpoint is in flight".to_owned())
     })
     .await;
+    pipe
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn salvage_replays_the_log_and_fails_while_anything_is_missing() {
+    let mut cluster = Cluster::start(1, &[KEEP_HISTORY, NO_SCRUB]);
+    fill(&cluster, 2, 1).await;
+    let pipe = hang_checkpoints(cluster.data_dir(0)).await;
+    for keyspace in 0..2 {
+        put(&cluster, 0, keyspace, "late", "only in the log".to_owned()).await;
+    }
+    cluster.kill(0);
+    fs::remove_file(pipe).expect("removes");
+    let (data, saved) = (cluster.data_dir(0).to_owned(), cluster.beside("salvaged"));
+    // Returns the exit code, and which exports have the early and the late write.
+    let salvage = |cluster: &Cluster| {
+        let _ = fs::remove_dir_all(&saved);
+        let (code, text) = offline(cluster, "salvage", &["--to", saved.to_str().expect("UTF-8")]);
+        eprintln!("{text}");
+        let has = |keyspace| {
+            let file = fs::read(saved.join(format!("{}.save", name(keyspace)))).unwrap_or_default();
+            ["otherthere", "only in the log"].map(|text| String::from_utf8_lossy(&file).contains(text))
+        };
+        (code, [has(0), has(1)])
+    };
+    assert_eq!(salvage(&cluster), (Some(0), [[true; 2]; 2]));
+
+    // The store must not advise deleting the only copy.
+    let marker = fs::read(data.join("log/MARKER")).expect("reads");
+    fs::rename(data.join("log"), data.join("log.intact")).expect("renames");
+    fs::create_dir(data.join("log")).expect("creates");
+    fs::write(data.join("log/MARKER"), marker).expect("writes");
+    cluster.spawn(0);
+    assert_eq!(cluster.wait_exit(0), Some(2));
+    let log = cluster.log(0);
+    assert!(
+        log.contains("keep this data directory") && log.contains("pontoon salvage") && !log.contains("wipe"),
+        "{log}"
+    );
+    assert_eq!(salvage(&cluster).0, Some(1));
+    fs::remove_dir_all(data.join("log")).expect("removes");
+    fs::rename(data.join("log.intact"), data.join("log")).expect("renames");
+
+    fs::remove_file(data.join("kv/MANIFEST")).expect("removes");
+    assert_eq!(salvage(&cluster), (Some(1), [[true; 2]; 2]));
+    // Only the second keyspace has a complete log.
+    fs::remove_dir_all(data.join("kv/segments")).expect("removes");
+    fs::create_dir(data.join("kv/segments")).expect("creates");
+    assert_eq!(salvage(&cluster), (Some(1), [[false; 2], [true; 2]]));
+    let (code, text) = offline(&cluster, "verify", &[]);
+    assert!(code == Some(1) && text.contains("tenant-0:\n  may be incomplete: the writes of"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_checkpoints_hang_gives_up_its_leadership() {
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, NO_SCRUB, "--memory-budget=16MiB"]);
+    let hung = cluster.leader(&[0, 1, 2]).await;
+    let others = [(hung + 1) % 3, (hung + 2) % 3];
+    hang_checkpoints(cluster.data_dir(hung)).await;
     for n in 0..24 {
         cluster.put(others[0], &format!("k/{n}"), &"x".repeat(1 << 20)).await;
     }

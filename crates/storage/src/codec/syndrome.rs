@@ -8,7 +8,8 @@
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// Returns the byte offset and the mask of the bit whose flip gives a message of `len` bytes this syndrome.
-pub(crate) fn flipped_bit(syndrome: u32, len: usize) -> Option<(usize, u8)> {
+#[must_use]
+pub fn flipped_bit(syndrome: u32, len: usize) -> Option<(usize, u8)> {
     let mut candidate = 1u32;
     (0..len * 8).rev().find_map(|bit| {
         candidate = (candidate >> 1) ^ if candidate & 1 == 1 { POLYNOMIAL } else { 0 };
