@@ -3,14 +3,15 @@
 //! The command serves the console on a loopback port, and passes each request on to a store's admin API. So the browser needs
 //! neither a client certificate nor the cluster's CA, and the stores need no further listener.
 //!
-//! Other users of the machine can reach that port too, and can read the browser's command line. The printed link therefore works
-//! once: it redirects to the page with a session secret in the URL's fragment, which the page then sends with each API request.
+//! Other users of the machine can reach that port too, so each API request needs a session secret. The printed link works once,
+//! and redirects to the page with that secret in the URL's fragment. Other users can also read the browser's command line, so the
+//! browser gets the link in a private file.
 
 use std::convert::Infallible;
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -24,8 +25,10 @@ use pontoon_cluster::{Endpoint, OperatorToken};
 use pontoon_proto::v1::IdentityRequest;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
+use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
-use tokio::sync::Mutex;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Mutex, watch};
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
@@ -60,7 +63,7 @@ struct Proxy {
     /// The connection to the store in use; `None` after a failure, until the next request connects again.
     channel: Mutex<Option<StoreChannel>>,
     login_path: String,
-    is_login_used: AtomicBool,
+    is_login_used: watch::Sender<bool>,
     secret: String,
 }
 
@@ -78,7 +81,7 @@ pub(crate) async fn run(args: ConsoleArgs, global: &Global) -> anyhow::Result<()
         endpoints: global.endpoints.clone(),
         channel: Mutex::default(),
         login_path: format!("/login/{}", random()?),
-        is_login_used: AtomicBool::new(false),
+        is_login_used: watch::Sender::new(false),
         secret: random()?,
     });
     let page = proxy.pass_on(Request::get("/console/").body(Body::empty())?).await?;
@@ -89,29 +92,50 @@ pub(crate) async fn run(args: ConsoleArgs, global: &Global) -> anyhow::Result<()
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port.unwrap_or(0))).await;
     let listener = listener.context("cannot listen on 127.0.0.1; give another --port")?;
     let link = Link { url: format!("http://{}{}", listener.local_addr()?, proxy.login_path) };
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let session = humantime::format_duration(args.session);
     global.output.print(&link, |link| {
         format!("{}\nThe link works once. The session ends in {session}, or with Ctrl-C.", link.url)
     })?;
-    if !args.no_browser {
-        open_browser(&link.url);
-    }
-    if let Ok(Err(error)) = tokio::time::timeout(args.session, serve(listener, proxy)).await {
-        return Err(error).context("cannot accept the browser's connection");
+    let page = if args.no_browser { None } else { open_browser(&link.url) };
+    let mut is_login_used = proxy.is_login_used.subscribe();
+    let remove_page = async move {
+        let _ = is_login_used.wait_for(|is_used| *is_used).await;
+        drop(page);
+        std::future::pending::<()>().await;
+    };
+    // Handle the signals, so that an unused page is removed too.
+    tokio::select! {
+        Err(error) = serve(listener, proxy) => return Err(error).context("cannot accept the browser's connection"),
+        () = remove_page => {}
+        () = tokio::time::sleep(args.session) => {}
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
     }
     note("the console's session has ended");
     Ok(())
 }
 
-fn open_browser(url: &str) {
+/// Starts a browser with a page that redirects to `url`. Only this user can read the page, and dropping it removes it.
+fn open_browser(url: &str) -> Option<NamedTempFile> {
     let system = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let program =
         std::env::var_os("BROWSER").filter(|name| !name.is_empty()).unwrap_or_else(|| system.into());
-    let mut command = std::process::Command::new(program);
-    match command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
-        Ok(mut browser) => drop(std::thread::spawn(move || browser.wait())),
-        Err(_) => note("no browser could be started; open the link yourself"),
+    let open = || {
+        let mut page = tempfile::Builder::new().prefix("pontoon-console-").suffix(".html").tempfile()?;
+        writeln!(page, "<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={url}\">")?;
+        let mut command = std::process::Command::new(program);
+        command.arg(page.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let mut browser = command.spawn()?;
+        std::thread::spawn(move || browser.wait());
+        std::io::Result::Ok(page)
+    };
+    let page = open();
+    match &page {
+        Ok(_) => note("starting a browser; if it does not show the console, open the link yourself"),
+        Err(error) => note(&format!("no browser could be started ({error}); open the link yourself")),
     }
+    page.ok()
 }
 
 async fn serve(listener: TcpListener, proxy: Arc<Proxy>) -> std::io::Result<Infallible> {
@@ -148,7 +172,7 @@ impl Proxy {
         const AGAIN: &str =
             "this link was used already, or its session has ended; run `pontoon console` again";
         let path = request.uri().path();
-        if is_same(path.as_bytes(), &self.login_path) && !self.is_login_used.swap(true, Ordering::Relaxed) {
+        if is_same(path.as_bytes(), &self.login_path) && !self.is_login_used.send_replace(true) {
             let page = format!("/console/#login={}", self.secret);
             let redirect =
                 Response::builder().status(StatusCode::SEE_OTHER).header(header::CACHE_CONTROL, "no-store");

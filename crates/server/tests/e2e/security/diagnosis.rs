@@ -177,8 +177,13 @@ async fn a_debug_bundle_has_every_store_and_no_data_or_secret() {
 async fn one_command_opens_the_console_of_a_secure_cluster() {
     let scene = Scene::start(&["--cors=none"]);
     put(&scene.channel(&scene.certificate("tenant-a"))).await.expect("a tenant");
-    let mut console =
-        tokio::process::Command::from(scene.admin.command(&["console", "--no-browser", "--session=2m"]));
+    let mut console = tokio::process::Command::from(scene.admin.command(&["console", "--session=2m"]));
+    // The browser only records its arguments.
+    let home = tempfile::tempdir().expect("a directory");
+    let browser = home.path().join("browser");
+    let script = r#"printf '%s\n' '#!/bin/sh' 'echo "$@" >"$0.new" && mv "$0.new" "$0.arguments"' >"$0" && chmod +x "$0""#;
+    assert!(Command::new("sh").args(["-c", script]).arg(&browser).status().expect("runs").success());
+    console.env("BROWSER", &browser);
     let (reader, writer) = std::io::pipe().expect("a pipe");
     let _running = console.stdout(writer).kill_on_drop(true).spawn().expect("starts");
     drop(console);
@@ -193,7 +198,17 @@ async fn one_command_opens_the_console_of_a_secure_cluster() {
         socket.read_to_string(&mut response).expect("a response");
         response
     };
+    let arguments = retry("the browser", || async {
+        std::fs::read_to_string(browser.with_extension("arguments")).map_err(|error| error.to_string())
+    })
+    .await;
+    assert!(!arguments.contains(path), "every local user can read the link: {arguments}");
+    let page = std::path::Path::new(arguments.trim_end());
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&page.metadata().expect("a file")) & 0o777, 0o600);
+    assert!(std::fs::read_to_string(page).expect("a page").contains(&link));
     let redirect = get(path);
+    retry("the page's removal", || async { if page.exists() { Err(arguments.clone()) } else { Ok(()) } })
+        .await;
     let secret = redirect.split_once("#login=").and_then(|(_, rest)| rest.lines().next()).expect(&redirect);
     assert!(get(path).contains("used already") && get("console/").contains("<html"));
     for wrong in ["", "guess", &scene.admin.token] {
