@@ -209,13 +209,15 @@ impl AdminService {
         if let Some(name) = missing.first().filter(|_| !is_current) {
             return Err(crate::staleness::unconfirmed_absence("keyspace", name));
         }
+        let remote =
+            self.remote_positions(ids.iter().filter_map(|id| registry.groups.get(id)).collect()).await;
         let service = self.clone();
         let pages = ids.chunks(PAGE).map(<[u64]>::to_vec).collect::<Vec<_>>().into_iter();
         let pages = pages.map(move |page| {
             let records = page.iter().filter_map(|id| registry.groups.get(id));
             let alive = pontoon_cluster::observed(&service.node).alive;
             let describe = |record: &GroupRecord| api::KeyspaceDescription {
-                keyspace: Some(service.keyspace_among(record, &alive)),
+                keyspace: Some(service.keyspace_among(record, &alive, &remote)),
                 limits: record.limits,
                 certificates: registry.credentials.of_group(record.group),
             };

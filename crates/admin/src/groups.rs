@@ -12,6 +12,12 @@ use super::{AdminService, LEADER_TIMEOUT};
 
 /// The default number of replicas of a group.
 pub(super) const REPLICAS_DEFAULT: u32 = 3;
+/// The polling interval while a new group elects its first leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn not_serving() -> Status {
+    Status::deadline_exceeded("it is created, but does not serve yet: a quorum of its stores must be up")
+}
 
 /// Returns the user-facing noun for a group kind.
 pub(super) fn noun(kind: GroupKind) -> &'static str {
@@ -48,7 +54,15 @@ impl AdminService {
         }
         self.wait_until_it_serves(name, GroupId(reply.group)).await?;
         let record = self.registry().groups.get(&reply.group).cloned();
-        record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))
+        let record = record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))?;
+        // A store without a replica has not seen the first election yet.
+        let elected = async {
+            while self.remote_positions(vec![&record]).await.values().any(|it| it.leader.is_none()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(LEADER_TIMEOUT, elected).await.map_err(|_| not_serving())?;
+        Ok(record)
     }
 
     /// Fails if `name` belongs to a group of another kind (a log instead of a keyspace, or the reverse). If
@@ -138,13 +152,9 @@ impl AdminService {
                 if named && if remote { has_quorum() } else { self.node.read_barrier(group).await.is_ok() } {
                     return;
                 }
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(LEADER_TIMEOUT, serves).await.map_err(|_| {
-            Status::deadline_exceeded(
-                "it is created, but does not serve yet: a quorum of its stores must be up",
-            )
-        })
+        tokio::time::timeout(LEADER_TIMEOUT, serves).await.map_err(|_| not_serving())
     }
 }

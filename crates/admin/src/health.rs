@@ -167,7 +167,7 @@ impl AdminService {
         silent.sort_by_key(|other| name_of(other.store));
         let mut answer = merged(&registry, reports, named);
         (answer.cluster, answer.store, answer.silent) = (cluster, store, silent);
-        answer.stores = self.cluster_status().stores;
+        answer.stores = self.cluster_status(&crate::Positions::new()).stores;
         let alive = answer.stores.iter().filter(|store| store.alive).map(|store| store.store).collect();
         answer.replication = Some(registry.replication(&alive));
         answer.permits = registry.permits().map(described_permit).collect();

@@ -88,7 +88,7 @@ impl Keyspaces for AdminService {
         request: Request<api::NewKeyspace>,
     ) -> Result<Response<api::KeyspaceDescription>, Status> {
         let record = self.create(request.into_inner()).await?;
-        Ok(Response::new(self.description(&record)))
+        Ok(Response::new(self.description(&record).await))
     }
 
     async fn update_keyspace(
@@ -107,7 +107,7 @@ impl Keyspaces for AdminService {
             Some(change).filter(|change| *change != KeyspaceChange::default()).ok_or_else(nothing)
         };
         let record = self.update(&caller, name, change).await?;
-        Ok(Response::new(self.description(&record)))
+        Ok(Response::new(self.description(&record).await))
     }
 
     async fn retire(
@@ -154,7 +154,7 @@ impl Keyspaces for AdminService {
         self.wait_until_it_serves(&new_name, group).await?;
         let record = self.registry().groups.get(&group.0).cloned();
         let record = record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))?;
-        Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(&record)) }))
+        Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(&record).await) }))
     }
 
     async fn list_retired(

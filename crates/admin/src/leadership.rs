@@ -24,8 +24,7 @@ impl AdminService {
             "" => None,
             text => Some(StoreId(self.resolve_store(text)?.store)),
         };
-        if let Some(mut leader) = self.leader_elsewhere(group, &request).await? {
-            self.relay.pass_on(&mut request).await;
+        if let Some(mut leader) = self.forward_to_leader(group, &mut request).await? {
             return leader.transfer_leadership(request).await;
         }
         let (leader, term) = self.transfer_from_here(group, to).await?;
@@ -72,6 +71,13 @@ impl AdminService {
     ) -> Result<Response<api::TakeLeadershipResponse>, Status> {
         let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
         let own = self.node.store();
+        if let Some(record) = self.registry().group(group).filter(|record| self.is_remote(record)) {
+            return Err(Status::failed_precondition(format!(
+                "{0} has no replica of {1:?}, so it cannot lead it; choose one of its stores with `pontoon \
+                 transfer-leadership {1} STORE`, or first run `pontoon keyspace move {1} --to {0}`",
+                self.header.name, record.name
+            )));
+        }
         let begun = Instant::now();
         let (leader, term) = loop {
             if let Some(led) = self.handed_over(group, &request).await {
@@ -101,7 +107,6 @@ impl AdminService {
         group: GroupId,
         request: &Request<api::TakeLeadershipRequest>,
     ) -> Option<api::TakeLeadershipResponse> {
-        let mut leader = self.leader_elsewhere(group, request).await.ok()??;
         let own = self.node.store();
         let transfer = api::TransferLeadershipRequest {
             group: request.get_ref().group.clone(),
@@ -109,7 +114,7 @@ impl AdminService {
         };
         let mut transfer =
             Request::from_parts(request.metadata().clone(), request.extensions().clone(), transfer);
-        self.relay.pass_on(&mut transfer).await;
+        let mut leader = self.forward_to_leader(group, &mut transfer).await.ok()??;
         let moved = async {
             leader.transfer_leadership(transfer).await?;
             self.wait_for_leader(group, |leader, _| leader == own).await

@@ -46,10 +46,12 @@ mod permits;
 mod placement;
 mod recovery;
 mod reflection;
+mod remote;
 mod staleness;
 mod status;
 
 pub use health::HealthFacts;
+use remote::{Position, Positions};
 
 /// The timeout for a leadership change, or for a new keyspace to become ready.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -172,20 +174,32 @@ impl AdminService {
         }
     }
 
-    fn keyspace(&self, record: &GroupRecord) -> api::Keyspace {
-        self.keyspace_among(record, &observed(&self.node).alive)
+    async fn keyspace(&self, record: &GroupRecord) -> api::Keyspace {
+        let remote = self.remote_positions(vec![record]).await;
+        self.keyspace_among(record, &observed(&self.node).alive, &remote)
     }
 
-    /// Describes a keyspace, given the stores that are up.
-    fn keyspace_among(&self, record: &GroupRecord, alive: &BTreeSet<u64>) -> api::Keyspace {
-        let leadership = self.node.leadership(record.id());
+    async fn keyspaces(&self, records: &[GroupRecord]) -> Vec<api::Keyspace> {
+        let remote = self.remote_positions(records.iter().collect()).await;
+        let alive = observed(&self.node).alive;
+        records.iter().map(|record| self.keyspace_among(record, &alive, &remote)).collect()
+    }
+
+    /// Describes a keyspace, given the stores that are up and the positions of the groups on other stores.
+    fn keyspace_among(
+        &self,
+        record: &GroupRecord,
+        alive: &BTreeSet<u64>,
+        remote: &Positions,
+    ) -> api::Keyspace {
+        let Position { term, leader, .. } = self.position(record.id(), remote);
         api::Keyspace {
             name: record.name.clone(),
             id: record.group,
             replicas_wanted: self.replicas_wanted(record),
             replicas: record.replicas.iter().map(|r| r.store).collect(),
-            leader: leadership.and_then(|(_, leader)| leader).map(|store| store.0),
-            term: leadership.map_or(0, |(term, _)| term),
+            leader,
+            term,
             closed: self.registry().is_closed(record.id()),
             settings: record.reported_settings(),
             replicas_live: u32::try_from(record.live_voters(alive)).ok(),
@@ -217,31 +231,6 @@ impl AdminService {
             )),
             _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
         })
-    }
-
-    /// Returns a client for the store that leads `group`; `None` if this store leads it or no leader is known.
-    async fn leader_elsewhere<T>(
-        &self,
-        group: GroupId,
-        request: &Request<T>,
-    ) -> Result<Option<AdminClient<tonic::transport::Channel>>, Status> {
-        let leader = self.node.leadership(group).and_then(|(_, leader)| leader);
-        let Some(leader) = leader.filter(|leader| *leader != self.node.store()) else { return Ok(None) };
-        // Forward a request at most twice. The second hop is needed if the first store sent it to a former
-        // leader.
-        if Relay::hops(request) > 1 {
-            return Err(Status::unavailable("leadership is moving; try again"));
-        }
-        let address = self
-            .registry()
-            .stores
-            .get(&leader.0)
-            .map(|s| s.client_address.clone())
-            .filter(|address| !address.is_empty())
-            .ok_or_else(|| {
-                Status::unavailable(format!("the leader's store {leader} has not announced its address"))
-            })?;
-        Ok(Some(AdminClient::new(self.dialer.channel(&address)?)))
     }
 }
 
@@ -296,25 +285,14 @@ impl Admin for AdminService {
         &self,
         request: Request<api::StatusRequest>,
     ) -> Result<Response<api::StatusResponse>, Status> {
-        let name = request.get_ref().group.as_str();
-        let caller = request.extensions();
-        let view = if !name.is_empty() {
-            api::status_response::View::Group(self.group_status(caller, name).await?)
-        } else if Caller::is_owner(caller) {
-            return Err(Status::permission_denied(
-                "an owner sees the status of its own keyspaces and logs; name one: `pontoon status --group NAME`",
-            ));
-        } else {
-            api::status_response::View::Cluster(self.cluster_status())
-        };
-        Ok(Response::new(api::StatusResponse { view: Some(view) }))
+        self.status_of(request).await
     }
 
     async fn list_stores(
         &self,
         request: Request<api::ListStoresRequest>,
     ) -> Result<Response<api::ListStoresResponse>, Status> {
-        let api::ClusterStatus { cluster, mut stores, .. } = self.cluster_status();
+        let api::ClusterStatus { cluster, mut stores, .. } = self.cluster_status(&Positions::new());
         if Caller::is_owner(request.extensions()) {
             stores = stores.into_iter().map(owners::store).collect();
         }
@@ -345,7 +323,7 @@ impl Admin for AdminService {
     ) -> Result<Response<api::CreateKeyspaceResponse>, Status> {
         let api::CreateKeyspaceRequest { name, replicas } = request.into_inner();
         let record = self.create(api::NewKeyspace { name, replicas, ..Default::default() }).await?;
-        Ok(Response::new(api::CreateKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
+        Ok(Response::new(api::CreateKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
     }
 
     async fn list_keyspaces(
@@ -353,19 +331,24 @@ impl Admin for AdminService {
         request: Request<api::ListKeyspacesRequest>,
     ) -> Result<Response<api::ListKeyspacesResponse>, Status> {
         let keyspaces = self.groups_of(request.extensions(), GroupKind::Kv).await;
-        let alive = observed(&self.node).alive;
-        let keyspaces = keyspaces.iter().map(|g| self.keyspace_among(g, &alive)).collect();
-        Ok(Response::new(api::ListKeyspacesResponse { keyspaces }))
+        Ok(Response::new(api::ListKeyspacesResponse { keyspaces: self.keyspaces(&keyspaces).await }))
     }
 
     async fn describe_keyspace(
         &self,
-        request: Request<api::DescribeKeyspaceRequest>,
+        mut request: Request<api::DescribeKeyspaceRequest>,
     ) -> Result<Response<api::DescribeKeyspaceResponse>, Status> {
         let record = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?;
+        // If no store of the keyspace responds, its definition is described without figures.
+        if self.is_remote(&record)
+            && let Ok(channel) = self.forward_to_voter(&record, &mut request).await
+            && let Some(answer) = remote::optional(AdminClient::new(channel).describe_keyspace(request)).await
+        {
+            return Ok(Response::new(answer));
+        }
         self.awake(record.id()).await;
-        let mut answer =
-            api::DescribeKeyspaceResponse { keyspace: Some(self.keyspace(&record)), ..Default::default() };
+        let keyspace = self.keyspace_among(&record, &observed(&self.node).alive, &Positions::new());
+        let mut answer = api::DescribeKeyspaceResponse { keyspace: Some(keyspace), ..Default::default() };
         if let Some(keyspace) = self.directory.keyspace(record.id()) {
             answer = tokio::task::spawn_blocking(move || with_figures(answer, &keyspace))
                 .await
@@ -390,7 +373,7 @@ impl Admin for AdminService {
     ) -> Result<Response<api::CreateLogResponse>, Status> {
         let api::CreateLogRequest { name, replicas } = request.into_inner();
         let record = self.create_log_group(name, replicas).await?;
-        Ok(Response::new(api::CreateLogResponse { log: Some(self.log(&record)) }))
+        Ok(Response::new(api::CreateLogResponse { log: Some(logs::log(self.keyspace(&record).await)) }))
     }
 
     async fn list_logs(
@@ -398,7 +381,7 @@ impl Admin for AdminService {
         request: Request<api::ListLogsRequest>,
     ) -> Result<Response<api::ListLogsResponse>, Status> {
         let logs = self.groups_of(request.extensions(), GroupKind::Log).await;
-        let logs = logs.iter().map(|g| self.log(g)).collect();
+        let logs = self.keyspaces(&logs).await.into_iter().map(logs::log).collect();
         Ok(Response::new(api::ListLogsResponse { logs }))
     }
 
@@ -461,8 +444,7 @@ impl Admin for AdminService {
     ) -> Result<Response<api::ChangeElectionTimerResponse>, Status> {
         let (group, _) = self.group_named(request.extensions(), &request.get_ref().group).await?;
         let millis = request.get_ref().election_timer_ms;
-        if let Some(mut leader) = self.leader_elsewhere(group, &request).await? {
-            self.relay.pass_on(&mut request).await;
+        if let Some(mut leader) = self.forward_to_leader(group, &mut request).await? {
             return leader.change_election_timer(request).await;
         }
         let in_force = async || {

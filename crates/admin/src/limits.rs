@@ -5,10 +5,11 @@ use std::time::Instant;
 use pontoon_kv::Demand;
 use pontoon_node::meta::{GroupKind, KeyspaceChange};
 use pontoon_proto::v1 as api;
+use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::limits_server::Limits;
 use tonic::{Request, Response, Status};
 
-use super::AdminService;
+use super::{AdminService, remote};
 
 #[tonic::async_trait]
 impl Limits for AdminService {
@@ -18,7 +19,7 @@ impl Limits for AdminService {
     ) -> Result<Response<api::CreateKeyspaceResponse>, Status> {
         let api::CreateWithinRequest { name, replicas, limits } = request.into_inner();
         let record = self.create(api::NewKeyspace { name, replicas, limits, ..Default::default() }).await?;
-        Ok(Response::new(api::CreateKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
+        Ok(Response::new(api::CreateKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
     }
 
     async fn set_limits(
@@ -33,9 +34,15 @@ impl Limits for AdminService {
 
     async fn get_limits(
         &self,
-        request: Request<api::GetLimitsRequest>,
+        mut request: Request<api::GetLimitsRequest>,
     ) -> Result<Response<api::GetLimitsResponse>, Status> {
         let record = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?;
+        if self.is_remote(&record)
+            && let Ok(channel) = self.forward_to_voter(&record, &mut request).await
+            && let Some(answer) = remote::optional(LimitsClient::new(channel).get_limits(request)).await
+        {
+            return Ok(Response::new(answer));
+        }
         self.awake(record.id()).await;
         let taken = self.directory.keyspace(record.id()).map(|keyspace| {
             let Demand { requests, bytes, watches, connections } = keyspace.demand(Instant::now());

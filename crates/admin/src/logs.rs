@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
-use pontoon_cluster::{answers, random_entry_id};
+use pontoon_cluster::random_entry_id;
 use pontoon_gateway::Caller;
 use pontoon_kv::log::{Append, AppendRefused, ENTRY_BYTES_MAX, LogEntry, LogState, decode_reply};
 use pontoon_node::meta::{GroupKind, GroupRecord};
 use pontoon_node::{ProposeError, ReadError};
-use pontoon_proto::metadata::{FORWARDED, LAST_ENTRY_ID};
+use pontoon_proto::metadata::LAST_ENTRY_ID;
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_raft_core::types::{EntryId, LogIndex, StoreId};
+use pontoon_raft_core::types::{EntryId, LogIndex};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -80,19 +80,13 @@ enum LogLocation {
     Elsewhere(AdminClient<Channel>),
 }
 
-impl AdminService {
-    pub(super) fn log(&self, record: &GroupRecord) -> api::Log {
-        let keyspace = self.keyspace(record);
-        api::Log {
-            name: keyspace.name,
-            id: keyspace.id,
-            replicas_wanted: keyspace.replicas_wanted,
-            replicas: keyspace.replicas,
-            leader: keyspace.leader,
-            term: keyspace.term,
-        }
-    }
+/// Converts the description of a log's group.
+pub(super) fn log(group: api::Keyspace) -> api::Log {
+    let api::Keyspace { name, id, replicas_wanted, replicas, leader, term, .. } = group;
+    api::Log { name, id, replicas_wanted, replicas, leader, term }
+}
 
+impl AdminService {
     /// Resolves the named log to its local replica or to a store that hosts it. In the second case, marks the request as
     /// forwarded.
     async fn locate_log<T>(&self, name: &str, request: &mut Request<T>) -> Result<LogLocation, Status> {
@@ -111,27 +105,7 @@ impl AdminService {
         if let Some(log) = self.directory.log(record.id()) {
             return Ok(LogLocation::Here(log));
         }
-        if request.metadata().contains_key(FORWARDED) {
-            return Err(Status::unavailable(format!("the log {name:?} is moving; try again")));
-        }
-        let stores = self.directory.elsewhere(name).unwrap_or_default();
-        let links = self.node.transport().links();
-        let up = |store: &&StoreId| links.iter().any(|l| l.store == **store && answers(l));
-        let registry = self.registry();
-        let address = stores
-            .iter()
-            .find(up)
-            .or_else(|| stores.first())
-            .and_then(|store| registry.stores.get(&store.0))
-            .map(|store| store.client_address.clone())
-            .filter(|address| !address.is_empty());
-        let address = address.ok_or_else(|| {
-            Status::unavailable(format!(
-                "no store of the log {name:?} has announced its address yet; try again"
-            ))
-        })?;
-        self.relay.pass_on(request).await;
-        Ok(LogLocation::Elsewhere(AdminClient::new(self.dialer.channel(&address)?)))
+        Ok(LogLocation::Elsewhere(AdminClient::new(self.forward_to_voter(&record, request).await?)))
     }
 
     pub(super) async fn log_described(
@@ -147,7 +121,7 @@ impl AdminService {
         let figures = blocking(move || log.figures()).await?;
         let last_id = if figures.last_id == EntryId::NONE { Bytes::new() } else { id_bytes(figures.last_id) };
         Ok(Response::new(api::DescribeLogResponse {
-            log: Some(self.log(&record)),
+            log: Some(self::log(self.keyspace(&record).await)),
             first: figures.first.0,
             last: figures.last.0,
             last_id,

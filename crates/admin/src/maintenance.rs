@@ -41,7 +41,7 @@ impl Placement for AdminService {
         let name = settings.name.clone();
         let change = KeyspaceChange { settings: Some(settings), ..KeyspaceChange::default() };
         let record = self.update(&caller, &name, |_| Ok(change)).await?;
-        Ok(Response::new(api::SetKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
+        Ok(Response::new(api::SetKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
     }
 
     async fn drain_store(

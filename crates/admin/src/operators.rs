@@ -223,7 +223,7 @@ impl Operators for AdminService {
         let api::CreateClosedKeyspaceRequest { name, replicas } = request.into_inner();
         let record =
             self.create(api::NewKeyspace { name, replicas, closed: true, ..Default::default() }).await?;
-        Ok(Response::new(api::CreateClosedKeyspaceResponse { keyspace: Some(self.keyspace(&record)) }))
+        Ok(Response::new(api::CreateClosedKeyspaceResponse { keyspace: Some(self.keyspace(&record).await) }))
     }
 
     async fn close_keyspace(

@@ -1,18 +1,22 @@
-//! `status`: the cluster, and one group, as this store sees them.
+//! `status`: the cluster as this store sees it, and one group as one of its replicas sees it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pontoon_cluster::{fatal_errors, leads, reached, restart};
+use pontoon_gateway::{Caller, Relay};
 use pontoon_node::meta::{GroupKind, META_GROUP, Registry, ReplicaRecord, ReplicaState, StoreState};
 use pontoon_proto::v1 as api;
+use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::status_response::View;
 use pontoon_raft_core::ServerPhase;
 use pontoon_raft_core::types::{GroupId, ReplicaId, Role, StoreId};
 use pontoon_storage::Space;
 use pontoon_transport::{Direction, Lane};
-use tonic::{Extensions, Status};
+use tonic::{Request, Response, Status};
 
 use super::AdminService;
+use super::remote::{Position, Positions};
 
 fn store_state(state: StoreState) -> api::StoreState {
     match state {
@@ -32,7 +36,35 @@ pub(super) fn group_kind(kind: GroupKind) -> api::GroupKind {
 }
 
 impl AdminService {
-    pub(super) fn cluster_status(&self) -> api::ClusterStatus {
+    pub(super) async fn status_of(
+        &self,
+        mut request: Request<api::StatusRequest>,
+    ) -> Result<Response<api::StatusResponse>, Status> {
+        let name = request.get_ref().group.clone();
+        let view = if !name.is_empty() {
+            let (group, kind) = self.group_named(request.extensions(), &name).await?;
+            let registry = self.registry();
+            if let Some(record) = registry.group(group).filter(|record| self.is_remote(record)) {
+                let channel = self.forward_to_voter(record, &mut request).await?;
+                return AdminClient::new(channel).status(request).await;
+            }
+            View::Group(self.group_status(&name, group, kind).await?)
+        } else if Caller::is_owner(request.extensions()) {
+            return Err(Status::permission_denied(
+                "an owner sees the status of its own keyspaces and logs; name one: `pontoon status --group NAME`",
+            ));
+        } else if Relay::hops(&request) > 0 {
+            View::Cluster(self.cluster_status(&Positions::new()))
+        } else {
+            let registry = self.registry();
+            let live = registry.all_groups().filter(|group| group.retired.is_none()).collect();
+            View::Cluster(self.cluster_status(&self.remote_positions(live).await))
+        };
+        Ok(Response::new(api::StatusResponse { view: Some(view) }))
+    }
+
+    /// Describes the cluster, given the positions of the groups on other stores.
+    pub(super) fn cluster_status(&self, remote: &Positions) -> api::ClusterStatus {
         let registry = self.registry();
         let links = self.node.transport().links();
         let (reached, leads) = (reached(&links), leads(&links));
@@ -41,7 +73,17 @@ impl AdminService {
             let replicas = record.replicas.iter().map(|r| r.store).collect();
             let kind =
                 if record.id() == META_GROUP { api::GroupKind::Meta } else { group_kind(record.kind()) };
-            groups.push(self.group_summary(&record.name, record.group, kind, replicas));
+            let Position { term, leader, applied } = self.position(record.id(), remote);
+            let (group, group_id) = (record.name.clone(), record.group);
+            groups.push(api::GroupSummary {
+                group,
+                group_id,
+                kind: kind.into(),
+                leader,
+                term,
+                replicas,
+                applied,
+            });
         }
         let mut refused = self.node.refused_stores();
         let mut stores: Vec<_> = registry
@@ -58,8 +100,8 @@ impl AdminService {
                     None => store_state(store.state()),
                 }
                 .into(),
-                // Count the groups that `store` leads. This store knows the leaders of only its own groups,
-                // so it takes the count that `store` reported if that is higher.
+                // Count the groups that `store` leads. Some leaders may be unknown here, so this store
+                // takes the count that `store` reported if that is higher.
                 leaders: groups.iter().filter(|g| g.leader == Some(store.store)).count().max(
                     leads.get(&store.store).copied().filter(|_| reached.contains(&store.store)).unwrap_or(0),
                 ) as u64,
@@ -155,34 +197,16 @@ impl AdminService {
         }
     }
 
-    fn group_summary(
+    async fn group_status(
         &self,
         name: &str,
-        group: u64,
-        kind: api::GroupKind,
-        replicas: Vec<u64>,
-    ) -> api::GroupSummary {
-        let leadership = self.node.leadership(GroupId(group));
-        api::GroupSummary {
-            group: name.to_owned(),
-            group_id: group,
-            kind: kind.into(),
-            leader: leadership.and_then(|(_, leader)| leader).map(|store| store.0),
-            term: leadership.map_or(0, |(term, _)| term),
-            replicas,
-            applied: self.node.progress(GroupId(group)).map(|(_, applied)| applied.0),
-        }
-    }
-
-    pub(super) async fn group_status(
-        &self,
-        caller: &Extensions,
-        name: &str,
+        group: GroupId,
+        kind: GroupKind,
     ) -> Result<api::GroupStatus, Status> {
-        let (group, kind) = self.group_named(caller, name).await?;
         let status = self.node.group_status(group).await.ok_or_else(|| {
             Status::failed_precondition(format!(
-                "group {name:?} has no replica on this store; ask one of the stores that `pontoon status` names for it"
+                "the replica of {name:?} on {} is not open; try again, or see `pontoon explain {name}`",
+                self.header.name
             ))
         })?;
         let core = &status.core;

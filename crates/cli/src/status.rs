@@ -30,13 +30,13 @@ mod connection;
 pub(crate) mod explain;
 mod flow;
 mod group;
-mod groups;
+pub(crate) mod groups;
 pub(crate) mod overview;
 
 /// Flags of `status`.
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
-    /// Show the contacted store's view of this group: a keyspace's name, or `meta` [default: the whole cluster]
+    /// Show one replica's view of this group, if possible the contacted store's: a keyspace, or `meta` [default: the whole cluster]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["problems", "wide", "check", "find", "on", "led_by", "leaderless"])]
     group: Option<String>,
 

@@ -25,6 +25,7 @@ use super::health::health;
 use super::output::{Hex, OutputFormat, or_dash, table};
 use super::paint::{Paint, Tone};
 use super::screen;
+use super::status::groups::is_leaderless;
 use super::status::overview::micros;
 use super::status::{kind_name, state_name};
 use crate::units;
@@ -232,7 +233,7 @@ fn page(before: &Sample, now: &Sample, health: &HealthResponse, asked: &str, row
         stores: stores.collect(),
         links: links(&now.status.connections, &names),
         groups_total: groups.len(),
-        without_leader: groups.iter().filter(|g| g.leader.is_none() && g.applied.is_some()).count(),
+        without_leader: now.status.groups.iter().filter(|g| is_leaderless(g, &now.status.stores)).count(),
         entries_per_second: groups.iter().map(rate).sum(),
         groups: {
             groups.truncate(rows);

@@ -168,9 +168,9 @@ impl AdminService {
     }
 
     /// Returns a keyspace's entry in the registry.
-    pub(crate) fn description(&self, record: &GroupRecord) -> api::KeyspaceDescription {
+    pub(crate) async fn description(&self, record: &GroupRecord) -> api::KeyspaceDescription {
         api::KeyspaceDescription {
-            keyspace: Some(self.keyspace(record)),
+            keyspace: Some(self.keyspace(record).await),
             limits: record.limits,
             certificates: self.registry().credentials.of_group(record.group),
         }

@@ -24,7 +24,7 @@ pub(crate) struct GroupFilter {
     #[arg(long, value_name = "STORE")]
     led_by: Option<String>,
 
-    /// Groups without a leader, according to the contacted store
+    /// Groups without a leader
     #[arg(long)]
     leaderless: bool,
 }
@@ -43,13 +43,18 @@ impl GroupFilter {
             self.find.as_ref().is_none_or(|pattern| matches(pattern, &group.group))
                 && on.is_none_or(|store| group.replicas.contains(&store))
                 && led_by.is_none_or(|store| group.leader == Some(store))
-                // Count a group as leaderless only if the contacted store has a replica of it (`applied` is
-                // set). Otherwise that store cannot know the leader.
-                && (!self.leaderless || (group.leader.is_none() && group.applied.is_some()))
+                && (!self.leaderless || is_leaderless(group, &status.stores))
         };
         status.groups.retain(is_wanted);
         Ok(())
     }
+}
+
+/// Returns whether a group is known to have no leader. If no open replica has reported (`applied` is absent), the group may be
+/// dormant, and it counts only if half of its stores are down.
+pub(crate) fn is_leaderless(group: &GroupSummary, stores: &[StoreSummary]) -> bool {
+    let alive = || stores.iter().filter(|store| store.alive && group.replicas.contains(&store.store)).count();
+    group.leader.is_none() && (group.applied.is_some() || 2 * alive() <= group.replicas.len())
 }
 
 /// Finds a store by name, address, id or unique id prefix.
@@ -140,7 +145,12 @@ mod tests {
             applied,
             ..GroupSummary::default()
         };
-        let store = |store, name: &str| StoreSummary { store, name: name.into(), ..StoreSummary::default() };
+        let store = |store, name: &str| StoreSummary {
+            store,
+            name: name.into(),
+            alive: true,
+            ..StoreSummary::default()
+        };
         let status = ClusterStatus {
             stores: vec![store(0xab, "n1"), store(0xcd, "n2")],
             groups: vec![
@@ -148,6 +158,7 @@ mod tests {
                 group("a2", Some(0xcd), &[0xab, 0xcd], Some(1)),
                 group("b", None, &[0xab], Some(1)),
                 group("elsewhere", None, &[0xcd], None),
+                group("lost", None, &[0xef], None),
             ],
             ..ClusterStatus::default()
         };
@@ -166,7 +177,10 @@ mod tests {
             kept(GroupFilter { led_by: Some("ab".into()), ..GroupFilter::default() }).expect("an id"),
             ["a1"]
         );
-        assert_eq!(kept(GroupFilter { leaderless: true, ..GroupFilter::default() }).expect("fine"), ["b"]);
+        assert_eq!(
+            kept(GroupFilter { leaderless: true, ..GroupFilter::default() }).expect("fine"),
+            ["b", "lost"]
+        );
         assert!(kept(on("n3")).expect_err("no such store").to_string().contains("n1, n2"));
     }
 }

@@ -1,6 +1,7 @@
 //! End-to-end: three real processes, real clients, real signals.
 
 mod access;
+mod any_store;
 mod archive;
 mod audit;
 mod auth;
