@@ -204,3 +204,45 @@ fn no_store_outlives_dev_even_if_dev_is_killed() {
     all_end(&pids);
     assert!(data.path().join("n1").is_dir(), "data that were to be kept are gone");
 }
+
+#[test]
+fn the_suggested_commands_work_after_the_suggested_kill() {
+    let (ports, home) = (Ports::claim(), tempfile::tempdir().expect("a temporary directory"));
+    let mut process = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        .args(["dev", "--base-port", &ports.base.to_string(), "--data-dir"])
+        .arg(home.path())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the binary runs");
+    let stdout = BufReader::new(process.stdout.take().expect("piped"));
+    let stderr = BufReader::new(process.stderr.take().expect("piped"));
+    let mut dev = Dev { _ports: ports, process, stderr, summary: Value::Null };
+    let lines = stdout.lines().map(|line| line.expect("text")).take_while(|line| !line.starts_with("Ctrl-C"));
+    let suggested: Vec<_> = lines.skip_while(|line| !line.starts_with("Try next")).collect();
+    let run = |line: &str| {
+        let mut shell = Command::new("sh");
+        // A short benchmark.
+        shell.envs([("PONTOON_DURATION", "100ms"), ("PONTOON_WARM_UP", "0s"), ("PONTOON_CLIENTS", "2")]);
+        shell.args(["-c", line]).output().expect("sh runs")
+    };
+    assert!(run(suggested.iter().find(|line| line.starts_with("  kill ")).expect("a kill")).status.success());
+    dev.hear("died");
+    let is_pontoon =
+        |line: &&String| line.split_whitespace().next().is_some_and(|it| it.ends_with("pontoon"));
+    let commands: Vec<_> = suggested.iter().filter(is_pontoon).collect();
+    assert_eq!(commands.len(), 7, "{suggested:#?}");
+    for line in commands {
+        // The killed store may have been a leader.
+        let began = Instant::now();
+        loop {
+            let output = run(line);
+            let error = String::from_utf8_lossy(&output.stderr);
+            if output.status.success() || error.contains("AlreadyExists") {
+                break;
+            }
+            assert!(began.elapsed() < PATIENCE, "{line}: {error}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}

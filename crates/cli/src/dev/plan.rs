@@ -193,11 +193,6 @@ impl Plan {
     pub(super) fn log_pattern(&self) -> String {
         self.home.join("n*.log").display().to_string()
     }
-
-    /// All client addresses, separated by commas.
-    pub(super) fn endpoints(&self) -> String {
-        self.stores.iter().map(|store| store.client.to_string()).collect::<Vec<_>>().join(",")
-    }
 }
 
 #[cfg(test)]

@@ -75,7 +75,10 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
     let pontoon = program(&plan.program);
     let first = &summary.stores[0];
     let last = &summary.stores[summary.stores.len() - 1];
-    let all = plan.endpoints();
+    // No suggested command needs the store that the user is invited to kill.
+    let victim = summary.stores.get(1).filter(|_| summary.stores.len() > 2);
+    let kept = summary.stores.iter().filter(|store| victim.is_none_or(|victim| victim.name != store.name));
+    let kept = kept.map(|store| store.client.to_string()).collect::<Vec<_>>().join(",");
     // The suggested commands need no `--endpoints` if the first store listens on the default port.
     let endpoints = if first.client.port() == DEFAULT_BASE_PORT {
         String::new()
@@ -107,16 +110,16 @@ fn text(plan: &Plan, summary: &Summary<'_>, took: Duration) -> String {
     line(format_args!("  {pontoon} put greeting hello{endpoints}"));
     line(format_args!("  {pontoon} get greeting --endpoints {}", last.client));
     line(format_args!("  {pontoon} status{endpoints}"));
-    line(format_args!("  {pontoon} bench put --endpoints {all}"));
-    if let (Some(pid), true) = (first.pid, summary.stores.len() > 2) {
-        line(format_args!("  kill -9 {pid}    # {} dies, the others keep serving", first.name));
+    line(format_args!("  {pontoon} bench put --endpoints {kept}"));
+    if let Some(StoreSummary { name, pid: Some(pid), .. }) = victim {
+        line(format_args!("  kill -9 {pid}    # {name} dies, the others keep serving"));
     }
     line(format_args!("\netcd's tools and clients work too:"));
     let tls = |dir: PathBuf| {
         format!(" --cacert={0}/ca.pem --cert={0}/admin.pem --key={0}/admin.key", dir.display())
     };
     let tls = plan.admin_dir().map(tls).unwrap_or_default();
-    line(format_args!("  ETCDCTL_API=3 etcdctl --endpoints={all}{tls} endpoint status -w table"));
+    line(format_args!("  ETCDCTL_API=3 etcdctl --endpoints={kept}{tls} endpoint status -w table"));
     // With TLS, a host name cannot select the keyspace, because no certificate can cover `*.localhost`: a
     // wildcard needs two labels after it.
     let by_host = summary.admin_config.is_none();
