@@ -3,7 +3,7 @@
 # `--target server` leaves the controller out. The Helm chart needs it for Keyspace resources and to scale down.
 # or, with a binary that was built on this machine and no network: deploy/local-image
 
-# The base of both images. It has no shell and no shared libraries.
+# The base of all images; `deploy/local-image` uses only this stage. It has no shell and no shared libraries.
 FROM scratch AS base
 USER 65532:65532
 # Inside a container the loopback address would be of no use. Flags of `docker run` win over these.
@@ -18,13 +18,6 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=10s \
     CMD ["/pontoon", "probe", "--timeout", "3s"]
 ENTRYPOINT ["/pontoon"]
 CMD ["serve"]
-
-# `deploy/local-image` provides its own context. This stage precedes the others, because some builders run all earlier stages.
-FROM base AS local
-COPY pontoon* /
-COPY ca-certificates.crt /etc/ssl/certs/
-COPY --chown=65532:65532 data /data
-VOLUME /data
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
@@ -49,6 +42,7 @@ COPY --from=build /out/pontoon /pontoon
 # The public CAs, for backups over HTTPS.
 COPY --from=build /out/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build --chown=65532:65532 /out/data /data
+COPY --from=build --chown=65532:65532 /out/data /tmp
 VOLUME /data
 
 FROM build AS operator

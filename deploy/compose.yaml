@@ -1,35 +1,73 @@
-# Three stores on one machine, with mutual TLS, an admin and closed keyspaces. From the root of the repository:
-#     docker build -f deploy/Dockerfile -t pontoon .
-#     pontoon init n1=n1 n2=n2 n3=n3 --san 127.0.0.1,localhost --out-dir deploy/pontoon-cluster
-#     export STORE_USER=$(id -u):$(id -g)
-#     docker-compose -f deploy/compose.yaml up
+# Three stores on one machine, with mutual TLS, an admin and closed keyspaces. In this directory:
+#     docker compose up -d
+#     docker compose exec n1 /pontoon status
+# README.md shows how to connect clients, replace a lost volume and upgrade.
 # Clients: 127.0.0.1:2379, 127.0.0.1:22379, 127.0.0.1:32379. Metrics: the same, two higher, without TLS or a login.
-# The ports are published on the loopback address only, and the peer port not at all. No container gets a CA's key.
-version: "3.8"
+# The ports are published on the loopback address only, and the peer port not at all.
+
+x-image: &image
+  image: ${PONTOON_IMAGE:-pontoon}
+  # The service `init` builds the image. No registry has it.
+  pull_policy: never
 
 x-store: &store
-  image: pontoon
-  restart: on-failure
+  <<: *image
+  depends_on:
+    init: { condition: service_completed_successfully }
+  # A store that refuses its configuration or its data directory stays stopped after these attempts.
+  restart: on-failure:3
   stop_grace_period: 30s
-  # Only the user that ran `pontoon init` can read its files. That user cannot write the image's volume, so the data is next to them.
-  user: "${STORE_USER:?export STORE_USER as the top of this file shows}"
   command:
     - serve
     - --config=/etc/pontoon/pontoon.toml
-    - --data-dir=/etc/pontoon/data
-  # Each client connection is an open file.
-  ulimits: { nofile: { soft: 65536, hard: 65536 } }
+    # A store with an empty volume replaces its predecessor.
+    - --initial-cluster-state=auto
+  environment:
+    # Commands in `docker compose exec` log in as the admin.
+    PONTOON_CONFIG: /admin/pontoon.toml
+  healthcheck:
+    test: [CMD, /pontoon, probe, --readyz, --timeout=3s]
+    interval: 2s
+    start_period: 2m
 
 services:
+  # Issues the certificates at the first start. Only this container gets the keys of the CAs.
+  init:
+    <<: *image
+    build: { context: .., dockerfile: deploy/Dockerfile, target: server }
+    command: init n1=n1 n2=n2 n3=n3 --san 127.0.0.1,localhost --if-missing
+    # New volumes belong to root.
+    user: "0:0"
+    environment:
+      PONTOON_OUT_DIR: /cluster
+      PONTOON_CHOWN: "65532:65532"
+    network_mode: none
+    healthcheck: { disable: true }
+    volumes:
+      - ca:/cluster/ca
+      - admin:/cluster/admin
+      - n1-config:/cluster/stores/n1
+      - n2-config:/cluster/stores/n2
+      - n3-config:/cluster/stores/n3
   n1:
     <<: *store
     ports: ["127.0.0.1:2379:2379", "127.0.0.1:2381:2381"]
-    volumes: ["./pontoon-cluster/stores/n1:/etc/pontoon"]
+    volumes: ["n1-data:/data", "n1-config:/etc/pontoon:ro", "admin:/admin:ro"]
   n2:
     <<: *store
     ports: ["127.0.0.1:22379:2379", "127.0.0.1:22381:2381"]
-    volumes: ["./pontoon-cluster/stores/n2:/etc/pontoon"]
+    volumes: ["n2-data:/data", "n2-config:/etc/pontoon:ro", "admin:/admin:ro"]
   n3:
     <<: *store
     ports: ["127.0.0.1:32379:2379", "127.0.0.1:32381:2381"]
-    volumes: ["./pontoon-cluster/stores/n3:/etc/pontoon"]
+    volumes: ["n3-data:/data", "n3-config:/etc/pontoon:ro", "admin:/admin:ro"]
+
+volumes:
+  ca:
+  admin:
+  n1-config:
+  n2-config:
+  n3-config:
+  n1-data:
+  n2-data:
+  n3-data:

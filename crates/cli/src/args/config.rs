@@ -33,6 +33,10 @@ const FORMER_NAMES: [(&str, &str); 4] = [
     ("watch", "watch"),
 ];
 
+/// The TLS files of commands. A relative path in a configuration file is looked up next to that file, and then in the working
+/// directory.
+const FILES_NEXT_TO_CONFIG: [&str; 3] = ["cacert", "cert", "key"];
+
 /// The global flags that `serve` uses. The others configure commands that call a store.
 const GLOBALS_OF_SERVE: [&str; 3] = ["log", "log-format", "failure-test"];
 
@@ -224,7 +228,7 @@ fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Resul
             toml::Value::Array(items) => items.iter().map(scalar).collect::<Option<Vec<_>>>(),
             one => scalar(one).map(|value| vec![value]),
         };
-        let Some(values) = values else {
+        let Some(mut values) = values else {
             return Err(UsageError::new(format!(
                 "`{key}` in {file} is a {}; a value is a string, a number, a boolean or a list of these; correct it",
                 value.type_str()
@@ -234,6 +238,16 @@ fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Resul
             return Err(UsageError::new(format!(
                 "`{other}` and `{key}` in {file} are the same setting; remove one of them"
             )));
+        }
+        if FILES_NEXT_TO_CONFIG.contains(&flag.as_str()) {
+            for value in &mut values {
+                // The configuration file may be a link into the directory that has the other files.
+                let configs = [Some(path.to_owned()), path.canonicalize().ok()].into_iter().flatten();
+                let mut candidates = configs.map(|config| config.with_file_name(&*value));
+                if let Some(found) = candidates.find(|candidate| candidate.is_file()) {
+                    *value = found.display().to_string();
+                }
+            }
         }
         settings.insert(flag, Setting { values, source: format!("`{key}` in {file}") });
     }

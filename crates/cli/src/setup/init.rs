@@ -23,7 +23,7 @@ use serde::Serialize;
 
 use crate::setup::ca_rotation::{self, Step, ca_name};
 use crate::setup::existing;
-use crate::setup::key_files::{read, write, write_pair};
+use crate::setup::key_files::{chown, read, write, write_pair};
 use crate::{Global, units};
 
 /// The name of the first admin, and the common name of its certificate.
@@ -66,6 +66,12 @@ pub(crate) struct InitArgs {
     /// Replace the CAs of an existing --out-dir without downtime: run each step in turn, and copy the stores' files after each
     #[arg(long, value_name = "STEP", value_enum)]
     rotate_ca: Option<Step>,
+    /// Accept an existing --out-dir, and write it only if a configuration file is missing; for steps that run at every start
+    #[arg(long, conflicts_with_all = ["add", "renew", "rotate_ca"])]
+    if_missing: bool,
+    /// Give the files of the stores and the admin to this user and group; needs root
+    #[arg(long, value_name = "UID:GID", value_parser = user_and_group)]
+    chown: Option<(u32, u32)>,
 }
 
 impl InitArgs {
@@ -86,6 +92,11 @@ fn host(text: &str) -> Result<String, String> {
         return Ok(text);
     }
     Err("a host is a name, `*.DOMAIN` or an IP address, without a scheme or a port".into())
+}
+
+fn user_and_group(text: &str) -> Result<(u32, u32), String> {
+    let ids = text.split_once(':').and_then(|(user, group)| user.parse().ok().zip(group.parse().ok()));
+    ids.ok_or_else(|| "give a numeric user id and group id, such as 65532:65532".to_owned())
 }
 
 /// One store of the cluster.
@@ -308,7 +319,8 @@ impl Setup<'_> {
     pub(crate) fn write_admin_config(&self) -> anyhow::Result<()> {
         let dir = Self::admin_dir(self.dir);
         let endpoints: Vec<_> = self.stores.iter().map(|store| quoted(&store.client)).collect();
-        let file = |name: &str| quoted(dir.join(name).display());
+        // The paths are relative to the file, so that the directory can be copied or mounted elsewhere.
+        let file = |name: &str| quoted(name);
         let text = format!(
             "# Logs in as the first admin: pontoon --config THIS_FILE status\nendpoints = {}\ncacert = {}\ncert = {}\nkey = {}\n",
             toml::Value::from(endpoints),
@@ -333,11 +345,14 @@ impl Setup<'_> {
         let peer = |store: &Store| self.peer_address(store);
         let members: Vec<_> =
             self.stores.iter().map(|s| quoted(format!("{}={}", s.name, s.port(1)))).collect();
-        let token = format!("{:016x}", random_u64()?);
+        let config = |store: &Store| Self::store_dir(self.dir, &store.name).join(CONFIG);
+        // A file that `--if-missing` writes later must describe the same cluster as the others.
+        let earlier = |key| self.stores.iter().find_map(|store| existing::setting(&config(store), key));
+        let members = earlier("initial_cluster").unwrap_or_else(|| members.into());
+        let new_token = quoted(format!("{:016x}", random_u64()?));
+        let token = earlier("cluster_token").unwrap_or(new_token);
         // A repeated `--add` keeps the file, which may have been edited.
-        for store in
-            self.stores.iter().filter(|store| !Self::store_dir(self.dir, &store.name).join(CONFIG).exists())
-        {
+        for store in self.stores.iter().filter(|store| !config(store).exists()) {
             let (is_local, dir) = (store.client.is_loopback(), self.install_dir(store));
             let listen = |offset| match store.port(offset) {
                 address if is_local => address.to_string(),
@@ -355,8 +370,7 @@ impl Setup<'_> {
                 ("metrics-listen", quoted(HostPort::loopback(store.port(2).port()))),
             ];
             if running.is_empty() {
-                settings
-                    .extend([("initial-cluster", members.clone().into()), ("cluster-token", quoted(&token))]);
+                settings.extend([("initial-cluster", members.clone()), ("cluster-token", token.clone())]);
             } else {
                 settings.push(("join", running.iter().map(peer).collect::<Vec<_>>().into()));
             }
@@ -398,9 +412,26 @@ fn check_distinct<'a>(stores: impl Iterator<Item = &'a Store>) -> Result<(), Usa
     Ok(())
 }
 
+/// Returns whether the admin and all stores have their configuration files, which are written after the certificates.
+fn is_complete(args: &InitArgs, dir: &Path) -> bool {
+    let stores = args.stores.iter().map(|store| Setup::store_dir(dir, &store.name));
+    stores.chain([Setup::admin_dir(dir)]).all(|dir| dir.join(CONFIG).exists())
+}
+
 /// Checks the arguments against the output directory. Returns the stores that it has and the arguments do not name.
 fn other_stores(args: &InitArgs, dir: &Path) -> anyhow::Result<Vec<Store>> {
     let usage = |message: String| Err(UsageError::new(message).into());
+    if args.if_missing {
+        let is_written = |store: &Store| Setup::store_dir(dir, &store.name).join(CONFIG).exists();
+        let has_cas = ["ca/ca.pem", "ca/peer-ca.pem"].iter().all(|file| dir.join(file).exists());
+        if !has_cas && args.stores.iter().any(is_written) && !is_complete(args, dir) {
+            return usage(format!(
+                "{} has lost its CAs, so the missing files cannot be issued; restore its directory `ca`",
+                dir.display()
+            ));
+        }
+        return Ok(Vec::new());
+    }
     if !args.renews() && !args.add {
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
             return usage(format!(
@@ -490,12 +521,16 @@ pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> 
         setup.write_store_configs(&others)?;
         setup.add_admin_endpoints()?;
         founder = setup.add_founder_peers(&others)?.filter(|founder| !founder.client.is_loopback());
-    } else {
+    } else if !(args.if_missing && is_complete(args, &dir)) {
         setup.write_certificates()?;
         if !args.renews() {
             setup.write_store_configs(&[])?;
             setup.write_admin_config()?;
         }
+    }
+    if let Some(owner) = args.chown {
+        let stores = stores.iter().map(|store| Setup::store_dir(&dir, &store.name));
+        stores.chain([Setup::admin_dir(&dir)]).try_for_each(|dir| chown(&dir, owner))?;
     }
     let stores = stores.iter().map(|store| WrittenStore {
         name: store.name.clone(),
@@ -509,6 +544,9 @@ pub(crate) fn run(args: &InitArgs, global: &Global) -> anyhow::Result<ExitCode> 
         stores: stores.collect(),
     };
     global.output.print(&written, |written| {
+        if args.if_missing {
+            return format!("{} has the files of the admin and of all stores", dir.display());
+        }
         let step = |store: &WrittenStore| {
             let (from, to) = (store.dir.display(), store.install_dir.display());
             let copy = (store.dir != store.install_dir).then(|| format!("copy {from}/* to {to} on {}", store.client.host()));

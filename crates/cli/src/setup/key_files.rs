@@ -1,6 +1,7 @@
 //! Reads and writes the files of keys, certificates and their configuration.
 
 use std::fs;
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -11,10 +12,24 @@ pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let fresh = path.with_extension("new");
     let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| {
         fs::write(&fresh, text)?;
+        // Keep the owner, so that a store can read what root has renewed. Other users cannot change it.
+        if let Ok(old) = fs::symlink_metadata(path) {
+            let _ = lchown(&fresh, Some(old.uid()), Some(old.gid()));
+        }
         fs::File::open(&fresh)?.sync_all()?;
         fs::rename(&fresh, path)
     });
     written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Gives a directory and its entries to a user and a group. Does not follow symbolic links.
+pub(crate) fn chown(dir: &Path, (user, group): (u32, u32)) -> anyhow::Result<()> {
+    let change = |path: &Path| lchown(path, Some(user), Some(group));
+    let changed =
+        fs::read_dir(dir).and_then(|mut entries| entries.try_for_each(|entry| change(&entry?.path())));
+    changed
+        .and_then(|()| change(dir))
+        .with_context(|| format!("--chown cannot change the owner of {}", dir.display()))
 }
 
 pub(crate) fn read(path: &Path) -> anyhow::Result<String> {

@@ -8,6 +8,10 @@ use pontoon_storage::Header;
 
 use crate::config::Config;
 
+/// The advice for starting a new store in place of a rejected one.
+const START_EMPTY: &str = "start it with an empty directory (in a container, a new volume), and with --join or, if it has \
+                           --initial-cluster, with --initial-cluster-state auto";
+
 /// Returns the process outcome. If the store was `leaving`, its removal is a success.
 pub(super) fn outcome(end: End, config: &Config, header: &Header, leaving: bool) -> anyhow::Result<()> {
     match end {
@@ -27,7 +31,7 @@ pub(super) fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::
     if why.removed {
         return UsageError::new(format!(
             "--data-dir {} cannot run as store {} ({}): {reason}; a removed store never comes back; to run a \
-             new store here, give a new directory and --join",
+             new store here, {START_EMPTY}",
             config.data_dir.display(),
             header.name,
             header.store,
@@ -39,10 +43,10 @@ pub(super) fn fenced(config: &Config, header: &Header, why: &Fenced) -> anyhow::
         None => String::new(),
     };
     UsageError::new(format!(
-        "--data-dir {} must not run as store {} ({}): {by}{reason}; a store that has lost votes or acknowledged \
+        "--data-dir {0} must not run as store {1} ({2}): {by}{reason}; a store that has lost votes or acknowledged \
          writes must not vote again; start it with the directory that it ran on last, and if that is lost, \
-         leave this store stopped: the others continue without it (see \"Replacing a dead store\" in the \
-         documentation)",
+         replace the store: run `pontoon kick {1}` at another store, then {START_EMPTY} (see \"Replacing a dead \
+         store\" in the documentation)",
         config.data_dir.display(),
         header.name,
         header.store,

@@ -77,4 +77,8 @@ fn an_added_store_joins_the_running_cluster() {
     drop(first);
     let _first = Process::serve(&founder);
     assert!(admin.run(&["get", "k"]).contains("kept"));
+
+    // The admin's directory works wherever it is copied or mounted.
+    std::fs::rename(dir.join("admin"), dir.join("moved")).expect("renamed");
+    assert!(with_config(&dir.join("moved/pontoon.toml")).run(&["get", "k"]).contains("kept"));
 }

@@ -133,27 +133,40 @@ async fn the_cas_are_rotated_while_a_tenant_keeps_writing() {
     .await;
 }
 
+/// `.ci/check-compose` runs the file itself.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_compose_file_runs_the_stores_of_pontoon_init() {
+async fn the_compose_files_init_runs_at_every_start_and_replaces_only_lost_files() {
     let compose = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/compose.yaml");
     let compose = std::fs::read_to_string(compose).expect("the file");
-    let init = compose.lines().find_map(|line| line.strip_prefix("#     pontoon ")).expect("the command");
+    let args =
+        compose.lines().find_map(|line| line.trim().strip_prefix("command: init ")).expect("the command");
     let home = tempfile::tempdir().expect("a directory");
-    let run =
-        Command::new(env!("CARGO_BIN_EXE_pontoon")).args(init.split(' ')).current_dir(home.path()).output();
-    assert!(run.expect("the binary runs").status.success());
-    let mounts: Vec<_> =
-        compose.split("\"./").skip(1).filter_map(|rest| rest.split_once(":/etc/pontoon\"")).collect();
-    assert_eq!(mounts.len(), 3);
-    for (n, (mount, _)) in mounts.into_iter().enumerate() {
-        let (dir, name) = (home.path().join("deploy").join(mount), format!("n{}", n + 1));
-        let config = std::fs::read_to_string(dir.join("pontoon.toml")).expect("a configuration");
-        assert!(
-            config.contains("tls_peer_ca = \"/etc/pontoon/peer-ca.pem\"") && config.contains("initial_admin")
-        );
-        let (server, client) = load(&dir, "store", "ca.pem");
-        for host in [&name[..], "127.0.0.1", "localhost"] {
+    let init = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        command.arg("init").args(args.split(' ')).env("PONTOON_OUT_DIR", home.path()).output().expect("runs")
+    };
+    let read = |file: &str| std::fs::read_to_string(home.path().join(file)).expect(file);
+    let files =
+        || ["ca/ca.pem", "stores/n2/pontoon.toml", "stores/n1/store.pem", "admin/admin.key"].map(read);
+    // Volumes are mounted before the first run.
+    std::fs::create_dir_all(home.path().join("stores/n1")).expect("a directory");
+    assert!(init().status.success());
+    let first = files();
+    assert!(init().status.success() && files() == first);
+
+    std::fs::remove_dir_all(home.path().join("stores/n2")).expect("removed");
+    assert!(init().status.success());
+    assert_eq!(files()[..2], first[..2]);
+    for name in ["n1", "n2", "n3"] {
+        let (server, client) = load(&home.path().join("stores").join(name), "store", "ca.pem");
+        for host in [name, "127.0.0.1", "localhost"] {
             assert_handshake(&server, &client, host).await;
         }
     }
+
+    for lost in ["ca", "stores/n2"] {
+        std::fs::remove_dir_all(home.path().join(lost)).expect("removed");
+    }
+    let refused = init();
+    assert!(refused.status.code() == Some(2) && super::text(&refused.stderr).contains("has lost its CAs"));
 }
