@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 
 use pontoon_kv::consensus::LeasesElsewhere;
 use pontoon_node::error::ProposeError;
+use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest,
 };
 use pontoon_proto::metadata::AS_LEADER;
@@ -335,4 +337,109 @@ async fn lease_calls_are_retried_at_the_next_leader() {
         .lease_time_to_live(as_leader(Request::new(LeaseTimeToLiveRequest { id: 7, keys: false })))
         .await;
     refused(ttl, Code::Unavailable, "etcdserver: leader changed");
+}
+
+/// Sends keep-alives for `ids` on one stream, without waiting for responses.
+async fn renew_all(client: &mut Client, ids: Vec<i64>) -> Streaming<LeaseKeepAliveResponse> {
+    let requests = tokio_stream::iter(ids.into_iter().map(|id| LeaseKeepAliveRequest { id }));
+    client.lease.lease_keep_alive(requests).await.unwrap().into_inner()
+}
+
+/// Starts a store that forwards lease calls to a second one, which has the id 9. Each lease's TTL is 600 plus its id.
+async fn follower_and_leader(leases: i64) -> (Running, Running) {
+    let (follower, leader) = (Running::start().await, Running::start().await);
+    let (mut here, mut there) = (Client::of(&follower).await, Client::of(&leader).await);
+    for id in 1..=leases {
+        here.grant(id, 600 + id).await.unwrap();
+        there.grant(id, 600 + id).await.unwrap();
+    }
+    let _ = follower.services.clone().with_leases_elsewhere(Arc::new(Elsewhere(there.lease)));
+    follower.consensus.0.lock().unwrap().leader = Some(StoreId(9));
+    (follower, leader)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_of_one_stream_share_their_confirmations() {
+    const RENEWALS: usize = 10_000;
+    let (follower, leader) = follower_and_leader(5).await;
+    leader.consensus.0.lock().unwrap().barrier_delay = Duration::from_millis(20);
+    let barriers = || leader.consensus.0.lock().unwrap().barriers;
+    for server in [&leader, &follower] {
+        // Lease 6 does not exist.
+        let ids: Vec<_> = (1..=6).cycle().take(RENEWALS).collect();
+        let before = barriers();
+        let mut answers = renew_all(&mut Client::of(server).await, ids.clone()).await;
+        for id in ids {
+            let answer = answers.next().await.unwrap().unwrap();
+            assert_eq!((answer.id, answer.ttl), (id, if id == 6 { 0 } else { 600 + id }));
+            assert!(barriers() - before < RENEWALS / 50, "renewals do not share confirmations");
+        }
+        assert!(answers.next().await.is_none());
+        assert!(barriers() - before >= RENEWALS.div_ceil(2048), "more than 2,048 renewals were in flight");
+    }
+}
+
+/// The responses of a former leader must not be taken for those of later requests.
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_renewals_keep_their_order_across_leader_changes() {
+    let (follower, leader) = follower_and_leader(7).await;
+    for server in [&follower, &leader] {
+        server.consensus.0.lock().unwrap().barrier_delay = Duration::from_millis(5);
+    }
+    let ids: Vec<_> = (1..=7).cycle().take(30_000).collect();
+    let mut answers = renew_all(&mut Client::of(&follower).await, ids.clone()).await;
+    let mut leaders = [STORE, StoreId(9)].into_iter().cycle();
+    for (n, id) in ids.into_iter().enumerate() {
+        if n % 1500 == 0 {
+            follower.consensus.0.lock().unwrap().leader = leaders.next();
+        }
+        let answer = answers.next().await.unwrap().unwrap();
+        assert_eq!((answer.id, answer.ttl), (id, 600 + id), "response {n}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expiring_lease_delays_only_later_responses() {
+    let server = Running::start().await;
+    let mut client = Client::of(&server).await;
+    client.grant(2, 2).await.unwrap();
+    client.grant(1, 600).await.unwrap();
+    server.consensus.0.lock().unwrap().propose_error = Some(ProposeError::TimedOut);
+    let start = Instant::now();
+    // Lease 2 is older, so it has expired once lease 1 has lost more than two seconds.
+    while client.ttl(1).await.0 > 597 {
+        assert!(start.elapsed() < TIMEOUT, "the lease never expired");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let mut answers = renew_all(&mut client, vec![1, 2, 1]).await;
+    let mut next = async || answers.next().await.unwrap().map(|answer| (answer.id, answer.ttl)).unwrap();
+    assert_eq!(next().await, (1, 600));
+    server.consensus.0.lock().unwrap().propose_error = None;
+    assert_eq!([next().await, next().await], [(2, 0), (1, 600)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_denied_renewal_ends_the_stream_after_the_earlier_responses() {
+    let server = Running::start().await;
+    let mut client = Client::of(&server).await;
+    client.grant(1, 600).await.unwrap();
+    client.grant(2, 600).await.unwrap();
+    client.put("secret", 2).await;
+    let mut auth = AuthClient::new(server.channel().await);
+    for name in ["root", "alice"] {
+        let user = AuthUserAddRequest { name: name.into(), password: "p".into(), ..Default::default() };
+        auth.user_add(user).await.unwrap();
+    }
+    auth.user_grant_role(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() })
+        .await
+        .unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+    let login = auth.authenticate(AuthenticateRequest { name: "alice".into(), password: "p".into() }).await;
+    let mut request = Request::new(tokio_stream::iter([1, 1, 2, 1].map(|id| LeaseKeepAliveRequest { id })));
+    request.metadata_mut().insert("token", login.unwrap().into_inner().token.parse().unwrap());
+    let mut answers = client.lease.lease_keep_alive(request).await.unwrap().into_inner();
+    for _ in 0..2 {
+        assert_eq!(answers.next().await.unwrap().unwrap().ttl, 600);
+    }
+    refused(answers.next().await.unwrap(), Code::PermissionDenied, "etcdserver: permission denied");
 }

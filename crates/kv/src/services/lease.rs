@@ -2,15 +2,15 @@
 //!
 //! Grants and revocations are ordinary commands, and work on every store. Only the leader knows a lease's remaining
 //! time, so other stores forward keep-alives and TTL queries to it (`leaders.rs`), and retry with the next leader if it
-//! fails. The leader confirms its leadership before it renews a lease. A new leader restarts every lease at its full
-//! TTL.
+//! fails. The leader confirms its leadership before it renews leases (`keep_alives.rs`). A new leader restarts every
+//! lease at its full TTL.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, stream};
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::lease_server::Lease;
 use pontoon_proto::etcdserverpb::{
@@ -23,6 +23,7 @@ use pontoon_raft_core::types::{StoreId, Term};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::keep_alives::KeepAlives;
 use super::renewals::Renewals;
 use super::session::{Credentials, Session, needs_leader};
 use super::{EtcdServices, LEASE_COST_BYTES, gather};
@@ -116,57 +117,77 @@ impl<C: Consensus> EtcdServices<C> {
         Ok(())
     }
 
-    /// Renews a lease while this store leads. Returns its TTL, 0 if there is no such lease.
-    async fn renew_here(&self, keyspace: &Keyspace, id: i64) -> Result<i64, Status> {
+    /// Renews leases while this store leads, with one confirmation for all. Returns the TTLs of those before the first
+    /// that is expiring, and waits if there are none.
+    async fn renew_here(&self, keyspace: &Keyspace, ids: &VecDeque<i64>) -> Result<Vec<i64>, Status> {
         loop {
             let changes = keyspace.leases().changes();
             let mut changed = pin!(changes.notified());
             changed.as_mut().enable();
             self.lead_leases(keyspace).await?;
-            let renewal = keyspace.leases().renew(id, Instant::now());
-            match renewal {
-                Renewal::Renewed(ttl) => return Ok(ttl),
-                Renewal::Unknown => return Ok(0),
-                // Wait for the outcome of the lease's proposed expiry. The timeout is needed because
-                // leadership can be lost without any change to the leases.
-                Renewal::Ending => _ = tokio::time::timeout(LEADERSHIP_RECHECK_INTERVAL, changed).await,
+            // Renew the leases behind an expiring one too, so that they do not expire while their responses wait.
+            let renewals: Vec<_> = {
+                let (mut leases, now) = (keyspace.leases(), Instant::now());
+                ids.iter().map(|id| leases.renew(*id, now)).collect()
+            };
+            let ttl = |renewal| match renewal {
+                Renewal::Renewed(ttl) => Some(ttl),
+                Renewal::Unknown => Some(0),
+                Renewal::Ending => None,
+            };
+            let ttls: Vec<_> = renewals.into_iter().map_while(ttl).collect();
+            if !ttls.is_empty() {
+                return Ok(ttls);
             }
+            // Wait for the outcome of the lease's proposed expiry. The timeout is needed because
+            // leadership can be lost without any change to the leases.
+            let _ = tokio::time::timeout(LEADERSHIP_RECHECK_INTERVAL, changed).await;
         }
     }
 
-    /// Renews a lease at the current leader, if the locally applied roles allow it. A remote leader checks them again.
-    async fn renew(
+    /// Checks that the locally applied roles allow a renewal. A remote leader checks them again.
+    pub(super) async fn permit_renewal(
         &self,
         keyspace: &Arc<Keyspace>,
         shown: &Credentials,
         id: i64,
-        elsewhere: &mut Option<Renewals>,
-    ) -> Result<LeaseKeepAliveResponse, Status> {
+    ) -> Result<(), Status> {
         super::session::check_serves(&keyspace.control())?;
-        if keyspace.control().auth.is_enabled() {
-            let caller = self.caller(keyspace, shown).map_err(EtcdError::status)?;
-            let session = Session { keyspace: Arc::clone(keyspace), caller, origin: None };
-            self.permit_leases(&session, Access::Write, [id]).await?;
+        if !keyspace.control().auth.is_enabled() {
+            return Ok(());
         }
-        let granted = keyspace.leases().time_to_live(id, Instant::now());
+        let caller = self.caller(keyspace, shown).map_err(EtcdError::status)?;
+        let session = Session { keyspace: Arc::clone(keyspace), caller, origin: None };
+        self.permit_leases(&session, Access::Write, [id]).await
+    }
+
+    /// Renews leases at the current leader. Returns the TTLs of one or more of the first, with 0 for an unknown lease.
+    pub(super) async fn renew(
+        &self,
+        keyspace: &Keyspace,
+        ids: &VecDeque<i64>,
+        elsewhere: &mut Option<Renewals>,
+    ) -> Result<Vec<i64>, Status> {
+        let granted = ids.front().and_then(|id| keyspace.leases().time_to_live(*id, Instant::now()));
         let timeout = granted
             .filter(|_| elsewhere.is_some())
             .map_or(Duration::MAX, |(ttl, _)| renewal_max(ttl, self.consensus().election_timeout()));
         let leader_call = self.leader_call(elsewhere.is_some(), timeout);
-        let ttl = loop {
+        loop {
             let leader = self.next_target(keyspace, &leader_call).await?;
             let answer = async {
-                match elsewhere.as_mut().filter(|_| leader != self.consensus().store_id()) {
-                    Some(renewals) => renewals.renew(leader, id).await,
-                    None => self.renew_here(keyspace, id).await,
+                if let Some(renewals) = elsewhere.as_mut() {
+                    if leader != self.consensus().store_id() {
+                        return renewals.renew(leader, ids).await;
+                    }
+                    renewals.close();
                 }
+                self.renew_here(keyspace, ids).await
             };
             if let Some(answer) = self.answer_of(keyspace, &leader_call, leader, answer).await {
-                break answer?;
+                return answer;
             }
-        };
-        // A TTL of zero means that the lease is unknown.
-        Ok(LeaseKeepAliveResponse { header: self.header(keyspace, keyspace.revision()), id, ttl })
+        }
     }
 
     /// Returns a lease's granted and remaining TTL in seconds, while this store leads.
@@ -251,34 +272,13 @@ impl<C: Consensus> Lease for EtcdServices<C> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        // Keep the credentials to authorize each keep-alive, because users may change while the stream is
-        // open.
         let shown = Credentials::by(request.metadata().as_ref(), request.extensions());
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
-        // Serve one request at a time, which applies backpressure to a client that does not read. The first
-        // error ends the stream, and the client reconnects.
         let needs_leader = needs_leader(request.metadata().as_ref());
         let elsewhere = self.leases_elsewhere(request.metadata());
         let renewals = elsewhere.map(|elsewhere| Renewals::new(keyspace.group(), elsewhere, shown.clone()));
-        let state = Some((self.clone(), keyspace, shown, renewals, request.into_inner()));
-        let answers = stream::unfold(state, move |state| async move {
-            let (services, keyspace, shown, mut renewals, mut requests) = state?;
-            let answer = pontoon_platform::select! {
-                request = requests.message() => match request {
-                    Ok(Some(request)) => {
-                        services.renew(&keyspace.keyspace, &shown, request.id, &mut renewals).await
-                    }
-                    Ok(None) => return None,
-                    Err(status) => Err(status),
-                },
-                () = services.leader_lost(&keyspace), if needs_leader => {
-                    Err(Status::unavailable("etcdserver: no leader"))
-                }
-            };
-            let next = answer.is_ok().then_some((services, keyspace, shown, renewals, requests));
-            Some((answer, next))
-        });
-        Ok(Response::new(answers.boxed()))
+        let requests = request.into_inner();
+        Ok(Response::new(KeepAlives::serve(self.clone(), keyspace, shown, needs_leader, renewals, requests)))
     }
 
     async fn lease_time_to_live(

@@ -5,6 +5,7 @@ mod cluster;
 mod election;
 mod fast_path;
 mod inspect;
+mod keep_alives;
 mod kv;
 mod leaders;
 mod lease;

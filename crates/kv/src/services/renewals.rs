@@ -1,8 +1,10 @@
-//! Forwards the keep-alives of one client stream to a remote leader, one at a time, on a stream of their own. After a
-//! change of leader the unanswered one is sent again, which is safe because renewals are idempotent.
+//! Forwards the keep-alives of one client stream to a remote leader, pipelined on a stream of their own. After a change
+//! of leader the unanswered ones are sent again, which is safe because renewals are idempotent.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use pontoon_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::mpsc;
@@ -11,11 +13,17 @@ use tonic::{Status, Streaming};
 use super::session::Credentials;
 use crate::consensus::LeasesElsewhere;
 
+/// The most keep-alives of one stream that are read and have no response yet. Further ones wait in HTTP/2's flow control.
+/// It allows 10,000 renewals a second as long as a response takes at most 200 ms.
+pub(super) const IN_FLIGHT_MAX: usize = 2048;
+
 /// An open lease keep-alive stream to the store of the keyspace's leader.
 struct Open {
     leader: StoreId,
     requests: mpsc::Sender<LeaseKeepAliveRequest>,
     answers: Streaming<LeaseKeepAliveResponse>,
+    /// The number of requests that were sent and have no response yet.
+    in_flight: usize,
 }
 
 /// Renews leases at a remote leader.
@@ -24,7 +32,7 @@ pub(super) struct Renewals {
     elsewhere: Arc<dyn LeasesElsewhere>,
     /// The client's credentials, which the leader checks too.
     shown: Credentials,
-    /// The open keep-alive stream to the leader, if it has no request in flight.
+    /// The open keep-alive stream to the leader.
     open: Option<Open>,
 }
 
@@ -33,23 +41,40 @@ impl Renewals {
         Self { group, elsewhere, shown, open: None }
     }
 
-    /// Renews a lease at this leader. Returns its TTL, or 0 if there is no such lease.
+    /// Drops the stream to the leader, because this store renews the pending leases itself.
+    pub(super) fn close(&mut self) {
+        self.open = None;
+    }
+
+    /// Renews leases at this leader. Returns the TTLs of one or more of the first, with 0 for an unknown lease. The others
+    /// stay in flight, so the next call's `ids` must begin with them.
     ///
     /// # Cancel safety
-    /// The lease may or may not be renewed. The next call opens a new stream.
-    pub(super) async fn renew(&mut self, leader: StoreId, id: i64) -> Result<i64, Status> {
+    /// The leases may or may not be renewed. The next call opens a new stream.
+    pub(super) async fn renew(&mut self, leader: StoreId, ids: &VecDeque<i64>) -> Result<Vec<i64>, Status> {
         let mut open = match self.open.take() {
             Some(open) if open.leader == leader => open,
             _ => {
-                let (requests, taken) = mpsc::channel(1);
+                let (requests, taken) = mpsc::channel(IN_FLIGHT_MAX);
                 let answers = self.elsewhere.keep_alives(leader, self.group, self.shown.with(taken)).await?;
-                Open { leader, requests, answers }
+                Open { leader, requests, answers, in_flight: 0 }
             }
         };
-        let ended = || Status::unavailable("etcdserver: leader changed");
-        open.requests.send(LeaseKeepAliveRequest { id }).await.map_err(|_| ended())?;
-        let answer = open.answers.message().await?.ok_or_else(ended)?;
-        self.open = Some(open);
-        Ok(answer.ttl)
+        // A send fails only if the leader has ended the stream. Its responses have the reason.
+        for &id in ids.range(open.in_flight..) {
+            let _ = open.requests.try_send(LeaseKeepAliveRequest { id });
+        }
+        let first = open.answers.message().await?;
+        let mut ttls = vec![first.ok_or_else(|| Status::unavailable("etcdserver: leader changed"))?.ttl];
+        while ttls.len() < ids.len() {
+            match open.answers.message().now_or_never() {
+                Some(Ok(Some(answer))) => ttls.push(answer.ttl),
+                // The stream has ended. The next call repeats the other requests, and gets the error if it persists.
+                Some(_) => return Ok(ttls),
+                None => break,
+            }
+        }
+        self.open = Some(Open { in_flight: ids.len() - ttls.len(), ..open });
+        Ok(ttls)
     }
 }

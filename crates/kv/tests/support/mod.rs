@@ -33,6 +33,10 @@ pub struct State {
     pub read_error: Option<ReadError>,
     /// A command that is executed while a read waits for its read index.
     pub written_meanwhile: Option<Bytes>,
+    /// The duration of each read barrier.
+    pub barrier_delay: Duration,
+    /// The number of read barriers so far.
+    pub barriers: usize,
     pub leader: Option<StoreId>,
     pub client_url: String,
 }
@@ -62,7 +66,12 @@ impl Consensus for Alone {
             tokio::time::sleep(Duration::from_millis(100)).await;
             self.propose(group, command).await.unwrap();
         }
-        let state = self.0.lock().unwrap();
+        let delay = self.0.lock().unwrap().barrier_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+        let mut state = self.0.lock().unwrap();
+        state.barriers += 1;
         match &state.read_error {
             Some(e) => Err(e.clone()),
             None => Ok(state.machines[group.0 as usize].applied()),
@@ -173,6 +182,8 @@ impl Running {
             propose_error: None,
             read_error: None,
             written_meanwhile: None,
+            barrier_delay: Duration::ZERO,
+            barriers: 0,
             leader: Some(STORE),
             client_url: format!("http://{address}"),
         })));
