@@ -8,6 +8,9 @@ pub const PEER_PORT_OPEN: &str = "the peer port is open";
 /// A phrase in the warning about an open peer port (`PEER_PORT_OPEN`). It is present if the cluster has an
 /// admin, because the open port then bypasses the cluster's logins.
 pub const BYPASSES_LOGINS: &str = "without a login";
+/// The prefix of a health report's warning that the keyspace `default` is open although the cluster has an admin.
+#[doc(hidden)]
+pub const DEFAULT_KEYSPACE_OPEN: &str = "the keyspace default is open";
 /// The prefix of a health report's warning about the expiry of the last admin token.
 pub const LAST_ADMIN_TOKEN: &str = "the last admin token";
 /// The prefix of a health report's warning about the expiry of a CA that the store's listeners trust.
@@ -17,7 +20,7 @@ pub const KEYSPACE_CERTIFICATE: &str = "keyspace certificate";
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let (mut admin_api, mut peer_port, mut token) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut cas, mut certificates) = (Vec::new(), Vec::new());
+    let (mut cas, mut certificates, mut default) = (Vec::new(), Vec::new(), Vec::new());
     for report in &facts.health.reports {
         for line in report.exposed.lines() {
             let kind = match line {
@@ -25,6 +28,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
                 _ if line.starts_with(LAST_ADMIN_TOKEN) => &mut token,
                 _ if line.starts_with(CLUSTER_CA) => &mut cas,
                 _ if line.starts_with(KEYSPACE_CERTIFICATE) => &mut certificates,
+                _ if line.starts_with(DEFAULT_KEYSPACE_OPEN) => &mut default,
                 _ => &mut admin_api,
             };
             kind.push((&report.name, line));
@@ -51,6 +55,13 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         let next = "use mutual TLS between stores, with a CA for peers only (--tls-peer-cert, --tls-peer-key, --tls-peer-ca)";
         let problem = Problem::new("peer-port-open", severity, what, next);
         problems.push(problem.because(evidence(&peer_port)).at(names));
+    }
+    if !default.is_empty() {
+        let what = "the keyspace default is open, and its alarms fail the stores' /health";
+        let next =
+            "close it: `pontoon keyspace close default`; if clients use it, give them credentials first";
+        let problem = Problem::new("default-keyspace-open", Severity::Note, what, next);
+        problems.push(problem.because(evidence(&default[..1])));
     }
     if !cas.is_empty() {
         let what = "a CA of the cluster expires soon or has expired";

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_cluster::diagnosis::security::{BYPASSES_LOGINS, PEER_PORT_OPEN};
+use pontoon_cluster::diagnosis::security::{BYPASSES_LOGINS, DEFAULT_KEYSPACE_OPEN, PEER_PORT_OPEN};
 use pontoon_cluster::now_ms;
-use pontoon_node::meta::Registry;
+use pontoon_node::meta::{DEFAULT_GROUP, Registry};
 use tokio::sync::watch;
 
 use crate::access::expiry::{self, ExpiryMetrics};
@@ -82,11 +82,11 @@ impl Exposure {
         !self.addresses.is_empty() && !self.registry.borrow().operators.ask_for_login()
     }
 
-    /// All security warnings about the admin API, the peer port and expiring credentials, each with its
-    /// remedy.
+    /// All security warnings about the admin API, the peer port, the keyspace `default` and expiring
+    /// credentials, each with its remedy.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        [self.admin_api_warning(), self.peer_port_warning()]
+        [self.admin_api_warning(), self.peer_port_warning(), self.default_keyspace_warning()]
             .into_iter()
             .flatten()
             .chain(self.expiry_warnings())
@@ -138,6 +138,17 @@ impl Exposure {
         Some(format!(
             "{PEER_PORT_OPEN} on {address}: {who} can impersonate a store and use every keyspace{bypass}; {remedy}"
         ))
+    }
+
+    fn default_keyspace_warning(&self) -> Option<String> {
+        let registry = self.registry.borrow();
+        let is_open = registry.group(DEFAULT_GROUP).is_some() && !registry.is_closed(DEFAULT_GROUP);
+        (is_open && registry.operators.ask_for_login()).then(|| {
+            format!(
+                "{DEFAULT_KEYSPACE_OPEN}: unless it has users, any client can raise its alarms and so fail /health; run \
+                 `pontoon keyspace close default`"
+            )
+        })
     }
 
     fn expiry_warnings(&self) -> Vec<String> {

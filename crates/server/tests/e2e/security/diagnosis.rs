@@ -220,6 +220,19 @@ async fn one_command_opens_the_console_of_a_secure_cluster() {
 }
 
 #[test]
+fn an_open_default_keyspace_is_reported_once_the_cluster_has_an_admin() {
+    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
+    let is_reported =
+        |cli: &Cli| cli.run(&["status", "--problems", "--output=json"]).contains("default-keyspace-open");
+    let anonymous = Cli::at(&cluster.endpoint(0));
+    assert!(!is_reported(&anonymous));
+    let admin = anonymous.add_admin();
+    assert!(is_reported(&admin));
+    admin.run(&["keyspace", "close", "default"]);
+    assert!(!is_reported(&admin));
+}
+
+#[test]
 fn a_viewer_gets_no_logs() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let viewer =
