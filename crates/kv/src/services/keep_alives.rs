@@ -5,9 +5,11 @@
 //! responses to earlier requests, and the client reconnects.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tonic::{Status, Streaming};
 
@@ -16,10 +18,14 @@ use super::renewals::{IN_FLIGHT_MAX, Renewals};
 use super::session::{Credentials, Session};
 use crate::consensus::Consensus;
 
+/// The longest time that an authorized request waits while later ones are authorized. Each check may read the lease's keys
+/// from the disk, so a full batch could outlast a lease or the timeout of the store that forwarded it.
+const AUTHORIZATION_TIME_MAX: Duration = Duration::from_millis(50);
+
 /// The requests that were read and not authorized yet.
 struct Inbox {
     requests: Streaming<LeaseKeepAliveRequest>,
-    ids: Vec<i64>,
+    ids: VecDeque<i64>,
     /// The outcome of the stream, once it accepts no more requests.
     end: Option<Result<(), Status>>,
 }
@@ -29,7 +35,7 @@ impl Inbox {
     async fn fill(&mut self, count: usize) {
         while self.end.is_none() && self.ids.len() < count {
             match self.requests.message().await {
-                Ok(Some(request)) => self.ids.push(request.id),
+                Ok(Some(request)) => self.ids.push_back(request.id),
                 end => self.end = Some(end.map(drop)),
             }
         }
@@ -60,7 +66,7 @@ impl<C: Consensus> KeepAlives<C> {
         elsewhere: Option<Renewals>,
         requests: Streaming<LeaseKeepAliveRequest>,
     ) -> BoxStream<'static, Result<LeaseKeepAliveResponse, Status>> {
-        let inbox = Inbox { requests, ids: Vec::new(), end: None };
+        let inbox = Inbox { requests, ids: VecDeque::new(), end: None };
         let state =
             Self { services, session, shown, needs_leader, elsewhere, inbox, pending: VecDeque::new() };
         let batches = stream::try_unfold(state, |mut state| async move {
@@ -85,12 +91,17 @@ impl<C: Consensus> KeepAlives<C> {
             }
         }
         inbox.fill(IN_FLIGHT_MAX - pending.len()).now_or_never();
-        for id in std::mem::take(&mut inbox.ids) {
+        let began = Instant::now();
+        while let Some(id) = inbox.ids.pop_front() {
             if let Err(refused) = services.permit_renewal(&session.keyspace, shown, id).await {
+                inbox.ids.clear();
                 inbox.end = Some(Err(refused));
                 break;
             }
             pending.push_back(id);
+            if began.elapsed() >= AUTHORIZATION_TIME_MAX {
+                break;
+            }
         }
         if pending.is_empty() {
             return inbox.end.take().unwrap_or(Ok(())).map(|()| None);

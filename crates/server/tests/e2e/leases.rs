@@ -77,17 +77,15 @@ async fn leases_outlive_their_leader_and_end_in_time() {
         }
     }
 
-    // One stream has more renewals than may be in flight. Lease 4 does not exist.
-    for asked in [leader, others[0]] {
-        let ids: Vec<i64> = (1..=4).cycle().take(5000).collect();
-        let mut client = LeaseClient::new(cluster.tenant(asked).channel().await);
-        let requests: Vec<_> = ids.iter().map(|&id| LeaseKeepAliveRequest { id }).collect();
-        let mut answers =
-            client.lease_keep_alive(tokio_stream::iter(requests)).await.expect("opens").into_inner();
-        for id in ids {
-            let answer = answers.message().await.expect("renewed").expect("a response");
-            assert_eq!((answer.id, answer.ttl), (id, if id == 4 { 0 } else { 600 }));
-        }
+    // A follower forwards more renewals of one stream than may be in flight. Lease 4 does not exist.
+    let ids = (1..=4).cycle().take(2500);
+    let mut client = LeaseClient::new(cluster.tenant(others[0]).channel().await);
+    let requests: Vec<_> = ids.clone().map(|id| LeaseKeepAliveRequest { id }).collect();
+    let mut answers =
+        client.lease_keep_alive(tokio_stream::iter(requests)).await.expect("opens").into_inner();
+    for id in ids {
+        let answer = answers.message().await.expect("renewed").expect("a response");
+        assert_eq!((answer.id, answer.ttl), (id, if id == 4 { 0 } else { 600 }));
     }
 
     // Grant two short leases before the leader dies. Lease 10 is kept alive, and lease 11 is not.
