@@ -1137,7 +1137,7 @@ pub mod status_response {
         /// The cluster as this store sees it.
         #[prost(message, tag = "1")]
         Cluster(super::ClusterStatus),
-        /// One group as this store sees it.
+        /// One group as this store sees it, or as another store does if this one has no replica.
         #[prost(message, tag = "2")]
         Group(super::GroupStatus),
     }
@@ -1215,17 +1215,17 @@ pub struct GroupSummary {
     /// The group's kind.
     #[prost(enumeration = "GroupKind", tag = "3")]
     pub kind: i32,
-    /// The leader's store; absent if this store knows no leader.
+    /// The leader's store; absent if none is known. Without a replica of the group, this store asks the
+    /// group's voters for this field, `term` and `applied`.
     #[prost(fixed64, optional, tag = "4")]
     pub leader: ::core::option::Option<u64>,
-    /// The term of this store's replica; 0 if it has none.
+    /// The current term; 0 if no replica has reported one.
     #[prost(uint64, tag = "5")]
     pub term: u64,
     /// The stores that hold its replicas, sorted.
     #[prost(fixed64, repeated, tag = "6")]
     pub replicas: ::prost::alloc::vec::Vec<u64>,
-    /// The applied index of this store's replica; absent if it has none, or the replica is dormant (not
-    /// loaded).
+    /// The applied index; absent if no replica has reported one, or the replica is dormant (not loaded).
     #[prost(uint64, optional, tag = "7")]
     pub applied: ::core::option::Option<u64>,
 }
@@ -1518,10 +1518,10 @@ pub struct Keyspace {
     /// The stores that hold its replicas, sorted.
     #[prost(fixed64, repeated, tag = "4")]
     pub replicas: ::prost::alloc::vec::Vec<u64>,
-    /// The leader's store; absent if this store knows no leader.
+    /// The leader's store; absent if none is known. A store without a replica asks the group's voters.
     #[prost(fixed64, optional, tag = "5")]
     pub leader: ::core::option::Option<u64>,
-    /// The term of this store's replica; 0 if it has none.
+    /// The current term; 0 if no replica has reported one.
     #[prost(uint64, tag = "6")]
     pub term: u64,
     /// Whether the keyspace is closed (private).
@@ -1569,13 +1569,14 @@ pub struct DescribeKeyspaceResponse {
     /// Its identity and its replicas.
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
-    /// The etcd revision of this store's replica; 0 if it has none.
+    /// The etcd revision of this store's replica; 0 if no replica responds. A store without a replica
+    /// reports this and the following fields of a store that has one.
     #[prost(int64, tag = "2")]
     pub revision: i64,
     /// The revision up to which its history is compacted on this store.
     #[prost(int64, tag = "3")]
     pub compact_revision: i64,
-    /// The number of keys; absent if this store has no replica, or runs an earlier release.
+    /// The number of keys; absent if no replica responds, or its store runs an earlier release.
     #[prost(uint64, optional, tag = "4")]
     pub keys: ::core::option::Option<u64>,
     /// The size of its state on this store's disk, including its share of the reclaimable space.
@@ -1584,7 +1585,7 @@ pub struct DescribeKeyspaceResponse {
     /// The applied index on this store.
     #[prost(uint64, tag = "6")]
     pub applied: u64,
-    /// The unfinished restore into the keyspace; absent if there is none, or this store has no replica.
+    /// The unfinished restore into the keyspace; absent if there is none, or no replica responds.
     #[prost(message, optional, tag = "7")]
     pub restore: ::core::option::Option<UnfinishedRestore>,
     /// Its sizes on this store; absent whenever `keys` is absent.
@@ -1629,10 +1630,10 @@ pub struct Log {
     /// The stores that hold its replicas, sorted.
     #[prost(fixed64, repeated, tag = "4")]
     pub replicas: ::prost::alloc::vec::Vec<u64>,
-    /// The leader's store; absent if this store knows no leader.
+    /// The leader's store; absent if none is known. A store without a replica asks the group's voters.
     #[prost(fixed64, optional, tag = "5")]
     pub leader: ::core::option::Option<u64>,
-    /// The term of this store's replica; 0 if it has none.
+    /// The current term; 0 if no replica has reported one.
     #[prost(uint64, tag = "6")]
     pub term: u64,
 }
@@ -5473,7 +5474,7 @@ pub struct GetLimitsResponse {
     /// Its limits.
     #[prost(message, optional, tag = "1")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
-    /// Its usage on the responding store; absent if that store has no replica of it.
+    /// Its usage on the responding store, or on another if that has no replica; absent if no replica responds.
     #[prost(message, optional, tag = "2")]
     pub r#use: ::core::option::Option<KeyspaceUse>,
 }
