@@ -109,11 +109,14 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: run, mountPath: /run/pontoon }
+            # For restores and rewinds by `kubectl exec`.
+            - { name: tmp, mountPath: /tmp }
             - { name: client-tls, mountPath: /tls/client, readOnly: true }
             - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
       # docs/src/in-kubernetes.md creates the secrets. They must have different CAs: a peer can read every keyspace.
       volumes:
         - { name: run, emptyDir: {} }
+        - { name: tmp, emptyDir: {} }
         - { name: client-tls, secret: { secretName: pontoon-client-tls } }
         - { name: peer-tls, secret: { secretName: pontoon-peer-tls } }
   # Kept when the set is deleted or made smaller: the volumes hold the only copies of the data.

@@ -159,6 +159,8 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: run, mountPath: /run/pontoon }
+            # For restores and rewinds by `kubectl exec`.
+            - { name: tmp, mountPath: /tmp }
             - { name: client-tls, mountPath: /tls/client, readOnly: true }
             - { name: peer-tls, mountPath: /tls/peer, readOnly: true }
             {{- if .Values.backup.keySecret }}
@@ -167,6 +169,7 @@ spec:
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - { name: run, emptyDir: {} }
+        - { name: tmp, emptyDir: {} }
         - { name: client-tls, secret: { secretName: {{ $name }}-client-tls } }
         - { name: peer-tls, secret: { secretName: {{ $name }}-peer-tls } }
         {{- with .Values.backup.keySecret }}
