@@ -51,7 +51,7 @@ impl StoreMaintenance for AdminService {
         match acquired.map_err(|error| unavailable(&error))? {
             Ok(permit) => response.permit = Some(described_permit((store.store, &permit))),
             Err(verdict) => {
-                (response.unavailable, response.reasons) = (Some(verdict.unavailable), verdict.reasons)
+                (response.unavailable, response.reasons) = (Some(verdict.unavailable), verdict.reasons);
             }
         }
         Ok(Response::new(response))

@@ -220,7 +220,7 @@ impl Consensus for NodeConsensus {
     }
 
     fn all_stage_rewinds(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), pontoon_node::meta::ClusterVersion::V0_3)
+        self.node.require(&self.registry.borrow(), ClusterVersion::V0_3)
     }
 
     fn restore_source(&self, group: GroupId) -> Option<u64> {

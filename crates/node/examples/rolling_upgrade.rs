@@ -119,7 +119,7 @@ impl Cluster {
             match builder.manage::<S>().start().await {
                 // Within one process, the directory stays locked until the old store's connections have closed.
                 Err(StoreError::Log(OpenError::Locked { .. })) => {
-                    tokio::time::sleep(Duration::from_millis(10)).await
+                    tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 started => return Ok(self.stores[index].insert(started?)),
             }

@@ -420,7 +420,7 @@ impl Worker {
                     let (index, term) = (applier.meta.index, applier.meta.term);
                     (applier.report)(Done::Applied { index, term });
                     Ok(())
-                })
+                });
             }
             Work::GiveUp(group, until) => self.with(group, |_, applier| {
                 applier.machine.withhold(until);

@@ -69,7 +69,7 @@ impl Manifest {
         match computed ^ u32::from_le_bytes(*crc) {
             syndrome if syndrome.is_power_of_two() => *crc = computed.to_le_bytes(),
             syndrome => {
-                pontoon_storage::flipped_bit(syndrome, body.len()).map(|(at, mask)| body[at] ^= mask)?
+                pontoon_storage::flipped_bit(syndrome, body.len()).map(|(at, mask)| body[at] ^= mask)?;
             }
         }
         Self::decode(&bytes)

@@ -141,7 +141,7 @@ pub async fn run_maintenance<C: Consensus>(
             match outcome {
                 Ok(_) if compacts => _ = stats.compactions.fetch_add(1, Ordering::Relaxed),
                 Ok(_) if matches!(command, Command::Restore(_)) => {
-                    tracing::info!(%group, "discarded an abandoned rewind")
+                    tracing::info!(%group, "discarded an abandoned rewind");
                 }
                 Ok(_) => _ = stats.alarms_cleared.fetch_add(1, Ordering::Relaxed),
                 Err(error) => {

@@ -210,7 +210,7 @@ impl Control {
                 self.raised = u64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
             }
             KIND_REWIND if name.is_empty() => {
-                self.rewind = RewindState::decode(value).map_err(|_| damaged())?
+                self.rewind = RewindState::decode(value).map_err(|_| damaged())?;
             }
             KIND_STAGED if name.len() == 8 => {}
             _ => return Err(damaged()),

@@ -15,7 +15,7 @@ fn reached(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
 /// Returns the earliest time that a majority of `voters` clocks has not passed, or else the latest known clock.
 fn not_passed(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
     clocks.sort_unstable();
-    clocks.get(voters / 2).or(clocks.last()).copied()
+    clocks.get(voters / 2).or_else(|| clocks.last()).copied()
 }
 
 impl Node {

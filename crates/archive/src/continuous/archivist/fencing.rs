@@ -131,7 +131,7 @@ impl Archivist {
                 && let Some(command) = keyspace.raise_command(raise.id, raise.by)
             {
                 // The keyspace stays fenced until its revision is raised.
-                wanted = wanted.or(keyspace.fence()).or(Some(raise.id));
+                wanted = wanted.or_else(|| keyspace.fence()).or(Some(raise.id));
                 match self.node.require(&registry, ClusterVersion::V0_3) {
                     Ok(()) => commands.push(command),
                     Err(lacking) => blocked = Some(lacking),

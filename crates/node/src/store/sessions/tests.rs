@@ -111,7 +111,7 @@ fn replicas_reject_a_late_attempt_alike_after_a_restart() {
     let replies = machine.apply(&batch(1, [version_entry(1), attempt(1), attempt(1)])).unwrap();
     assert_eq!(Reply::of(replies[2].clone()), Reply::Applied(vec![1].into()));
     (0..SESSIONS_MAX as u64).for_each(|n| {
-        assert!(machine.table.admit(RequestId { client: 100 + n, sequence: 1 }, LogIndex(4 + n)))
+        assert!(machine.table.admit(RequestId { client: 100 + n, sequence: 1 }, LogIndex(4 + n)));
     });
     machine.sync().unwrap();
 
