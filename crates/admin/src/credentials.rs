@@ -1,6 +1,5 @@
 //! `pontoon.v1.Credentials`: the client certificates and CAs of keyspaces, and join tokens.
 
-use pontoon_cluster::now_ms;
 use pontoon_gateway::Caller;
 use pontoon_node::meta::meta_command::{AddToken, Change};
 use pontoon_node::meta::{
@@ -108,7 +107,7 @@ impl Credentials for AdminService {
                 "this store does not request client certificates; start the stores with --tls-client-auth",
             ));
         }
-        if !from_backup && records.iter().any(|record| record.certificate.ends_ms <= now_ms()) {
+        if !from_backup && records.iter().any(|record| record.certificate.ends_ms <= self.time_ms()) {
             return Err(Status::invalid_argument(
                 "the certificate has expired; renew it, or check the clocks",
             ));
@@ -139,7 +138,7 @@ impl Credentials for AdminService {
         let api::NewToken { id, sha256, ends_ms } =
             request.into_inner().token.ok_or_else(|| Status::invalid_argument("the request has no token"))?;
         self.require(ClusterVersion::V0_2)?;
-        let token = AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: now_ms() };
+        let token = AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: self.time_ms() };
         self.change_operators(Change::AddJoinToken(token)).await?;
         Ok(Response::new(api::AddJoinTokenResponse {}))
     }

@@ -106,6 +106,11 @@ impl AdminService {
         Arc::clone(&self.registry.borrow())
     }
 
+    /// Returns the time by which the registry drops expired tokens, in milliseconds since 1970.
+    fn time_ms(&self) -> u64 {
+        self.node.time_ms(&self.registry())
+    }
+
     /// Fails unless the cluster may use the commands of `version`.
     fn require(&self, version: ClusterVersion) -> Result<(), Status> {
         let known = self.node.require(&self.registry(), version);

@@ -1,8 +1,6 @@
 //! `pontoon.v1.Operators`: manages the users of the admin API and closed (private) keyspaces. The gateway's `rights.rs` defines
 //! each role's permissions.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use pontoon_node::meta::{
     AUDIT_NAME, ClusterVersion, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
     check_operator_name, meta_command,
@@ -12,11 +10,6 @@ use pontoon_proto::v1::operators_server::Operators;
 use tonic::{Request, Response, Status};
 
 use super::AdminService;
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
 
 fn role(role: api::OperatorRole) -> OperatorRole {
     match role {
@@ -56,9 +49,9 @@ fn operator(registry: &Registry, record: &OperatorRecord) -> api::Operator {
     }
 }
 
-fn new_token(operator: String, token: api::NewToken) -> meta_command::AddToken {
+fn new_token(operator: String, token: api::NewToken, at_ms: u64) -> meta_command::AddToken {
     let api::NewToken { id, sha256, ends_ms } = token;
-    meta_command::AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: now_ms() }
+    meta_command::AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms }
 }
 
 /// Refuses a change that would replace, delete or throttle the audit log while the cluster has an admin. The
@@ -151,10 +144,10 @@ impl Operators for AdminService {
         };
         let put = meta_command::PutOperator {
             operator: Some(record),
-            token: asked.token.map(|token| new_token(asked.name.clone(), token)),
+            token: asked.token.map(|token| new_token(asked.name.clone(), token, self.time_ms())),
             replace: asked.replace,
             locks_out: asked.open_to_all,
-            at_ms: now_ms(),
+            at_ms: self.time_ms(),
         };
         self.change_operators(meta_command::Change::PutOperator(put)).await?;
         let registry = self.registry();
@@ -186,7 +179,7 @@ impl Operators for AdminService {
         request: Request<api::RemoveOperatorRequest>,
     ) -> Result<Response<api::RemoveOperatorResponse>, Status> {
         let api::RemoveOperatorRequest { name, open_to_all } = request.into_inner();
-        let remove = meta_command::RemoveOperator { name, locks_out: open_to_all, at_ms: now_ms() };
+        let remove = meta_command::RemoveOperator { name, locks_out: open_to_all, at_ms: self.time_ms() };
         self.change_operators(meta_command::Change::RemoveOperator(remove)).await?;
         Ok(Response::new(api::RemoveOperatorResponse {}))
     }
@@ -197,7 +190,8 @@ impl Operators for AdminService {
     ) -> Result<Response<api::AddTokenResponse>, Status> {
         let api::AddTokenRequest { operator, token } = request.into_inner();
         let token = token.ok_or_else(|| Status::invalid_argument("the request has no token"))?;
-        self.change_operators(meta_command::Change::AddToken(new_token(operator, token))).await?;
+        self.change_operators(meta_command::Change::AddToken(new_token(operator, token, self.time_ms())))
+            .await?;
         Ok(Response::new(api::AddTokenResponse {}))
     }
 
@@ -211,7 +205,7 @@ impl Operators for AdminService {
         let operator = registry.operators.tokens.get(&id).map(|token| token.operator.clone());
         let operator =
             operator.or_else(|| registry.credentials.join_token(id).map(|_| "a new store".to_owned()));
-        let revoke = meta_command::RevokeToken { id, locks_out: lock_out, at_ms: now_ms() };
+        let revoke = meta_command::RevokeToken { id, locks_out: lock_out, at_ms: self.time_ms() };
         self.change_operators(meta_command::Change::RevokeToken(revoke)).await?;
         Ok(Response::new(api::RevokeTokenResponse { operator: operator.unwrap_or_default() }))
     }

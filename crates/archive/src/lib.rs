@@ -39,6 +39,7 @@
 //! - `standby`: follows another cluster's continuous backup ([`StandbyTask`]).
 
 mod backup;
+mod clock;
 mod continuous;
 mod error;
 mod format;
@@ -85,17 +86,12 @@ pub use standby::{LiftedFence, StandbyTask, lift_fence};
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use clock::now_ms;
+
 /// Formats milliseconds since 1970 as RFC 3339, as `restore --at` reads it.
 #[must_use]
 pub fn format_time(ms: u64) -> String {
     // Cap the time at the end of the year 9999, because RFC 3339 formatting fails for later times.
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999)))
         .to_string()
-}
-
-/// Milliseconds since 1970, by this machine's clock.
-fn now_ms() -> u64 {
-    pontoon_platform::time::wall_clock()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
 }

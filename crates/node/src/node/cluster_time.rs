@@ -18,7 +18,28 @@ fn not_passed(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
     clocks.get(voters / 2).or_else(|| clocks.last()).copied()
 }
 
+/// The deviation from the majority up to which a store trusts its own clock. The peers' clocks are known only roughly.
+const DEVIATION_MAX_MS: u64 = 60_000;
+
+/// Returns `own`, unless it is far outside the bounds that a majority of `voters` clocks agrees on.
+fn corrected(own: u64, clocks: Vec<u64>, voters: usize) -> u64 {
+    let agreed = match reached(clocks.clone(), voters).zip(not_passed(clocks, voters)) {
+        Some((low, high)) => own.max(low).min(high),
+        None => own,
+    };
+    if agreed.abs_diff(own) > DEVIATION_MAX_MS { agreed } else { own }
+}
+
 impl Node {
+    /// Returns the time with which to date what later expires by its age, in milliseconds since 1970. It is this store's clock,
+    /// unless a majority of the voters contradicts that by more than a minute.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn time_ms(&self, registry: &Registry) -> u64 {
+        let (clocks, voters) = self.voter_clocks(registry);
+        corrected(self.transport().clock_ms(self.store()).unwrap_or_default(), clocks, voters)
+    }
+
     /// Returns the known clocks of the meta group's voters, and the number of voters.
     fn voter_clocks(&self, registry: &Registry) -> (Vec<u64>, usize) {
         let voters = || registry.meta.iter().flat_map(GroupRecord::voters);
@@ -46,6 +67,18 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_majority_corrects_a_clock_and_only_a_large_error() {
+        const NOW: u64 = 1 << 40;
+        for wrong in [NOW - 100_000, NOW + 100_000] {
+            assert_eq!(corrected(wrong, vec![wrong, NOW, NOW], 3), NOW);
+            assert_eq!(corrected(NOW, vec![wrong, NOW, NOW], 3), NOW);
+            assert_eq!(corrected(NOW, vec![wrong, NOW], 3), NOW, "either clock may be wrong");
+            assert_eq!(corrected(NOW, vec![wrong], 3), NOW);
+        }
+        assert_eq!(corrected(NOW + 900, vec![NOW + 900, NOW, NOW], 3), NOW + 900);
+    }
 
     #[test]
     fn one_wrong_clock_breaks_neither_bound_while_a_majority_is_known() {

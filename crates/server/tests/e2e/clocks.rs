@@ -34,6 +34,20 @@ fn a_clock_that_is_two_days_off_does_not_end_a_grace_period() {
         });
         assert_eq!(list["deleted"][0]["name"], name, "{list}");
         run(&cluster, 1, &["keyspace", "undelete", name]);
+
+        // A token would count as expired or as too long-lived, and a backup would be pruned by its wrong date.
+        run(&cluster, 0, &["store", "token"]);
+        run(&cluster, 1, &["transfer-leadership", name, "n1"]);
+        let revision = run(&cluster, 1, &["put", "k", "v", "--keyspace", name])["revision"].clone();
+        let dated = |list: &Value| {
+            let group = list["groups"].as_array()?.iter().find(|group| group["name"] == name)?;
+            let range = group["ranges"].as_array()?.last().filter(|it| it["last_revision"] == revision)?;
+            humantime::parse_rfc3339(range["last_time"].as_str()?).ok()
+        };
+        let list = ["backup", "list", &cluster.backup_url()];
+        let at = dated(&cluster.run_until(1, &list, |list| list.and_then(dated).is_some())).expect("dated");
+        let error = at.elapsed().unwrap_or_else(|ahead| ahead.duration());
+        assert!(error.as_secs() < 3600, "the {name} store's backup is dated {error:?} off");
         cluster.kill(0);
     }
 }

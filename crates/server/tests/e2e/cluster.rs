@@ -197,10 +197,15 @@ impl Cluster {
         }
     }
 
+    /// Returns the URL of the continuous backup.
+    pub(crate) fn backup_url(&self) -> String {
+        self.profile.as_ref().expect("the production profile").bucket.url()
+    }
+
     /// Waits until the continuous backup has the current revision of each keyspace, as store `i` reports it, and passes
     /// `pontoon backup verify`.
     pub(crate) fn verify_backup(&self, i: usize, keyspaces: &[&str]) {
-        let url = self.profile.as_ref().expect("the production profile").bucket.url();
+        let url = self.backup_url();
         for name in keyspaces {
             let described = self.run_until(i, &["keyspace", "describe", name], |it| it.is_some());
             let revision = described["revision"].as_i64().expect("a revision");

@@ -60,6 +60,7 @@ impl Archivist {
                 continue;
             }
             let registry = Arc::clone(&self.registry.borrow());
+            crate::clock::synchronize(&self.node, &registry);
             if last.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, &registry)) {
                 let catalogue = (Catalogue::new(&registry), Extras::new(&registry));
                 if last.as_ref().is_none_or(|(_, known)| *known != catalogue) {

@@ -205,6 +205,7 @@ impl<'a> Uploader<'a> {
     /// uploaded now, each with the time since which its backup has lagged.
     fn sample(&mut self) -> Vec<(Instant, GroupId, Source)> {
         let (archivist, now, mut due) = (self.archivist, Instant::now(), Vec::new());
+        crate::clock::synchronize(&archivist.node, &archivist.registry.borrow());
         let (node, from_ms) = (&archivist.node, std::mem::replace(&mut self.observed_ms, now_ms()));
         self.pending.extend(self.changed.take().into_keys().filter(|group| *group != META_GROUP));
         for id in self.pending.clone() {
