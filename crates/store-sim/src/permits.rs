@@ -61,25 +61,32 @@ async fn are_all_ready(cluster: &Cluster) -> bool {
     reports.len() == cluster.stores().len() && reports.iter().all(|report| !report.unready)
 }
 
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    FullDisk,
+    CutLink,
+    Crash,
+}
+
 /// Starts a fault that lasts until [`heal`].
-fn inject(cluster: &Cluster) -> Option<()> {
+fn inject(cluster: &Cluster, fault: Fault) -> Option<()> {
     let (world, stores) = (cluster.world(), cluster.stores());
     let store = world.pick(stores.iter().copied())?;
     let other = world.pick(stores.iter().copied().filter(|other| *other != store))?;
-    match world.random(|rng| rng.below(6)) {
-        0 | 1 => {
+    match fault {
+        Fault::FullDisk => {
             world.event("disk full", format_args!("store {store}"));
             let reserve = cluster.site.profile.runtime.log.space_reserve_bytes;
-            cluster.drive(store).set_free_bytes(Some(reserve / 2));
+            cluster.drive(store).set_free_bytes(Some(reserve / 8));
         }
-        2..=4 => {
+        Fault::CutLink => {
             let directions = world.random(|rng| rng.between(1, 2)) as usize;
             for (from, to) in [(store, other), (other, store)].into_iter().take(directions) {
                 world.event("link cut", format_args!("from store {from} to {to}"));
                 cluster.network().degrade(from, to, |link| link.blocked = true);
             }
         }
-        _ => cluster.end(store, Exit::Process),
+        Fault::Crash => cluster.end(store, Exit::Process),
     }
     Some(())
 }
@@ -92,17 +99,32 @@ fn heal(cluster: &Cluster) {
     }
 }
 
-/// Injects up to two faults, lets two operators ask for permits at once, and stops the stores that get one. With
-/// `trusts_readiness`, one operator goes by the readiness probes instead, which the check must find.
+/// Checks stops during a full disk, during a cut link, and during up to two random faults. With `trusts_readiness`, the operator
+/// goes by the readiness probes instead of a permit, which the check must find.
 pub(crate) async fn check(
     cluster: &Arc<Cluster>,
     operator: &Operator,
     trusts_readiness: bool,
 ) -> anyhow::Result<()> {
+    let choices = [None, Some(Fault::FullDisk), Some(Fault::CutLink), Some(Fault::Crash)];
+    let random = [(); 2].map(|()| cluster.world().pick(choices).flatten());
+    for faults in [vec![Fault::FullDisk], vec![Fault::CutLink], random.into_iter().flatten().collect()] {
+        check_during(cluster, operator, &faults, trusts_readiness).await?;
+    }
+    Ok(())
+}
+
+/// Injects the faults, lets two operators ask for permits at once, and stops the stores that get one.
+async fn check_during(
+    cluster: &Arc<Cluster>,
+    operator: &Operator,
+    faults: &[Fault],
+    trusts_readiness: bool,
+) -> anyhow::Result<()> {
     let (world, tenants) = (cluster.world(), operator.tenants());
     let impaired = cluster.site.impairments.begin(None);
-    for _ in 0..world.pick([0, 1, 1, 1, 2]).unwrap_or_default() {
-        inject(cluster);
+    for fault in faults {
+        inject(cluster, *fault);
     }
     sleep(DETECTION_TIME).await;
     let groups: Vec<_> = tenants.iter().map(|tenant| Some(&**tenant)).chain([None]).collect();
@@ -126,7 +148,10 @@ pub(crate) async fn check(
     let still_served = groups.iter().zip(served).filter(|(_, served)| *served).map(async |(tenant, _)| {
         if !serves(cluster, *tenant).await {
             let name = tenant.map_or("the registry", |tenant| &tenant.name);
-            world.violate("a permitted stop costs no quorum", format!("{name} served only before the stop"));
+            world.violate(
+                "a permitted stop costs no quorum",
+                format!("{name} served only before the stop, during {faults:?}"),
+            );
         }
     });
     join_all(still_served).await;

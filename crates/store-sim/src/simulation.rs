@@ -159,11 +159,7 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
                 damage::check(&cluster, &mut operator).await?;
             }
         }
-        Scenario::Permits => {
-            for _ in 0..ROUNDS {
-                permits::check(&cluster, &operator, settings.trusts_readiness).await?;
-            }
-        }
+        Scenario::Permits => permits::check(&cluster, &operator, settings.trusts_readiness).await?,
         Scenario::DamagedValues => damage::check_values(&cluster, &operator).await?,
         Scenario::Wipes => growth::check_wipes(&cluster, &mut operator).await?,
         Scenario::MissedChanges => growth::check_missed_changes(&cluster, &mut operator).await?,

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use pontoon_store_sim::{Report, Scenario, Simulation};
+use pontoon_store_sim::{Failure, Report, Scenario, Simulation};
 
 /// The simulated seconds of faults in each run.
 const SECONDS: u64 = 7;
@@ -41,7 +41,8 @@ fn the_availability_check_finds_a_store_that_discards_its_engine_for_one_damaged
 fn the_permit_check_finds_the_outage_of_an_operator_who_goes_by_readiness() {
     let simulation = |seed| Simulation::new(seed).seconds(0).scenario(Scenario::Permits);
     let outage = |seed| simulation(seed).trust_readiness(true).run().err().map(|failure| (seed, failure));
-    let (seed, failure) = (1..=10).find_map(outage).expect("the check finds the outage");
+    let is_of_disk = |(_, failure): &(u64, Failure)| failure.detail.contains("[FullDisk]");
+    let (seed, failure) = (1..=20).filter_map(outage).find(is_of_disk).expect("the check finds the outage");
     assert_eq!(failure.property, "a permitted stop costs no quorum", "{failure}");
     let report = simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
     assert!(report.events.contains_key("stop refused"), "{report:?}");
