@@ -409,9 +409,13 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     {
         shared.inbound.disk_waits(accepted_stream.store, Duration::from_millis(disk_waits_ms));
     }
-    if accepted_stream.lane == Lane::Control && accepted_stream.admitted {
+    if accepted_stream.lane == Lane::Control {
+        // This count is only a hint, and must not wait for the admission: two stores that lead none of each other's
+        // groups exchange only probes, so they never admit each other.
         accepted_stream.counters.leads.store(leads, Ordering::Relaxed);
-        if accepted_stream.counters.disk_full.swap(disk_full, Ordering::Relaxed) != disk_full {
+        if accepted_stream.admitted
+            && accepted_stream.counters.disk_full.swap(disk_full, Ordering::Relaxed) != disk_full
+        {
             shared.inbound.disk_full(accepted_stream.store, disk_full);
         }
     }
