@@ -50,7 +50,7 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
         return Err(UsageError::new(format!(
             "{}: {damage}; the only replica of group {} is in it, so no other store can restore that state; put back the \
              contents of {}, or export them with `pontoon salvage` and move that directory away: groups with other replicas \
-             are then fetched from those, and the remaining keyspaces must be deleted, and restored from the export or a backup",
+             are then fetched from those, and the remaining keyspaces must be deleted, and restored from a backup or the export",
             kv.display(),
             groups.join(", "),
             kv.display(),
