@@ -69,12 +69,14 @@ async fn only_the_ends_of_a_broken_link_may_stop() {
     cluster.extra_mut().push(format!("--dial=n2=127.0.0.1:{}", free_ports(1)[0]));
     cluster.spawn(0);
     cluster.wait_ready(0);
-    for at in 0..3 {
-        retry("the link as the cause", || async {
-            let refusal = permit(&cluster, at, "n3", "alice", &[]).expect_err("n1 and n2 are no quorum");
-            if refusal.contains("n1 cannot reach n2") { Ok(()) } else { Err(refusal) }
-        })
-        .await;
+    retry("the link as the cause", || async {
+        let refusal = permit(&cluster, 2, "n3", "alice", &[]).expect_err("n1 and n2 are no quorum");
+        if refusal.contains("n1 cannot reach n2") { Ok(()) } else { Err(refusal) }
+    })
+    .await;
+    // An end of the link may refuse for another reason: it may not reach the leader of a system group.
+    for at in 0..2 {
+        permit(&cluster, at, "n3", "alice", &[]).expect_err("n1 and n2 are no quorum");
     }
     permit(&cluster, 2, "n1", "alice", WAIT).expect("n2 and n3 are linked");
 }
