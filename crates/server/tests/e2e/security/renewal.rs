@@ -4,8 +4,9 @@ use std::path::Path;
 
 use pontoon_tls::Summary;
 
-use super::Cli;
 use super::init::{Process, three_ports, with_config};
+use super::{Cli, text};
+use crate::cluster::retry;
 
 fn init(dir: &Path) -> Cli {
     Cli { flags: vec!["init".into(), format!("--out-dir={}", dir.display())], token: String::new() }
@@ -46,8 +47,8 @@ fn later_runs_keep_the_names_and_the_lifetime() {
     assert!(init.fail(&["--renew", "n4=10.0.0.4"]).contains("--add"));
 }
 
-#[test]
-fn an_added_store_joins_the_running_cluster() {
+#[tokio::test(flavor = "multi_thread")]
+async fn an_added_store_joins_the_running_cluster() {
     let home = tempfile::tempdir().expect("a directory");
     let (dir, init) = (home.path(), init(home.path()));
     init.run(&[&format!("n1=127.0.0.1:{}", three_ports())]);
@@ -76,7 +77,12 @@ fn an_added_store_joins_the_running_cluster() {
     );
     drop(first);
     let _first = Process::serve(&founder);
-    assert!(admin.run(&["get", "k"]).contains("kept"));
+    // Two stores have no quorum until they reconnect, and a link that broke within its first second backs off.
+    let value = retry("a read after the restart", || async {
+        let output = admin.output(&["get", "k"]);
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    });
+    assert!(value.await.contains("kept"));
 
     // The admin's directory works wherever it is copied or mounted.
     std::fs::rename(dir.join("admin"), dir.join("moved")).expect("renamed");
