@@ -65,7 +65,9 @@ async fn a_wiped_store_that_knows_only_itself_founds_no_cluster() {
             .await;
             let node = wiped.node().clone();
             let reason = fenced(wiped).await;
-            assert!(reason.contains("belongs to one that already exists"), "{reason}");
+            // Either it learns of the cluster from the call, or it calls back first and is refused.
+            let reasons = ["belongs to one that already exists", "is not the one that the store ran on"];
+            assert!(reasons.iter().any(|known| reason.contains(known)), "{reason}");
             assert_eq!(node.log().groups(), []);
         }
     }

@@ -41,7 +41,14 @@ async fn a_wiped_sole_founder_stops_waits_or_joins() {
     cluster.environment = vec![("PONTOON_FOUNDING_DELAY", "10m")];
     cluster.spawn(0);
     assert_eq!(cluster.wait_exit(0), Some(2));
-    assert!(cluster.log(0).contains("belongs to one that already exists"), "{}", cluster.log(0));
+    // Either it learns of the cluster from the call, or it calls back first and is refused.
+    let log = cluster.log(0);
+    assert!(
+        log.contains("belongs to one that already exists")
+            || log.contains("is not the one that the store ran on"),
+        "{log}"
+    );
+    assert!(log.contains("must not run as store"), "{log}");
 
     // With --peers it needs no delay, and waits while it reaches no store.
     cluster.environment.clear();
