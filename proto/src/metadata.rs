@@ -37,7 +37,7 @@ pub const AS_LEADER: &str = "pontoon-as-leader";
 /// In a request that one store forwards to another: the address that the client dialled.
 pub const DIALLED: &str = "pontoon-dialled";
 
-/// In a request that one store forwards to another: the etcd user named by the client's certificate, signed
+/// In a request that a store of release 0.2 forwards: the etcd user named by the client's certificate, signed
 /// by the forwarding store.
 pub const VOUCHED: &str = "pontoon-vouched";
 
@@ -52,7 +52,7 @@ pub const SNAPSHOT_FORMAT_ETCD: &str = "etcd";
 /// The format that Pontoon's stores send to each other.
 pub const SNAPSHOT_FORMAT_PONTOON: &str = "pontoon";
 
-/// In a request that one store forwards to another: the admin API user (operator) that sent it, signed by the
+/// In a request that a store of release 0.2 forwards: the admin API user (operator) that sent it, signed by the
 /// forwarding store.
 pub const OPERATOR: &str = "pontoon-operator";
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
-use pontoon_cluster::{dormant, maintenance, restart};
+use pontoon_cluster::{dormant, maintenance, placement, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
@@ -185,10 +185,7 @@ impl AdminService {
         query: &api::HealthRequest,
     ) -> Result<api::StoreHealth, api::SilentStore> {
         let silent = |reason: String, older| api::SilentStore { store: other.store, reason, older };
-        if other.client_address.is_empty() {
-            return Err(silent("it has not announced its address".to_owned(), false));
-        }
-        let channel = self.dialer.channel(&other.client_address);
+        let channel = self.channel_to(other.store);
         let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
         let mut client = client.max_decoding_message_size(DEBUG_BYTES_MAX);
         let timeout = if query.debug || query.readiness { SLOW_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
@@ -454,6 +451,11 @@ impl AdminService {
             snapshot: f.state == FollowerState::Snapshot,
         };
         replica.followers = core.followers.iter().map(follower).collect();
+        if replica.leader == Some(replica.store) {
+            let registry = self.registry();
+            let reason = |record| placement::why_it_leads(&self.node, &registry, record);
+            replica.leader_reason = registry.group(group).map(reason).unwrap_or_default();
+        }
         Some(replica)
     }
 }

@@ -15,7 +15,6 @@ use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_raft_core::types::{EntryId, LogIndex};
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::AdminService;
@@ -77,7 +76,7 @@ fn not_read(error: &ReadError) -> Status {
 /// The location of a log: a replica on this store, or a client for a store that has one.
 enum LogLocation {
     Here(Arc<LogState>),
-    Elsewhere(AdminClient<Channel>),
+    Elsewhere(AdminClient<pontoon_gateway::StoreChannel>),
 }
 
 /// Converts the description of a log's group.

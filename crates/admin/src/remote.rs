@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_cluster::answers;
-use pontoon_gateway::Relay;
+use pontoon_gateway::{Relay, StoreChannel};
 use pontoon_node::meta::GroupRecord;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{self as api};
-use pontoon_raft_core::types::GroupId;
-use tonic::transport::Channel;
+use pontoon_raft_core::types::{GroupId, StoreId};
 use tonic::{Code, Request, Response, Status};
 
 use crate::AdminService;
@@ -48,12 +47,8 @@ impl AdminService {
     }
 
     /// Returns a channel to another store's admin API.
-    fn channel_to(&self, store: u64) -> Result<Channel, Status> {
-        let registry = self.registry();
-        let address = registry.stores.get(&store).map(|store| &store.client_address);
-        self.dialer.channel(address.filter(|address| !address.is_empty()).ok_or_else(|| {
-            Status::unavailable(format!("store {store:016x} has not announced its address yet; try again"))
-        })?)
+    pub(crate) fn channel_to(&self, store: u64) -> Result<StoreChannel, Status> {
+        self.relay.channel(&self.dialer, StoreId(store))
     }
 
     /// Returns a channel to another store that has a voter of the group, and marks `request` as forwarded.
@@ -61,7 +56,7 @@ impl AdminService {
         &self,
         record: &GroupRecord,
         request: &mut Request<T>,
-    ) -> Result<Channel, Status> {
+    ) -> Result<StoreChannel, Status> {
         let name = &record.name;
         if Relay::hops(request) > 0 {
             return Err(Status::unavailable(format!("the replicas of {name:?} are moving; try again")));
@@ -83,7 +78,7 @@ impl AdminService {
         &self,
         group: GroupId,
         request: &mut Request<T>,
-    ) -> Result<Option<AdminClient<Channel>>, Status> {
+    ) -> Result<Option<AdminClient<StoreChannel>>, Status> {
         let registry = self.registry();
         let leader = self.node.leadership(group).and_then(|(_, leader)| leader);
         let channel = match (leader, registry.group(group)) {

@@ -219,7 +219,7 @@ impl Consensus for NodeConsensus {
         self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
-    fn all_stage_rewinds(&self) -> Result<(), Lacking> {
+    fn all_run_0_3(&self) -> Result<(), Lacking> {
         self.node.require(&self.registry.borrow(), ClusterVersion::V0_3)
     }
 

@@ -5,11 +5,9 @@
 //! | `membership/join.rs` | the client and server sides of a join |
 //! | `membership/driver.rs` | runs the planner, the node's mover and the leader balancer |
 //! | `membership/change_detector.rs` | tells the driver when leaders, members or stores have changed |
-//! | `membership/leader_balance.rs` | evens out the number of groups that each store leads |
 //! | `membership/purge.rs` | decides when the grace period of a deleted group has ended |
 
 pub(crate) mod change_detector;
 pub(crate) mod driver;
 pub(crate) mod join;
-pub(crate) mod leader_balance;
 pub(crate) mod purge;

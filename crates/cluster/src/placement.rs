@@ -4,15 +4,13 @@
 //! |---|---|
 //! | `placement/site.rs` | reports this store's zone, free space and heaviest groups to the registry |
 //! | `placement/downtime.rs` | decides which stores count as lost, and which may be replaced |
-//! | `placement/leaders.rs` | moves leaders off a draining or slow store, and into their preferred zones |
-//! | `placement/follow_clients.rs` | moves leaders to the stores that their clients use |
+//! | `placement/leaders.rs` | moves leaders to where `leaders/choice.rs` says that they belong |
 //! | `placement/catch_up.rs` | delays readiness until this store's replicas have caught up |
 //! | `placement/readiness.rs` | decides whether a store can serve, and which store waits for a rebuild |
 //! | `placement/rejoin.rs` | turns an empty directory that the cluster refuses into one that joins |
 
 mod catch_up;
 mod downtime;
-pub(crate) mod follow_clients;
 pub(crate) mod leaders;
 mod readiness;
 pub mod rejoin;
@@ -20,4 +18,5 @@ mod site;
 
 pub use catch_up::{CatchUp, probed_group};
 pub use downtime::Downtime;
+pub use leaders::why_it_leads;
 pub use site::{SiteReporter, nearly_full_below};

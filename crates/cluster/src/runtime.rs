@@ -36,7 +36,7 @@ use crate::membership::driver::Members;
 use crate::membership::join::{AwaitedPeers, Granted, MembershipService};
 use crate::net::address::{HostPort, NamedAddress};
 use crate::net::address_book::{AddressBook, alternate_addresses};
-use crate::placement::{Downtime, SiteReporter, follow_clients};
+use crate::placement::{Downtime, SiteReporter};
 use crate::random::random_u64;
 use crate::replicas::compare::{Comparer, ReplicasService};
 use crate::replicas::directory::KeyspaceDirectory;
@@ -195,12 +195,7 @@ impl Runtime {
         // and backs off.
         reconciler.dial(&known);
         let this = Self {
-            positions: Positions::new(
-                node.clone(),
-                registry.clone(),
-                header.cluster,
-                settings.transport.tls.clone(),
-            ),
+            positions: Positions::new(node.clone(), registry.clone(), header.cluster, None),
             downtime: Downtime::new(settings.rebuild_after),
             awaited: AwaitedPeers::default(),
             tasks: Tasks::new(stop.clone()),
@@ -336,23 +331,21 @@ impl Runtime {
 
     fn start_replica_tasks(&self, reconciler: Reconciler) {
         let Self { node, engine, registry, settings, stop, .. } = self;
-        let (cluster, links) = (self.header.cluster, settings.transport.tls.clone());
+        let cluster = self.header.cluster;
         let repairer = Repairer {
             node: node.clone(),
             engine: engine.clone(),
             registry: registry.clone(),
             directory: Arc::clone(&self.directory),
             cluster,
-            links: links.clone(),
+            links: None,
             scrub_interval: settings.scrub_interval,
         };
         self.background(repairer.run());
+        let clients = settings.follow_clients.then(|| engine.clone());
         let members = Members { node: node.clone(), registry: registry.clone() };
         self.spawn(self.tasks.lasting(reconciler.run(stop.clone())));
-        self.spawn(self.tasks.lasting(members.run_with(self.downtime.clone(), stop.clone())));
-        if settings.follow_clients {
-            self.background(follow_clients::run(node.clone(), engine.clone(), registry.clone()));
-        }
+        self.spawn(self.tasks.lasting(members.run_placing(self.downtime.clone(), clients, stop.clone())));
         let reporter = SiteReporter {
             node: node.clone(),
             engine: engine.clone(),
@@ -367,7 +360,7 @@ impl Runtime {
             engine: engine.clone(),
             registry: registry.clone(),
             cluster,
-            links,
+            links: None,
         };
         self.spawn(comparer.run(stop.clone()));
         self.background(states::monitor_engine(engine.clone(), node.clone()));

@@ -17,6 +17,7 @@ use pontoon_bucket::Bucket;
 use pontoon_gateway::{Caller as Operator, Relay, StoreDialer};
 use pontoon_node::meta::{OperatorRole, Registry};
 use pontoon_proto::v1 as api;
+use pontoon_raft_core::types::StoreId;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
@@ -84,7 +85,7 @@ impl fmt::Debug for Parts {
 pub struct Options {
     /// A name to show beside the cluster's id.
     pub cluster_name: Option<String>,
-    /// Signs the user's identity for calls to other stores, which cannot see the browser's client certificate.
+    /// Carries the user's identity in calls to other stores, which cannot see the browser's client certificate.
     pub relay: Option<Relay>,
     /// The PEM file of the CA that signs the stores' certificates. Issued credentials include it.
     pub ca_file: Option<PathBuf>,
@@ -277,15 +278,13 @@ impl Site {
         if store.store == parts.store {
             return Ok(parts.service.clone());
         }
-        if store.client.is_empty() {
-            return Err(Status::unavailable("its client address is not known yet"));
-        }
-        let mut signed = tonic::Request::new(());
-        if let Some(relay) = &options.relay {
-            signed.extensions_mut().insert(self.identify(caller).await?.operator);
-            relay.pass_on(&mut signed).await;
-        }
-        Ok(rpc::with_headers(rpc::dial(&parts.dialer, &store.client)?, signed.into_parts().0.into_headers()))
+        let Some(relay) = &options.relay else {
+            return parts.dialer.channel(&store.client).map(Service::new);
+        };
+        let mut request = tonic::Request::new(());
+        request.extensions_mut().insert(self.identify(caller).await?.operator);
+        relay.pass_on(&mut request).await;
+        Ok(rpc::with_parts(relay.channel(&parts.dialer, StoreId(store.store))?, request))
     }
 
     /// Returns a keyspace's entry in the registry.

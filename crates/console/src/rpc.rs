@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Request, Response};
-use pontoon_gateway::StoreDialer;
+use axum::http::{HeaderMap, Request, Response};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -26,15 +25,13 @@ use tower::util::BoxCloneSyncService;
 /// A store's gRPC services, with the middleware of the client listener.
 pub type Service = BoxCloneSyncService<Request<Body>, Response<Body>, tonic::transport::Error>;
 
-/// Connects to another store at its advertised client address.
-pub(crate) fn dial(dialer: &StoreDialer, address: &str) -> Result<Service, Status> {
-    dialer.channel(address).map(Service::new)
-}
-
-/// Adds `headers` to every request of a service.
-pub(crate) fn with_headers(service: Service, headers: HeaderMap) -> Service {
+/// Adds the metadata and the extensions of `template` to every request of a service.
+pub(crate) fn with_parts(service: Service, template: tonic::Request<()>) -> Service {
+    let (metadata, extensions, ()) = template.into_parts();
+    let headers = metadata.into_headers();
     Service::new(service.map_request(move |mut request: Request<Body>| {
         request.headers_mut().extend(headers.clone());
+        request.extensions_mut().extend(extensions.clone());
         request
     }))
 }
@@ -94,17 +91,11 @@ impl Caller {
 
     /// Returns a service that adds the caller's credentials to every request, for library code that builds its own requests.
     pub(crate) fn authorize(&self, service: &Service) -> Service {
-        let (metadata, extensions, ()) = self.admin(()).into_parts();
-        let mut headers = metadata.into_headers();
-        if let Some(user) =
-            self.user.as_ref().and_then(|user| HeaderValue::from_bytes(user.as_encoded_bytes()).ok())
-        {
-            headers.insert("token", user);
+        let mut template = self.admin(());
+        if let Some(user) = &self.user {
+            template.metadata_mut().insert("token", user.clone());
         }
-        Service::new(with_headers(service.clone(), headers).map_request(move |mut request: Request<Body>| {
-            request.extensions_mut().extend(extensions.clone());
-            request
-        }))
+        with_parts(service.clone(), template)
     }
 
     /// Builds a request to the admin API with the caller's credentials.

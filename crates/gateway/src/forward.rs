@@ -9,8 +9,10 @@
 //! store has opened its replica or knows a store that has one. A dormant (not loaded) keyspace is opened on the same path.
 
 pub(crate) mod channels;
+pub(crate) mod client_port;
 pub(crate) mod leases;
 pub(crate) mod lookup;
+pub(crate) mod relay;
 mod response;
 mod unsent;
 
@@ -20,15 +22,14 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use http::{HeaderValue, Request, Response};
-use pontoon_cluster::{KeyspaceDirectory, answers, dormant};
+use pontoon_cluster::{KeyspaceDirectory, dormant};
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, dialled_address, with_name};
-use pontoon_kv::{CertificateUser, Keyspace, outcome};
+use pontoon_kv::{CertificateUser, ClientIdentity, Keyspace, outcome};
 use pontoon_node::meta::Registry;
 use pontoon_node::{Need, Node};
 use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_proto::metadata::{
-    DIALLED, FORWARDED, KEYSPACE, OPERATOR, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON,
-    VOUCHED,
+    DIALLED, FORWARDED, KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD, SNAPSHOT_FORMAT_PONTOON,
 };
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
@@ -38,8 +39,8 @@ use tower::{Layer, Service, ServiceExt as _};
 
 use self::response::ForwardedBody;
 use self::unsent::Unsent;
-use crate::access::callers::{Caller, Relay, hops};
-use crate::access::forwarded_identity::IdentitySigner;
+use crate::access::callers::{Caller, hops};
+use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::assign_tenant;
 use crate::admission::receiving::ReceivingLayer;
@@ -59,6 +60,9 @@ pub(crate) const HOPS_MAX: u8 = 2;
 /// milliseconds, unless the disk or CPU is overloaded or the startup handshake lacks a quorum.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Stores whose round-trip times differ by less than about this count as equally near.
+const NEAR_MS: u128 = 10;
+
 /// The polling interval while a request waits for its keyspace to open and the keyspace directory signals no
 /// change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,7 +79,6 @@ struct Shared {
     directory: Arc<KeyspaceDirectory>,
     registry: watch::Receiver<Arc<Registry>>,
     stages: Stages,
-    signer: IdentitySigner,
     lookups: KeyspaceLookup,
     channels: Channels,
     limiter: DistributedLimiter,
@@ -88,11 +91,10 @@ impl ForwardLayer {
         registry: watch::Receiver<Arc<Registry>>,
         stages: Stages,
         channels: Channels,
-        signer: IdentitySigner,
     ) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let limiter = DistributedLimiter::default();
-        Self(Arc::new(Shared { node, directory, registry, stages, signer, lookups, channels, limiter }))
+        Self(Arc::new(Shared { node, directory, registry, stages, lookups, channels, limiter }))
     }
 
     /// Runs distributed rate limiting for this store's keyspaces until the future is dropped.
@@ -102,7 +104,7 @@ impl ForwardLayer {
             own: shared.node.store(),
             registry: shared.registry.clone(),
             channels: shared.channels.clone(),
-            relay: Relay::from(shared.signer.clone()),
+            relay: shared.channels.clone().into(),
         };
         shared.limiter.clone().run(poller)
     }
@@ -138,8 +140,6 @@ struct Upstream {
     /// The stores that have the keyspace, in the order in which to try them.
     stores: Vec<StoreId>,
     channels: Channels,
-    /// Signs the caller's identity, so that the upstream store can trust it.
-    signer: IdentitySigner,
 }
 
 /// The routing decision for a request.
@@ -191,8 +191,8 @@ impl Shared {
             if hops(request.headers()) >= HOPS_MAX {
                 return Route::NotOpen(name.to_owned());
             }
-            let (channels, signer) = (self.channels.clone(), self.signer.clone());
-            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores), channels, signer })
+            let channels = self.channels.clone();
+            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores), channels })
         });
         // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))
@@ -281,14 +281,17 @@ impl Shared {
         })
     }
 
-    /// Prefers stores with a live link, and then those that are not being removed and so are not losing their replicas.
+    /// Prefers stores with a live link, then those that are not being removed and so are not losing their replicas, and then
+    /// the nearest.
     fn ranked(&self, stores: &[StoreId]) -> Vec<StoreId> {
         let registry = Arc::clone(&self.registry.borrow());
-        let links = self.node.transport().links();
-        let down = |store: &StoreId| !links.iter().any(|l| l.store == *store && answers(l));
+        let transport = self.node.transport();
+        let down = |store: &StoreId| !transport.is_linked(*store);
+        let distance =
+            |store: &StoreId| transport.distance(*store).map_or(0, |time| time.as_millis() / NEAR_MS);
         let goes = |store: &StoreId| registry.stores.get(&store.0).is_none_or(|record| record.goes());
         let mut stores = stores.to_vec();
-        stores.sort_by_key(|store| (down(store), goes(store)));
+        stores.sort_by_key(|store| (down(store), goes(store), distance(store)));
         // A connection attempt to a store without a link can last until its timeout, so try at most one of them.
         stores.truncate(stores.partition_point(|store| !down(store)).max(1));
         stores
@@ -305,7 +308,7 @@ fn attach_keyspace<B>(found: Option<FoundKeyspace>, request: &mut Request<B>) {
 
 /// Forwards a request to another store.
 async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Body> {
-    let Upstream { name, stores, channels, signer } = upstream;
+    let Upstream { name, stores, channels } = upstream;
     let dialled = dialled_address(request.headers(), request.extensions());
     if let Some(dialled) = dialled.and_then(|dialled| HeaderValue::from_str(&dialled).ok()) {
         request.headers_mut().insert(DIALLED, dialled);
@@ -323,26 +326,14 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     if let Ok(name) = HeaderValue::from_str(&name) {
         request.headers_mut().insert(KEYSPACE, name);
     }
-    // Drop any value that the client supplied: only stores may set this header.
-    request.headers_mut().remove(VOUCHED);
-    if let Some(user) = request.extensions().get::<CertificateUser>().cloned()
-        && let Some(signed_user) = signer.sign_user(&name, &user).await
-    {
-        request.headers_mut().insert(VOUCHED, signed_user);
-    }
-    let identity = match (
-        request.extensions().get::<Caller>().cloned(),
-        request.extensions().get::<Admitted>().cloned(),
-    ) {
-        (Some(caller), _) => Relay::from(signer.clone()).identity_header(&caller).await,
-        (None, Some(admitted)) => admitted.signed_header(&signer).await,
-        (None, None) => None,
+    let extensions = request.extensions();
+    let identity = ForwardedIdentity {
+        user: extensions.get().map(|CertificateUser(user)| user.to_string()),
+        operator: extensions.get::<Caller>().map(Into::into),
+        admitted: extensions.get().map(|Admitted(name)| name.clone()),
+        author: extensions.get::<ClientIdentity>().map(Into::into),
     };
-    request.headers_mut().remove(OPERATOR);
-    if let Some(identity) = identity {
-        request.headers_mut().insert(OPERATOR, identity);
-    }
-    crate::access::authors::sign(&mut request, &name, &signer).await;
+    request.extensions_mut().insert(identity);
     let hops = hops(request.headers()).saturating_add(1);
     request.headers_mut().insert(FORWARDED, HeaderValue::from(u16::from(hops)));
     let unreachable = |error: &dyn std::fmt::Display| {
@@ -352,7 +343,7 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
     let (head, mut body) = ReceivingLayer::new(usize::MAX).wrap(request).into_parts();
     let rejected = body.watch_failure();
     let (mut body, mut failure) = (Body::new(body), None);
-    // A store that is starting or stopping has live links, but its client listener refuses connections and new streams.
+    // A store that is starting or stopping has live links, but refuses tunnels and new streams.
     for store in stores {
         let (channel, slot) = match channels.reserve(store, Traffic::Forwarded) {
             Ok(reserved) => reserved,

@@ -30,9 +30,11 @@ mod tls;
 
 pub use access::audit::{Audited, Auditor, Record};
 pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
-pub use access::callers::{Caller, Relay};
+pub use access::callers::Caller;
 pub use access::exposure::Exposure;
-pub use access::forwarded_identity::keep_secret;
+pub use forward::channels::StoreChannel;
+pub use forward::client_port::keep_secret;
+pub use forward::relay::Relay;
 #[doc(hidden)]
 pub use json::fuzzing::exercise as exercise_json;
 pub use listener::connections::serve_peers;
@@ -40,6 +42,7 @@ pub use listener::server::{
     CONSOLE_PROXY_HEADER, ClientServer, ClientServices, InternalKv, Listener, ListenerConfig,
 };
 pub use listener::stage::{Stages, StartupStage};
+pub use listener::tunnels::Tunnels;
 pub use telemetry::latency::{Effect, Method, RequestTimes};
 pub use telemetry::recent;
 pub use telemetry::traces::Traces;

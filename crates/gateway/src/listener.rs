@@ -18,4 +18,5 @@ pub(crate) mod http2;
 pub(crate) mod router;
 pub(crate) mod server;
 pub(crate) mod stage;
+pub(crate) mod tunnels;
 mod unread_body;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_tls::{Certificate, ClientTls, Reloader, ServerTls, TlsError};
+use pontoon_transport::Transport;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -45,7 +46,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Tls {
     /// The configuration of the client listeners.
     pub clients: Option<ServerTls>,
-    /// The dialer for the client listeners of other stores.
+    /// The dialer for calls to other stores.
     pub stores: StoreDialer,
     /// The configuration of the peer listener.
     pub peers: Option<ServerTls>,
@@ -66,7 +67,7 @@ impl Tls {
             let authority = config.client_auth.then(|| side.authority.clone());
             tls.clients = Some(ServerTls::load(side.certificate.clone(), authority).map_err(unusable)?);
             let dialer = ClientTls::load(side.authority.clone(), Some(side.certificate.clone()));
-            tls.stores = StoreDialer(Some(dialer.map_err(unusable)?));
+            tls.stores = StoreDialer { tls: Some(dialer.map_err(unusable)?), transport: None };
         }
         if let Some(side) = &config.peers {
             let (own, authority) = (&side.certificate, &side.authority);
@@ -74,7 +75,7 @@ impl Tls {
             tls.peers = Some(listener.for_peers());
             tls.links = Some(ClientTls::load(authority.clone(), Some(own.clone())).map_err(unusable)?);
         }
-        for (listener, dialer) in [(&tls.clients, &tls.stores.0), (&tls.peers, &tls.links)] {
+        for (listener, dialer) in [(&tls.clients, &tls.stores.tls), (&tls.peers, &tls.links)] {
             if let (Some(listener), Some(dialer)) = (listener, dialer) {
                 listener.check_with(dialer).map_err(unusable)?;
             }
@@ -85,18 +86,32 @@ impl Tls {
     /// Reloads certificates when their files change. Runs forever.
     pub async fn watch(self) {
         let servers = self.clients.iter().chain(&self.peers).map(ServerTls::reloader);
-        let dialers = self.stores.0.iter().chain(&self.links).map(ClientTls::reloader);
+        let dialers = self.stores.tls.iter().chain(&self.links).map(ClientTls::reloader);
         let reloaders: Vec<Reloader> = servers.chain(dialers).collect();
         pontoon_tls::watch(reloaders, RELOAD_INTERVAL).await;
     }
 }
 
-/// Connects to the client listeners of other stores. It uses TLS if this store's own client listeners do.
+/// Connects to other stores for calls: through the peer transport, or to the client listeners of stores that have no tunnels.
 #[derive(Clone, Debug, Default)]
-pub struct StoreDialer(Option<ClientTls>);
+pub struct StoreDialer {
+    /// Set if this store's own client listeners use TLS.
+    tls: Option<ClientTls>,
+    transport: Option<Transport>,
+}
 
 impl StoreDialer {
-    /// Returns a channel to an address that a store has advertised. It connects on first use, and reconnects when necessary.
+    /// Sends calls through the tunnels of `transport`. Every store must then serve its [`Tunnels`](crate::Tunnels).
+    #[must_use]
+    pub fn through(self, transport: Transport) -> Self {
+        Self { transport: Some(transport), ..self }
+    }
+
+    pub(crate) fn transport(&self) -> Option<&Transport> {
+        self.transport.as_ref()
+    }
+
+    /// Returns a channel to a store's client listener. It connects on first use, and reconnects when necessary.
     ///
     /// # Errors
     /// The address is malformed.
@@ -108,6 +123,6 @@ impl StoreDialer {
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        Ok(pontoon_tls::lazy_channel(&endpoint, self.0.clone()))
+        Ok(pontoon_tls::lazy_channel(&endpoint, self.tls.clone()))
     }
 }

@@ -36,6 +36,8 @@ const KIND_QUOTA: u8 = 11;
 const KIND_AUTO_COMPACT: u8 = 12;
 const KIND_AUTH: u8 = 13;
 const KIND_RESTORE: u8 = 14;
+/// See `leases/note.rs`.
+pub(crate) const KIND_LEASE_NOTE: u8 = 15;
 /// A wrapper: the writer's identity and time (`mvcc/author.rs`) with a length prefix, followed by a complete
 /// command, which may itself be wrapped in [`KIND_OF_USER`]. Proposed only if all stores can decode it
 /// (`FEATURE_AUTHORS`).

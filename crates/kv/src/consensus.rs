@@ -179,11 +179,11 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks that the cluster version allows staged rewinds.
+    /// Checks that the cluster version allows the commands of release 0.3: staged rewinds, and leaders' notes on leases.
     ///
     /// # Errors
     /// The upgrade is not finalized.
-    fn all_stage_rewinds(&self) -> Result<(), Lacking> {
+    fn all_run_0_3(&self) -> Result<(), Lacking> {
         Ok(())
     }
 
@@ -238,8 +238,8 @@ pub trait Consensus: Send + Sync + 'static {
 ///
 /// Requests carry [`AS_LEADER`](pontoon_proto::metadata::AS_LEADER), so that a store that is not the leader rejects
 /// them instead of forwarding again. That header proves nothing, so requests also carry the client's credentials for
-/// the leader to check: a token in the metadata, or a [`CertificateUser`](crate::CertificateUser) extension, which the
-/// server must sign.
+/// the leader to check: a token in the metadata, or a [`CertificateUser`](crate::CertificateUser) extension, for which the
+/// server must vouch.
 #[tonic::async_trait]
 pub trait LeasesElsewhere: Send + Sync + 'static {
     /// Opens a stream of keep-alives.

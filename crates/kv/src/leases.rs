@@ -1,8 +1,20 @@
 //! The lessor: tracks the deadlines of leases.
 //!
-//! The set of leases is replicated state. Their deadlines are known only to the leader, by its own clock, and each new
-//! leader restarts them at the full TTL. No lease therefore expires early, whatever the stores' clocks show. Pure:
-//! callers pass in the time.
+//! The set of leases is replicated state. Deadlines are not: each replica keeps its own, in memory and by its own clock, and
+//! none is earlier than what a leader has promised. So no lease expires early, whatever the stores' clocks show.
+//!
+//! - A replica sets a deadline when it applies the grant.
+//! - A leader renews leases without writing to the log, but it first *announces* each lease that it renews in its term
+//!   ([`LeaseNote`]). When the term ends, every replica restarts the TTLs of those leases, and keeps all other deadlines. An
+//!   abandoned lease therefore ends within twice its TTL, however often the leader changes.
+//! - A leader that announces nothing may be of release 0.2, so all TTLs restart after its term. The same holds on a replica that
+//!   has loaded its state during the term. That replica learns the remaining times from the next leader's first note.
+//! - After a time without a leader, a lease has at least that much time left, up to its TTL. Its client, which may be backing
+//!   off, can then reconnect.
+//!
+//! Pure: callers pass in the time.
+
+mod note;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,18 +24,42 @@ use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::Term;
 use tokio::sync::Notify;
 
+pub(crate) use self::note::LeaseNote;
+
 /// The delay before the failed revocation of an expired lease is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// A new leader leaves each lease a third of its TTL, at which interval clients renew, but not more than this.
+const GRACE_MAX: Duration = Duration::from_secs(5);
+
+/// The most leases whose remaining times a leader's first note lists.
+const LISTED_MAX: usize = 4096;
 
 /// The state of one lease.
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     ttl_seconds: i64,
-    /// The time at which the lease expires. Meaningful only while this store leads the keyspace.
+    /// The time at which the lease expires. On a follower, it does not include the renewals of the current term.
     deadline: Instant,
     /// The term in which the lease's expiry was proposed. During that term the proposal may still commit,
     /// even after a reported failure, so the lease is no longer renewed.
     ending: Option<Term>,
+    /// The last term in which the lease was granted, announced or loaded.
+    touched: Term,
+    /// Whether the leader of the current term has announced that it renews the lease.
+    is_announced: bool,
+}
+
+impl Lease {
+    fn new(ttl_seconds: i64, term: Term, now: Instant) -> Self {
+        Self {
+            ttl_seconds,
+            deadline: after(now, ttl_seconds),
+            ending: None,
+            touched: term,
+            is_announced: false,
+        }
+    }
 }
 
 /// The result of renewing a lease.
@@ -50,10 +86,18 @@ pub(crate) struct Leases {
     /// The term in which an import from etcd finished. The leader of that term keeps the imported deadlines,
     /// because no earlier leader can have renewed a lease.
     taken_over: Option<Term>,
-    /// The term of the last grant that found no other lease. That term's leader has inherited no lease.
-    first_granted: Option<Term>,
-    /// The last deadline of the leases that this store inherited when it became the leader.
-    restarted_until: Option<Instant>,
+    /// The term of the last applied entry.
+    term: Term,
+    /// Whether the leader of that term is known to announce all leases that it renews.
+    is_tracked: bool,
+    /// The term in which this store has renewed a lease without announcing it.
+    untracked_term: Option<Term>,
+    /// The time at which this store last proposed the first note of its term.
+    first_note_at: Option<Instant>,
+    /// The time since which no leader has been able to renew leases, as far as this store knows.
+    outage_since: Option<Instant>,
+    /// The end of the time that clients get to reconnect after an outage.
+    protected_until: Option<Instant>,
     /// Notified when a lease is revoked or the leader changes. That wakes renewals that wait for the outcome
     /// of a proposed expiry ([`Renewal::Ending`]).
     changes: Arc<Notify>,
@@ -66,14 +110,98 @@ fn after(now: Instant, ttl_seconds: i64) -> Instant {
 }
 
 impl Leases {
-    /// Replaces all leases with those of a loaded state, and resets to not leading.
-    pub(crate) fn load(&mut self, leases: impl Iterator<Item = (i64, i64)>, now: Instant) {
-        let deadline = |ttl_seconds| after(now, ttl_seconds);
-        let lease =
-            |(id, ttl_seconds)| (id, Lease { ttl_seconds, deadline: deadline(ttl_seconds), ending: None });
-        self.granted = leases.map(lease).collect();
-        (self.taken_over, self.first_granted) = (None, None);
+    /// Replaces all leases with those of a state whose last entry has `term`, and resets to not leading.
+    pub(crate) fn load(&mut self, leases: impl Iterator<Item = (i64, i64)>, term: Term, now: Instant) {
+        self.granted = leases.map(|(id, ttl_seconds)| (id, Lease::new(ttl_seconds, term, now))).collect();
+        (self.term, self.is_tracked, self.taken_over) = (term, false, None);
+        (self.outage_since, self.protected_until) = (None, None);
         self.follow();
+    }
+
+    /// Records that an entry of `term` was applied. If that ends the previous term, restarts the TTLs of the leases that its
+    /// leader may have renewed.
+    pub(crate) fn enter(&mut self, term: Term, now: Instant) {
+        if term == self.term {
+            return;
+        }
+        for lease in self.granted.values_mut() {
+            if std::mem::take(&mut lease.is_announced) || !self.is_tracked {
+                lease.deadline = after(now, lease.ttl_seconds);
+            }
+        }
+        (self.term, self.is_tracked, self.first_note_at) = (term, false, None);
+        self.follow();
+    }
+
+    /// Applies a note of the current term.
+    pub(crate) fn apply(&mut self, note: &LeaseNote, now: Instant) {
+        // A leader's proposal can be forwarded to its successor.
+        if Term(note.term) != self.term {
+            return;
+        }
+        self.is_tracked = true;
+        for id in &note.renewed {
+            if let Some(lease) = self.granted.get_mut(id) {
+                (lease.is_announced, lease.touched) = (true, self.term);
+            }
+        }
+        for (id, left_ms) in note.listed.iter().zip(&note.left_ms).filter(|_| self.leading.is_none()) {
+            // A lease that was touched since the term began may have been renewed or replaced after the note was written.
+            if let Some(lease) = self.granted.get_mut(id).filter(|lease| lease.touched < self.term)
+                && let Some(deadline) = now.checked_add(Duration::from_millis(*left_ms))
+            {
+                lease.deadline = lease.deadline.min(deadline);
+            }
+        }
+    }
+
+    /// Returns whether this leader announces its renewals. `may_announce` says whether all stores can apply notes. Once it has
+    /// renewed a lease without a note, the leader writes none for the rest of its term.
+    fn announces(&self, may_announce: bool) -> bool {
+        may_announce && self.leading.is_some() && self.untracked_term != self.leading
+    }
+
+    /// Returns the first note of this leader's term, if it is time to propose that.
+    pub(crate) fn first_note(&mut self, may_announce: bool, now: Instant) -> Option<LeaseNote> {
+        let is_due = !self.is_tracked && self.first_note_at.is_none_or(|at| now >= at + RETRY_AFTER);
+        if !is_due || !self.announces(may_announce) {
+            return None;
+        }
+        self.first_note_at = Some(now);
+        let left = |(deadline, id): &(Instant, i64)| {
+            let left = deadline.saturating_duration_since(now).as_millis() + 1;
+            (*id, u64::try_from(left).unwrap_or(u64::MAX))
+        };
+        let (listed, left_ms) = self.queue.iter().take(LISTED_MAX).map(left).unzip();
+        Some(LeaseNote { term: self.term.0, listed, left_ms, ..LeaseNote::default() })
+    }
+
+    /// Returns the note that must be applied before this leader confirms the renewal of `ids`, if there is one.
+    pub(crate) fn note_for<'a>(
+        &mut self,
+        ids: impl Iterator<Item = &'a i64>,
+        may_announce: bool,
+    ) -> Option<LeaseNote> {
+        // An earlier note of this term shows that all stores can apply notes.
+        if !self.announces(may_announce || self.is_tracked || self.first_note_at.is_some()) {
+            self.untracked_term = self.leading.or(self.untracked_term);
+            return None;
+        }
+        let is_new =
+            |id: &i64| self.granted.get(id).is_some_and(|it| !it.is_announced && it.ending.is_none());
+        let renewed: Vec<_> = ids.copied().filter(is_new).collect();
+        (!renewed.is_empty()).then(|| LeaseNote { term: self.term.0, renewed, ..LeaseNote::default() })
+    }
+
+    /// Records that no leader could renew leases from `since` until `now`.
+    pub(crate) fn note_outage(&mut self, since: Instant, now: Instant) {
+        let since = *self.outage_since.get_or_insert(since);
+        self.protected_until = self.protected_until.max(Some(now + now.saturating_duration_since(since)));
+    }
+
+    /// Records that the keyspace has a leader that can renew leases.
+    pub(crate) fn end_outage(&mut self) {
+        self.outage_since = None;
     }
 
     /// Sets the lease deadlines of an import that finished in `term`, capped at each lease's TTL. Call it
@@ -92,13 +220,11 @@ impl Leases {
         Arc::clone(&self.changes)
     }
 
-    /// Adds a lease whose grant, an entry of `term`, was applied.
-    pub(crate) fn granted(&mut self, id: i64, ttl_seconds: i64, term: Term, now: Instant) {
-        if self.granted.is_empty() {
-            (self.first_granted, self.restarted_until) = (Some(term), None);
-        }
-        let deadline = after(now, ttl_seconds);
-        self.granted.insert(id, Lease { ttl_seconds, deadline, ending: None });
+    /// Adds a lease whose grant was applied.
+    pub(crate) fn granted(&mut self, id: i64, ttl_seconds: i64, now: Instant) {
+        let lease = Lease::new(ttl_seconds, self.term, now);
+        let deadline = lease.deadline;
+        self.granted.insert(id, lease);
         if self.leading.is_some() {
             self.queue.insert((deadline, id));
         }
@@ -127,34 +253,44 @@ impl Leases {
         ids
     }
 
-    /// Records that this store leads in `term`. On becoming leader it gives every lease its full TTL, because
-    /// the previous leader may just have renewed it. Leases imported from etcd keep their deadlines if the
-    /// import finished in this term.
-    pub(crate) fn lead(&mut self, term: Term, now: Instant) {
-        if self.leading == Some(term) {
-            return;
+    /// Records that this store leads in `term`, and returns whether it may act on the deadlines. It may not before it has
+    /// applied all entries of earlier terms. Leases imported from etcd keep their deadlines if the import finished in this
+    /// term.
+    pub(crate) fn lead(&mut self, term: Term, now: Instant) -> bool {
+        if self.leading == Some(term) || self.term != term {
+            return self.term == term;
         }
         self.leading = Some(term);
         let keeps = self.taken_over.take() == Some(term);
+        let protected =
+            self.protected_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
         self.queue.clear();
         for (&id, lease) in &mut self.granted {
             if lease.ending == Some(term) {
                 lease.deadline = now + RETRY_AFTER;
             } else if !keeps {
-                lease.deadline = after(now, lease.ttl_seconds);
+                let ttl = after(now, lease.ttl_seconds) - now;
+                lease.deadline = lease.deadline.max(now + (ttl / 3).min(GRACE_MAX).max(protected).min(ttl));
                 lease.ending = None;
             }
             self.queue.insert((lease.deadline, id));
         }
-        // The expiry task skips keyspaces without leases, so it reports a leadership only after the first grant.
-        let has_inherited = self.first_granted != Some(term);
-        self.restarted_until = self.queue.last().filter(|_| has_inherited).map(|(deadline, _)| *deadline);
         self.changes.notify_waiters();
+        true
     }
 
-    /// Returns whether a TTL that the last leader change restarted is still running.
-    pub(crate) fn has_restarted(&self, now: Instant) -> bool {
-        !self.is_empty() && self.restarted_until.is_some_and(|until| now < until)
+    pub(crate) fn is_leading(&self) -> bool {
+        self.leading.is_some()
+    }
+
+    /// Returns whether the last applied entry has this term.
+    pub(crate) fn is_in(&self, term: Term) -> bool {
+        self.term == term
+    }
+
+    /// Returns whether a leader change would restart the TTLs of all leases.
+    pub(crate) fn would_restart(&self) -> bool {
+        !self.is_empty() && !self.is_tracked
     }
 
     /// Records that this store does not lead the keyspace, and so stops tracking lease deadlines.
@@ -231,153 +367,4 @@ impl Leases {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn seconds(n: u64) -> Duration {
-        Duration::from_secs(n)
-    }
-
-    #[test]
-    fn a_lease_expires_after_its_ttl_and_not_before() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.lead(Term(1), t);
-        leases.granted(7, 10, Term(0), t);
-        leases.granted(8, 5, Term(0), t);
-        assert_eq!(leases.time_to_live(7, t + seconds(4)), Some((10, seconds(6))));
-        assert_eq!(leases.take_expired(t + seconds(4) + Duration::from_nanos(999_999_999), 9), [0; 0]);
-        assert_eq!(leases.renew(8, t + seconds(4)), Renewal::Renewed(5));
-        assert_eq!(leases.take_expired(t + seconds(8), 9), [0; 0]);
-        assert_eq!(leases.take_expired(t + seconds(10), 9), [8, 7]);
-        assert_eq!(leases.take_expired(t + seconds(99), 9), [0; 0], "on their way");
-        leases.not_ended(8, t + seconds(11));
-        assert_eq!(leases.take_expired(t + seconds(12), 9), [8]);
-        leases.ended(8);
-        leases.not_ended(8, t + seconds(13));
-        assert_eq!(leases.ids(), [7]);
-        assert_eq!(leases.renew(8, t), Renewal::Unknown);
-    }
-
-    #[test]
-    fn a_new_leader_counts_from_the_full_ttl() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.load([(1, 10), (2, 20)].into_iter(), t);
-        assert_eq!(leases.take_expired(t + seconds(100), 9), [0; 0], "nobody leads");
-        leases.lead(Term(3), t + seconds(100));
-        assert_eq!(leases.take_expired(t + seconds(109), 9), [0; 0]);
-        leases.lead(Term(3), t + seconds(109));
-        assert_eq!(leases.take_expired(t + seconds(110), 9), [1], "the same leadership goes on");
-        leases.follow();
-        assert_eq!(leases.take_expired(t + seconds(200), 9), [0; 0]);
-        // Leading again in a later term restarts the TTLs, because another leader may have renewed the leases
-        // in between.
-        leases.lead(Term(5), t + seconds(200));
-        assert_eq!(leases.take_expired(t + seconds(209), 9), [0; 0]);
-        assert_eq!(leases.take_expired(t + seconds(220), 1), [1], "no more than asked for");
-        assert_eq!(leases.take_expired(t + seconds(220), 1), [2]);
-    }
-
-    #[test]
-    fn imported_leases_keep_their_remaining_ttl() {
-        let t = Instant::now();
-        let opened = || {
-            let mut leases = Leases::default();
-            leases.load([(1, 10), (2, 20), (3, 30)].into_iter(), t);
-            leases.take_over([(1, t + seconds(4)), (2, t + seconds(99)), (7, t)], Term(3));
-            leases
-        };
-        let mut leases = opened();
-        leases.lead(Term(3), t + seconds(1));
-        assert_eq!(leases.time_to_live(1, t + seconds(1)), Some((10, seconds(3))));
-        assert_eq!(leases.renew(3, t + seconds(2)), Renewal::Renewed(30));
-        assert_eq!(leases.take_expired(t + seconds(4), 9), [1]);
-        assert_eq!(leases.take_expired(t + seconds(20), 9), [2], "never more than its TTL");
-        assert_eq!(leases.take_expired(t + seconds(32), 9), [3]);
-        // A leader of a later term grants imported leases their full TTL, because an earlier leader may have
-        // renewed them.
-        let mut leases = opened();
-        leases.lead(Term(4), t + seconds(1));
-        assert_eq!(leases.time_to_live(1, t + seconds(1)), Some((10, seconds(10))));
-    }
-
-    #[test]
-    fn only_leases_from_before_a_leadership_count_as_restarted() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.granted(7, 3600, Term(0), t);
-        leases.granted(8, 5, Term(0), t);
-        leases.lead(Term(1), t + seconds(100));
-        leases.granted(9, 3600, Term(1), t + seconds(200));
-        assert!(leases.has_restarted(t + seconds(3699)) && !leases.has_restarted(t + seconds(3700)));
-        leases.lead(Term(3), t + seconds(3700));
-        assert!(leases.has_restarted(t + seconds(3700)));
-    }
-
-    #[test]
-    fn a_first_lease_counts_as_restarted_only_under_the_next_leader_and_until_it_ends() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.granted(7, 3600, Term(1), t);
-        leases.lead(Term(1), t + seconds(1));
-        assert!(!leases.has_restarted(t + seconds(2)));
-        leases.lead(Term(3), t + seconds(2));
-        assert!(leases.has_restarted(t + seconds(3)));
-        leases.ended(7);
-        assert!(!leases.has_restarted(t + seconds(3)));
-        leases.granted(8, 3600, Term(3), t + seconds(3));
-        assert!(!leases.has_restarted(t + seconds(4)));
-    }
-
-    #[test]
-    fn a_stalled_leader_extends_the_deadlines() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.lead(Term(1), t);
-        leases.granted(1, 10, Term(0), t);
-        leases.extend_deadlines(seconds(30));
-        assert_eq!(leases.take_expired(t + seconds(39), 9), [0; 0]);
-        assert_eq!(leases.take_expired(t + seconds(40), 9), [1]);
-    }
-
-    #[test]
-    fn an_expiring_lease_is_not_renewed() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.lead(Term(1), t);
-        leases.granted(1, 10, Term(0), t);
-        assert_eq!(
-            leases.renew(1, t + seconds(10)),
-            Renewal::Ending,
-            "nobody has looked yet, but its time is over"
-        );
-        assert_eq!(leases.take_expired(t + seconds(10), 9), [1]);
-        assert_eq!(leases.renew(1, t + seconds(10)), Renewal::Ending);
-        // The proposal to revoke the lease reported an error, but may still commit.
-        leases.not_ended(1, t + seconds(11));
-        assert_eq!(leases.renew(1, t + seconds(11)), Renewal::Ending);
-        assert_eq!(leases.time_to_live(1, t + seconds(11)), Some((10, Duration::ZERO)));
-        // A brief loss of leadership within the term does not clear the pending revocation.
-        leases.follow();
-        leases.lead(Term(1), t + seconds(11));
-        assert_eq!(leases.renew(1, t + seconds(11)), Renewal::Ending);
-        assert_eq!(leases.take_expired(t + seconds(12), 9), [1]);
-        // A later term ignores the expiry that was proposed in term 1, so the lease can be renewed again.
-        leases.lead(Term(3), t + seconds(12));
-        assert_eq!(leases.renew(1, t + seconds(13)), Renewal::Renewed(10));
-        assert_eq!(leases.take_expired(t + seconds(22), 9), [0; 0]);
-        assert_eq!(leases.take_expired(t + seconds(23), 9), [1]);
-    }
-
-    #[test]
-    fn the_longest_ttl_does_not_break_the_clock() {
-        let t = Instant::now();
-        let mut leases = Leases::default();
-        leases.lead(Term(1), t);
-        leases.granted(1, 9_000_000_000, Term(0), t);
-        leases.granted(2, i64::MAX, Term(0), t);
-        leases.extend_deadlines(seconds(u64::MAX / 2));
-        assert_eq!(leases.take_expired(t + seconds(1_000_000_000), 9), [0; 0]);
-    }
-}
+mod tests;

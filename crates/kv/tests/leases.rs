@@ -199,10 +199,12 @@ async fn a_follower_neither_renews_nor_expires_leases() {
         let mut answers = client.lease.lease_keep_alive(once).await.unwrap().into_inner();
         refused(answers.next().await.unwrap(), Code::Unavailable, message);
     }
-    // Wait for twice the TTL, plus more than one tick of the expiry task.
+    // The other leader announces no renewals, like one of release 0.2. Wait for twice the TTL, plus more than one tick of the
+    // expiry task.
+    server.consensus.0.lock().unwrap().elect(StoreId(9));
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(client.ids().await, [1]);
-    server.consensus.0.lock().unwrap().leader = Some(STORE);
+    server.consensus.0.lock().unwrap().elect(STORE);
     let (left, granted, _) = client.ttl(1).await;
     assert!(left >= 1 && granted == 2, "a new leader counts from the full TTL, not {left}");
     let start = Instant::now();
@@ -404,6 +406,8 @@ async fn an_expiring_lease_delays_only_later_responses() {
     let mut client = Client::of(&server).await;
     client.grant(2, 2).await.unwrap();
     client.grant(1, 600).await.unwrap();
+    // A lease's first renewal in a term needs a proposal.
+    renew_all(&mut client, vec![1]).await.next().await.unwrap().unwrap();
     server.consensus.0.lock().unwrap().propose_error = Some(ProposeError::TimedOut);
     let start = Instant::now();
     // Lease 2 is older, so it has expired once lease 1 has lost more than two seconds.

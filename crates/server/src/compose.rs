@@ -19,11 +19,11 @@ use pontoon_gateway::health::{Measured, MetricsPage};
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
     AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
-    RequestTimes, Stages, StartupStage, Tls, Traces, health, keep_secret,
+    RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, health, keep_secret,
 };
 use pontoon_kv::MaintenanceStats;
 use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
-use pontoon_node::meta::{AUDIT_NAME, Registry, StoreRecord, StoreState};
+use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, Registry, StoreRecord, StoreState};
 use pontoon_node::{DriverStep, NodeConfig, StartError};
 use pontoon_proto::v1::console_server::ConsoleServer;
 use pontoon_storage::Header;
@@ -83,7 +83,7 @@ impl Store {
         config: Config,
         opened: Opened,
         listeners: Listeners,
-        tls: Tls,
+        mut tls: Tls,
         files: Files,
         stop: CancellationToken,
     ) -> anyhow::Result<(Self, Pending)> {
@@ -102,6 +102,9 @@ impl Store {
         });
         let accepted =
             pontoon_tls::accept_within(listeners.peer, tls.peers.clone(), Arc::clone(&files.peers));
+        let transport = runtime.node.transport();
+        let (tunnels, accepted) = Tunnels::split(Box::pin(accepted), transport.clone());
+        tls.stores = tls.stores.through(transport.clone());
         let (progress, stages) = Stages::at_start();
         let store = Self {
             peers: PeerServer::start(routes, accepted, &runtime.tasks),
@@ -113,13 +116,13 @@ impl Store {
             audit_log,
         };
         let pages = (listeners.metrics, listeners.console);
-        store.serve_clients(listeners.clients, pages, tls, files, writer)?;
+        store.serve_clients((listeners.clients, tunnels), pages, tls, files, writer)?;
         Ok((store, pending))
     }
 
     fn serve_clients(
         &self,
-        clients: Vec<ListenerConfig>,
+        (clients, tunnels): (Vec<ListenerConfig>, Tunnels),
         (metrics, console): (Option<TcpListener>, Option<TcpListener>),
         tls: Tls,
         files: Files,
@@ -247,6 +250,7 @@ impl Store {
         runtime.background(tls.watch());
         runtime.background(self.exposure.clone().log_token_expiry());
         runtime.background(server.run_distributed_limits());
+        runtime.spawn(runtime.tasks.lasting(server.clone().serve_tunnels(tunnels, runtime.stop.clone())));
         for listener in clients {
             runtime.spawn(runtime.tasks.lasting(server.clone().run(listener, runtime.stop.clone())));
         }
@@ -333,13 +337,16 @@ impl Store {
         let progress = &self.progress;
         self.runtime.participate(pending, &|| _ = progress.send_replace(StartupStage::Opening)).await?;
         progress.send_replace(StartupStage::Serving);
-        // When a store forwards a request, it signs the client's identity with a cluster-wide secret. The
-        // secret is needed only with client certificates, a separate admin listener, or logins.
+        // Stores of release 0.2 sign a forwarded request's identity with a cluster-wide secret. The secret is needed
+        // only with client certificates, a separate admin listener, or logins.
         let forwards_identities = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
         let (secret, mut operators) = (keep_secret(node.clone(), registry.clone()), registry.clone());
         self.runtime.background(async move {
-            let is_needed =
-                |registry: &Arc<Registry>| forwards_identities || registry.operators.ask_for_login();
+            let is_needed = |registry: &Arc<Registry>| {
+                registry.version() < ClusterVersion::V0_3
+                    && !registry.is_new()
+                    && (forwards_identities || registry.operators.ask_for_login())
+            };
             let is_needed = operators.wait_for(is_needed).await.is_ok();
             if is_needed {
                 secret.await;

@@ -88,6 +88,8 @@ pub struct ClientStream {
     /// reconnects with its renewed certificate.
     revocation: Option<oneshot::Receiver<()>>,
     is_revoked: bool,
+    /// The first byte, if [`Self::peek`] has read it and the server has not.
+    peeked: Option<u8>,
     slot: ConnectionSlot,
 }
 
@@ -363,7 +365,26 @@ impl RejectionLog {
 impl ClientStream {
     fn new(io: Io, info: ConnectionInfo, slot: ConnectionSlot) -> Self {
         let preface = Some(PrefaceTimeout::within(PREFACE_TIMEOUT));
-        Self { io, info, preface, expiry: None, revocation: None, is_revoked: false, slot }
+        Self { io, info, preface, expiry: None, revocation: None, is_revoked: false, peeked: None, slot }
+    }
+
+    /// Returns the connection's first byte without consuming it. Call it before any read.
+    ///
+    /// # Errors
+    /// The client closes the connection, or sends nothing in time.
+    #[doc(hidden)]
+    pub async fn peek(&mut self) -> io::Result<u8> {
+        let byte = tokio::io::AsyncReadExt::read_u8(self).await?;
+        Ok(*self.peeked.insert(byte))
+    }
+
+    /// Detaches the connection from the certificate and the server name of its handshake, so that they neither authorize nor
+    /// restrict its requests. It fails once the returned sender sends.
+    #[doc(hidden)]
+    pub fn detach_identity(&mut self) -> oneshot::Sender<()> {
+        let (revoke, revocation) = oneshot::channel();
+        (self.info.certificate, self.info.server_name, self.revocation) = (None, None, Some(revocation));
+        revoke
     }
 
     /// Fails once the client's certificate has expired or is revoked.
@@ -412,6 +433,10 @@ impl AsyncRead for ClientStream {
     ) -> Poll<io::Result<()>> {
         self.check_certificate(cx)?;
         self.check_evicted(cx)?;
+        if let Some(byte) = self.peeked.take_if(|_| buf.remaining() > 0) {
+            buf.put_slice(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
         let before = buf.filled().len();
         let read = match &mut self.io {
             Io::Plain(io) => Pin::new(io).poll_read(cx, buf),

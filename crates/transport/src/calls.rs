@@ -19,7 +19,8 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use crate::config::TransportConfig;
-use crate::outbound::dial;
+use crate::outbound::dial::{self, CONNECT_TIMEOUT};
+use crate::outbound::names::Names;
 use crate::outbound::socket::KillOnDrop;
 use crate::tls::ClientTls;
 
@@ -27,7 +28,6 @@ const SERVICE: &str = "pontoon.peer.v1.Host";
 const PATH: &str = "/pontoon.peer.v1.Host/Call";
 /// The size limit of a request and of a response.
 const PAYLOAD_BYTES_MAX: usize = 64 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection with calls in flight is closed after this long without a response to its pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(6);
 
@@ -47,6 +47,7 @@ type Connection = Arc<OnceCell<(Channel, KillOnDrop)>>;
 /// The client side, with one connection per address.
 pub struct Caller {
     tls: Option<ClientTls>,
+    names: Names,
     connections: Mutex<BTreeMap<String, Connection>>,
 }
 
@@ -60,7 +61,7 @@ impl Caller {
     /// Creates a caller with the TLS settings of `config`.
     #[must_use]
     pub fn new(config: &TransportConfig) -> Self {
-        Self { tls: config.tls.clone(), connections: Mutex::default() }
+        Self { tls: config.tls.clone(), names: Names::default(), connections: Mutex::default() }
     }
 
     fn connections(&self) -> MutexGuard<'_, BTreeMap<String, Connection>> {
@@ -87,7 +88,9 @@ impl Caller {
         request: Bytes,
     ) -> Result<Bytes, CallFailed> {
         let not_sent = |error: &dyn fmt::Display| CallFailed::NotSent(format!("{address}: {error}"));
-        let connect = connection.get_or_try_init(|| dial::open(address, self.tls.as_ref(), Some(KEEP_ALIVE)));
+        let name = self.names.get(address);
+        let connect =
+            connection.get_or_try_init(|| dial::open(&name, self.tls.as_ref(), Some(KEEP_ALIVE), None));
         let connected =
             tokio::time::timeout(CONNECT_TIMEOUT, connect).await.map_err(|error| not_sent(&error))?;
         let (channel, _) = connected.map_err(|error| not_sent(&error))?;

@@ -70,10 +70,12 @@
 //! | `api.rs` | the traits that the host implements, and the non-Raft messages |
 //! | `send_queue.rs` | one lane's queue and its loss reports; `waiting.rs` schedules groups, and `large.rs` fragments messages |
 //! | `heartbeats.rs` | coalesced heartbeats and acknowledgements |
-//! | `outbound/` | the dialling side: one lane and its task, connecting, and building frames from the queue |
+//! | `outbound/` | the dialling side: one lane and its task, name lookups, connecting, and building frames from the queue |
 //! | `inbound/` | the accepting side: the gRPC service, the handshake, reading frames, reassembly, and the receive budget with its credits |
 //! | `snapshot/`, `snapshot_io.rs` | snapshot transfer on a separate connection |
 //! | `calls.rs` | request and response calls between hosts, on connections of their own |
+//! | `tunnel.rs` | connections for the host's gRPC calls |
+//! | `link_reports.rs` | round-trip times and repeated failures, which stores exchange |
 //! | `shared.rs` | state shared by all tasks of a transport |
 //! | `identity.rs` | the data-directory identity in the handshake |
 //! | `grpc_framing.rs` | gRPC framing in HTTP/2 bodies |
@@ -105,6 +107,7 @@ mod grpc_framing;
 mod heartbeats;
 mod identity;
 mod inbound;
+mod link_reports;
 mod outbound;
 mod send_queue;
 mod shared;
@@ -113,6 +116,7 @@ pub mod snapshot_io;
 mod status;
 mod tls;
 mod transport;
+mod tunnel;
 mod wire;
 
 pub use api::{
@@ -133,6 +137,10 @@ pub use identity::{Claim, Identity};
 pub use inbound::reassembly::pass_gate;
 pub use inbound::receive_budget::ReceivePermit;
 pub use inbound::service::{PeerService, incoming, server_builder};
+#[doc(hidden)]
+pub use link_reports::LinkReport;
 pub use snapshot_io::{SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink};
 pub use status::{Direction, Lane, LinkErrorKind, LinkStatus, WaitsFor};
 pub use transport::Transport;
+#[doc(hidden)]
+pub use tunnel::TUNNEL_FIRST_BYTE;

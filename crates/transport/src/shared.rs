@@ -20,8 +20,10 @@ use crate::identity::{self, Claim};
 use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::ReceiveBudget;
+use crate::link_reports::LinkReports;
 use crate::outbound::dial::PROTOCOL_VERSION;
 use crate::outbound::lane::OutboundLane;
+use crate::outbound::names::{Name, Names};
 use crate::send_queue::QueueLimits;
 use crate::snapshot::pacer::Pacer;
 use crate::snapshot::staging::Parked;
@@ -79,6 +81,8 @@ pub(crate) struct Shared {
     pub(crate) snapshot_call: Mutex<Option<(u64, CancellationToken)>>,
     pub(crate) stop: CancellationToken,
     pub(crate) peers: RwLock<HashMap<StoreId, Arc<Peer>>>,
+    pub(crate) names: Names,
+    pub(crate) reports: Arc<LinkReports>,
     pub(crate) misdirected: LogLimit,
     pub(crate) snapshots_not_sent: LogLimit,
 }
@@ -174,6 +178,11 @@ impl Shared {
     /// Milliseconds since the transport started.
     pub(crate) fn now_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the address at which `store` is dialled.
+    pub(crate) fn name_of(&self, store: StoreId) -> Option<Arc<Name>> {
+        Some(self.names.get(&self.peer(store)?.address.read().unwrap_or_else(PoisonError::into_inner)))
     }
 
     pub(crate) fn peer(&self, store: StoreId) -> Option<Arc<Peer>> {

@@ -28,8 +28,10 @@ use crate::inbound::acceptor::Acceptor;
 use crate::inbound::credit_book::CreditBook;
 use crate::inbound::receive_budget::ReceiveBudget;
 use crate::inbound::service::PeerService;
+use crate::link_reports::LinkReport;
 use crate::outbound::lane::{OutboundLane, lock};
 use crate::outbound::lane_task;
+use crate::outbound::names::Names;
 use crate::send_queue::{Item, QueueLimits};
 use crate::shared::{ENTRY_SLACK_BYTES, FRAME_SLACK_BYTES, Peer, Shared, wall_clock_ms};
 use crate::snapshot::pacer::Pacer;
@@ -40,7 +42,7 @@ use crate::status::{Lane, LinkStatus};
 /// This store's connections to all peers, shared by all groups. Cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 impl fmt::Debug for Transport {
@@ -87,6 +89,8 @@ impl Transport {
             snapshot_call: Mutex::default(),
             stop: CancellationToken::new(),
             peers: RwLock::default(),
+            names: Names::default(),
+            reports: Arc::default(),
             misdirected: LogLimit::default(),
             snapshots_not_sent: LogLimit::default(),
             handle: runtime,
@@ -108,6 +112,7 @@ impl Transport {
         if let Some(peer) = peers.get(&store) {
             let mut known = peer.address.write().unwrap_or_else(PoisonError::into_inner);
             if *known != address {
+                self.shared.names.forget(&known);
                 known.clone_from(&address);
                 peer.control.set_address(address.clone());
                 peer.log.set_address(address);
@@ -147,7 +152,9 @@ impl Transport {
         let peer = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner).remove(&store);
         if let Some(peer) = peer {
             peer.stop.cancel();
+            self.shared.names.forget(&peer.address.read().unwrap_or_else(PoisonError::into_inner));
         }
+        self.shared.reports.forget(store);
         self.shared.acceptor.close(store);
     }
 
@@ -333,6 +340,21 @@ impl Transport {
         lock(&peers.get(&store)?.control.published).round_trip
     }
 
+    /// Returns the latest report of `store`, which may be this one, on its links. A peer's report also counts as unsteady
+    /// if only its link to this store keeps breaking. Releases before 0.3 send no reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn link_report(&self, store: StoreId) -> LinkReport {
+        let reports = &self.shared.reports;
+        if store == self.shared.config.store { reports.own() } else { reports.of(store) }
+    }
+
+    /// Records that this store's disk is slow or hangs. Repeated episodes make the store report itself as unsteady.
+    #[doc(hidden)]
+    pub fn note_disk_trouble(&self) {
+        self.shared.reports.note_disk_trouble(tokio::time::Instant::now());
+    }
+
     /// Returns the wall clock of `store`, which may be this one, in milliseconds since 1970. A peer's is extrapolated
     /// from its latest probe. It is `None` while the control connection is down, or if the peer does not report it.
     #[doc(hidden)]
@@ -345,8 +367,8 @@ impl Transport {
         Some(clock_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Limits the back-off of a control connection to one second while no process listens at the peer's address. A
-    /// process that starts there then receives a handshake within that time.
+    /// Limits the back-off of a control connection to one second while no process listens at the peer's address, or
+    /// the peer does not know this store. A process that starts there then receives a handshake within that time.
     #[doc(hidden)]
     pub fn redial_every_second(&self) {
         self.shared.redials_every_second.store(true, Ordering::Relaxed);

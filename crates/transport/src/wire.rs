@@ -37,6 +37,7 @@ use crate::checked::in_range;
 pub(crate) use crate::checked::{Endpoints, NUMBER_MAX, number};
 use crate::error::WireError;
 use crate::heartbeats;
+use crate::link_reports::LinkReport;
 
 /// Maximum members in one configuration, over all its lists.
 const MEMBERS_MAX: usize = 1024;
@@ -57,6 +58,8 @@ pub(crate) struct Frame {
     pub(crate) disk_full: bool,
     /// The number of groups that the sender reports leading.
     pub(crate) leads: u64,
+    /// The sender's report on its links, which comes with each probe of the control lane.
+    pub(crate) link_report: Option<LinkReport>,
     /// The byte offset up to which the sender requests flow-control credit; 0 if it requests none.
     pub(crate) wants: u64,
     pub(crate) messages: Vec<(GroupId, Message)>,
@@ -313,6 +316,7 @@ fn check(
     if frame.hello.is_some() {
         return Err(WireError::Malformed { reason: "a second hello".to_owned() });
     }
+    let link_report = LinkReport::read_from(&frame);
     let reached = number("a durable batch", frame.reached)?;
     let wants = number("an offset", frame.wants)?;
     let reports = frame.admitted.into_iter().map(|report| report_from_wire(&report, ends));
@@ -331,6 +335,7 @@ fn check(
         disk_waits_ms: frame.disk_waits_ms,
         disk_full: frame.disk_full,
         leads: frame.leads,
+        link_report,
         wants,
         messages,
         proposals: proposals.collect::<Result<_, _>>()?,

@@ -491,6 +491,15 @@ pub struct LaneFrame {
     /// waiting for its timeout. The acceptor may ignore this. Control lane only.
     #[prost(uint64, repeated, tag = "17")]
     pub declined_transfers: ::prost::alloc::vec::Vec<u64>,
+    /// The dialer's peers, and its recent round-trip time to each in microseconds. Leaders are placed by them. Control lane
+    /// only, in frames with a `ping`.
+    #[prost(fixed64, repeated, tag = "18")]
+    pub measured_stores: ::prost::alloc::vec::Vec<u64>,
+    #[prost(fixed32, repeated, tag = "19")]
+    pub round_trips_us: ::prost::alloc::vec::Vec<u32>,
+    /// The dialer's disk or links have failed repeatedly in the last minutes. Sent with the round-trip times.
+    #[prost(bool, tag = "20")]
+    pub unsteady: bool,
 }
 /// A replica's description of its origin. Replicas with different initial voters ignore each other's Raft messages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2417,6 +2417,10 @@ pub struct ReplicaHealth {
     /// The free disk space that the store lacks for replacing its damaged state; 0 if the repair fits.
     #[prost(uint64, tag = "21")]
     pub repair_lacks_bytes: u64,
+    /// Leader of the named group only: why this store leads, or why it may hand over. It continues a sentence that
+    /// begins with the store's name.
+    #[prost(string, tag = "22")]
+    pub leader_reason: ::prost::alloc::string::String,
 }
 /// A member of a group as its leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use pontoon_cluster::answers;
 use pontoon_gateway::Caller;
 use pontoon_kv::Keyspace;
 use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole};
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{SaveRequest, SaveResponse};
+use pontoon_raft_core::types::StoreId;
 use pontoon_tls::ConnectionInfo;
 use prost::Message as _;
 use tokio::runtime::Handle;
@@ -63,7 +63,8 @@ impl AdminService {
             if request.metadata().contains_key(FORWARDED) {
                 return Err(Status::unavailable(format!("the keyspace {name:?} is moving; try again")));
             }
-            let mut client = KeyspacesClient::new(self.dialer.channel(&self.voter_address(&record)?)?);
+            let mut client =
+                KeyspacesClient::new(self.relay.bulk_channel(&self.dialer, self.voter(&record)?)?);
             self.relay.pass_on(&mut request).await;
             return Ok(client.save(request).await?.into_inner().boxed());
         }
@@ -117,19 +118,11 @@ impl AdminService {
         Ok(stream::iter(chunks).map(Ok).boxed())
     }
 
-    /// Returns the client address of a store with a voter of the group, preferably one that is reachable.
-    fn voter_address(&self, record: &GroupRecord) -> Result<String, Status> {
-        let (registry, links) = (self.registry(), self.node.transport().links());
-        let stores = record.voters().filter_map(|voter| registry.stores.get(&voter.store));
-        let store = stores
-            .filter(|store| !store.client_address.is_empty())
-            .min_by_key(|store| !links.iter().any(|link| link.store == store.id() && answers(link)));
-        store.map(|store| store.client_address.clone()).ok_or_else(|| {
-            Status::unavailable(format!(
-                "no store of {:?} has announced its address yet; try again",
-                record.name
-            ))
-        })
+    /// Returns a store with a voter of the group, preferably one that is reachable.
+    fn voter(&self, record: &GroupRecord) -> Result<StoreId, Status> {
+        let stores = record.voters().map(|voter| StoreId(voter.store));
+        let store = stores.min_by_key(|store| !self.node.transport().is_linked(*store));
+        store.ok_or_else(|| Status::unavailable(format!("{:?} has no voter yet; try again", record.name)))
     }
 
     /// Opens the local replica, and waits until it has applied every acknowledged write.

@@ -1,17 +1,24 @@
 //! Fetches the cluster's health and the names of its stores.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use futures_util::future::join_all;
+use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
     ClusterStatus, GroupHealth, HealthRequest, HealthResponse, ListStoresRequest, SilentStore, StatusRequest,
     StoreState, StoreSummary,
 };
+use tokio::time::timeout;
 use tonic::{Code, Response};
 
 use crate::Global;
-use crate::connect::{Retry, ask};
+use crate::connect::{Dialer, Retry, ask, endpoint};
 use crate::output::{Hex, OutputFormat};
+
+/// The timeout for the report of a store that the queried store cannot reach.
+const ISOLATED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the stores' health reports, collected by the first store that responds. A non-empty `group` adds that group's
 /// details.
@@ -25,7 +32,8 @@ pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<Healt
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         Err(status) => Err(status),
     });
-    if let Some(health) = answer.await? {
+    if let Some(mut health) = answer.await? {
+        add_isolated_stores(global, &request, &mut health).await?;
         return Ok(health);
     }
     // The store is too old for the `Health` call, so build a reduced health report from its `Status`
@@ -36,6 +44,38 @@ pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<Healt
         Some(View::Cluster(status)) => Ok(of_status(status)),
         _ => anyhow::bail!("unexpected response from the store; it probably runs a different version"),
     }
+}
+
+/// Asks the stores that the queried store cannot reach at their client addresses, and adds their reports. This tells a store that
+/// is cut off from its peers from one that is down.
+async fn add_isolated_stores(
+    global: &Global,
+    request: &HealthRequest,
+    health: &mut HealthResponse,
+) -> anyhow::Result<()> {
+    let dialer = Dialer::new(global)?;
+    let is_isolated = |store: &&StoreSummary| {
+        !store.alive && health.silent.iter().any(|silent| silent.store == store.store)
+    };
+    let ask = async |store: &StoreSummary| {
+        let channel = dialer.channel(&endpoint(&store.client).ok()?).await.ok()?;
+        let response =
+            AdminClient::new(channel).health(HealthRequest { alone: true, ..request.clone() }).await;
+        let response = response.ok()?.into_inner();
+        // Another store may answer at that address.
+        let is_same = (response.cluster, response.store) == (health.cluster, store.store);
+        response.reports.into_iter().find(|report| is_same && report.store == store.store)
+    };
+    let asked = health.stores.iter().filter(is_isolated).map(|store| timeout(ISOLATED_TIMEOUT, ask(store)));
+    for mut report in join_all(asked).await.into_iter().flatten().flatten() {
+        health.silent.retain(|silent| silent.store != report.store);
+        if let Some((group, replica)) = health.group.as_mut().zip(report.replica.take()) {
+            group.replicas.push(replica);
+        }
+        let at = health.reports.partition_point(|other| other.name < report.name);
+        health.reports.insert(at, report);
+    }
+    Ok(())
 }
 
 fn of_status(status: ClusterStatus) -> HealthResponse {

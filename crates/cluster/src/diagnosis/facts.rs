@@ -43,8 +43,8 @@ impl<'a> Facts<'a> {
         self.silent(false)
     }
 
-    /// Returns the stores that have a peer link to the queried store, but did not respond at their client address.
-    pub(super) fn unreachable_for_clients(&self) -> Vec<u64> {
+    /// Returns the stores that have a peer link to the queried store, but did not respond.
+    pub(super) fn unresponsive(&self) -> Vec<u64> {
         let older = |id: &u64| self.health.silent.iter().any(|other| other.store == *id && other.older);
         self.silent(true).into_iter().filter(|id| !older(id)).collect()
     }

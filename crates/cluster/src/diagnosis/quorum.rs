@@ -33,7 +33,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
             missing.iter().map(|id| down(facts, *id, members).because(zone_evidence(facts, &zones, &[*id]))),
         );
     }
-    problems.extend(facts.unreachable_for_clients().into_iter().map(|id| unreachable_for_clients(facts, id)));
+    problems.extend(facts.unresponsive().into_iter().map(|id| unresponsive(facts, id)));
     for store in facts.members().filter(|store| store.state() == StoreState::Fenced) {
         let why = store.fenced.clone().unwrap_or_default();
         let what = format!("{} is refused: its data directory is not the one it ran on last", store.name);
@@ -77,11 +77,11 @@ fn zone_down(facts: &Facts<'_>, zone: &str, stores: &[u64]) -> Problem {
     Problem::new("zone-down", Severity::Risk, what, next).because(evidence).at(names)
 }
 
-/// Describes an unresponsive store: its name, its client address and the error.
+/// Describes an unresponsive store: its name, its peer address and the error.
 pub(super) fn silence(facts: &Facts<'_>, id: u64) -> String {
     let reason =
         facts.health.silent.iter().find(|other| other.store == id).map(|other| other.reason.as_str());
-    let address = facts.store(id).map_or("", |store| store.client.as_str());
+    let address = facts.store(id).map_or("", |store| store.address.as_str());
     format!("{} ({address}): {}", facts.name(id), reason.unwrap_or("no answer"))
 }
 
@@ -183,11 +183,12 @@ pub(super) fn some_of(names: &[String], total: u64) -> String {
     }
 }
 
-fn unreachable_for_clients(facts: &Facts<'_>, id: u64) -> Problem {
+fn unresponsive(facts: &Facts<'_>, id: u64) -> Problem {
     let name = facts.name(id);
-    let what = format!("{name} is connected to the other stores, but does not answer at its client address");
+    let what = format!("{name} is connected to the other stores, but does not answer their status queries");
     let next = format!(
-        "check --advertise-client of {name}: the other stores must reach it too; if it hangs, restart it"
+        "check the CPU and the log of {name}, and restart it if it hangs; until an upgrade is finalized, the other \
+         stores must also reach its --advertise-client"
     );
     Problem::new("store-silent", Severity::Risk, what, next).because([silence(facts, id)]).at([name])
 }

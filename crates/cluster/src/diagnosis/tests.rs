@@ -81,7 +81,7 @@ fn one_of_three_down_is_a_risk_and_two_are_an_outage() {
     let found = problems(&health);
     assert_eq!((found.len(), found[0].name, found[0].severity), (1, "store-down", Severity::Risk));
     assert!(found[0].what.contains("cannot tolerate another"), "{found:#?}");
-    assert!(found[0].evidence[0].contains("n3 (10.0.0.3:2379): Connection refused"), "{found:#?}");
+    assert!(found[0].evidence[0].contains("n3 (10.0.0.3:2380): Connection refused"), "{found:#?}");
     kill(&mut health, &[2]);
     health.groups_without_leader = 12;
     let found = problems(&health);

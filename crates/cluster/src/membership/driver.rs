@@ -10,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
 pub use pontoon_node::mover::is_settled;
@@ -20,17 +21,12 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::membership::change_detector::ChangeDetector;
-use crate::membership::leader_balance::LeaderBalancer;
 use crate::membership::purge::PurgeClock;
 use crate::net::liveness::reached;
-use crate::placement::Downtime;
-use crate::placement::leaders::{LeaderPlacement, has_slow_disk};
+use crate::placement::{Downtime, leaders};
 
 /// The polling interval while the cluster is idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval between batches of leadership transfers while leaders are on a draining store or outside
-/// their preferred zone.
-const STEER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The task that makes each group's membership match the registry.
 #[derive(Debug)]
@@ -50,13 +46,22 @@ impl Members {
     /// Like [`Self::run`], and also tracks in `downtime` how long other stores have been down. The replicas
     /// of a store that `downtime` declares lost are rebuilt on other stores.
     pub fn run_with(self, downtime: Downtime, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        self.follow(downtime, stop).boxed()
+        self.run_placing(downtime, None, stop)
+    }
+
+    /// Like [`Self::run_with`]. With the engine of the keyspaces, leaders also follow their clients.
+    pub(crate) fn run_placing(
+        self,
+        downtime: Downtime,
+        clients: Option<Engine>,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        let leaders = leaders::run(self.node.clone(), self.registry.clone(), clients).boxed();
+        futures_util::future::select(self.follow(downtime, stop).boxed(), leaders).map(drop).boxed()
     }
 
     async fn follow(mut self, downtime: Downtime, stop: CancellationToken) {
-        let mut leader_placement = LeaderPlacement::default();
         let mut ends = self.node.server_changes();
-        let mut balancer = LeaderBalancer::default();
         let mover = Mover { node: self.node.clone(), registry: self.registry.clone() };
         let mut pace = StepThrottle::default();
         let mut purge_clock = PurgeClock::default();
@@ -64,7 +69,7 @@ impl Members {
         loop {
             let registry = Arc::clone(&self.registry.borrow_and_update());
             let is_busy = is_busy(&registry);
-            let has_changed = detector.refresh(&self.node, &registry);
+            detector.refresh(&self.node, &registry);
             mover
                 .lead(&registry, detector.with_extra_members(), &observed(&self.node).alive, &mut pace)
                 .await;
@@ -77,19 +82,7 @@ impl Members {
                 plan_rebuilding(registry, &Observed { now_ms, ..observed(&self.node) }, &lost(registry))
             };
             mover.plan(steps).await;
-            if has_changed || leader_placement.is_pending() || has_slow_disk(&self.node) {
-                leader_placement.step(&self.node, &registry).await;
-            }
-            if is_busy {
-                balancer.wait();
-            } else if has_changed || balancer.is_pending() {
-                balancer.step(&self.node, &registry).await;
-            }
-            let pause = match (is_busy, leader_placement.is_pending()) {
-                (true, _) => pace.wait(),
-                (false, true) => STEER_INTERVAL,
-                (false, false) => IDLE_INTERVAL,
-            };
+            let pause = if is_busy { pace.wait() } else { IDLE_INTERVAL };
             pontoon_platform::select! {
                 () = stop.cancelled() => return,
                 changed = in_order(self.registry.changed()) => if changed.is_err() { return },

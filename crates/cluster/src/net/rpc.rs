@@ -1,7 +1,6 @@
-//! RPCs between the stores' peer listeners, separate from the links that carry Raft.
+//! Calls to a peer listener from a store that has not joined yet, and so has no transport.
 
 use std::io;
-use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use pontoon_platform::net::connect_with;
@@ -10,20 +9,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::Service;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
-
-/// Returns a gRPC channel to another store's peer listener, which connects on first use; `None` if `address`
-/// is invalid.
-pub(crate) fn channel(address: &str, tls: Option<ClientTls>) -> Option<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE);
-    Some(endpoint.connect_with_connector_lazy(connector(tls)))
-}
 
 /// Connects to a store's peer listener.
 pub(crate) async fn connect(endpoint: Endpoint, tls: Option<ClientTls>) -> Result<Channel, Error> {

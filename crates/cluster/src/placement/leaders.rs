@@ -1,19 +1,49 @@
-//! Hands over the leaderships that this store should not hold: all of them while it is drained or its disk is slow, and
-//! otherwise those of keyspaces that prefer another zone.
+//! Transfers the leaderships of this store that belong on another one. `leaders/choice.rs` decides, and this file finds the
+//! groups to ask about and paces the transfers.
+//!
+//! A replica that cannot write, because its disk hangs or is full, does not wait for this task: it hands its leadership over
+//! by itself (`elections/leader_transfer.rs` in `pontoon-node`).
 
-use std::collections::{BTreeMap, BTreeSet};
+mod choice;
+mod view;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_node::Node;
+use pontoon_kv::Engine;
 use pontoon_node::meta::{GroupRecord, Registry};
+use pontoon_node::mover::is_busy;
+use pontoon_node::{LogDigest, Node};
+use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::{GroupId, StoreId};
+use tokio::sync::watch;
 
-use crate::net::liveness::reached;
+use self::choice::{Choice, Reason};
+use self::view::{View, has_slow_disk};
 
-/// The most leadership transfers that one call of `step` attempts.
-const ATTEMPTS_MAX: usize = 64;
+static TRANSFERS: LogDigest = LogDigest::new("more leaderships were transferred to better stores");
+
+/// The pause after a step that found leaders to move, and after one that did not.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A pause is at least this many times as long as the search took, because a store may have 100,000 groups.
+const PAUSE_FACTOR: u32 = 20;
+/// The most transfers in one step for reasons above the balance, and for each of the others. A transfer briefly stalls its
+/// group, and costs as much as several writes.
+const URGENT_MAX: usize = 32;
+const OPTIONAL_MAX: usize = 4;
+/// A store that leads many groups balances its count divided by this in one step, because the search costs more than that.
+const BALANCED_DIVISOR: usize = 256;
+/// The interval of the steps that balance, and the time for which an imbalance must last first. Leaders move by themselves after
+/// a restart.
+const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
+const IMBALANCE_MIN: Duration = Duration::from_secs(4);
+/// Leaders follow clients only in a cluster with more groups than this. Fewer groups would save little CPU time, and their
+/// operators expect a leader to stay, as it does in etcd.
+const FOLLOWING_GROUPS_MIN: usize = 32;
 /// A follower that lags by more than this many entries is not offered the leadership: writes would wait until
 /// it had caught up.
 const LAG_MAX: u64 = 256;
@@ -21,117 +51,136 @@ const LAG_MAX: u64 = 256;
 /// because each failed transfer stalls the group's writes.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// A scan of the groups for leaders on the wrong store is followed by a pause of this many times its
-/// duration.
-const PAUSE_FACTOR: u32 = 20;
 
-/// A peer that reports a disk wait of at least this long counts as slow. It is the log store's threshold for a slow sync.
-const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
+type Moves = BTreeMap<GroupId, (Reason, Vec<u64>)>;
 
-/// Returns whether this store's disk is persistently slow.
-pub(crate) fn has_slow_disk(node: &Node) -> bool {
-    node.log().slow_sync_micros() > 0
-}
-
-/// Returns the stores whose disks are slow, including this one.
-pub(crate) fn slow_stores(node: &Node) -> BTreeSet<u64> {
-    let links = node.transport().links();
-    let peers = links.iter().filter(|link| link.disk_waits >= SLOW_DISK_WAIT).map(|link| link.store.0);
-    peers.chain(has_slow_disk(node).then(|| node.store().0)).collect()
-}
-
-/// The state of the task that transfers away the leaderships that this store should not hold: its cool-down
-/// and each group's back-off.
 #[derive(Debug, Default)]
-pub(crate) struct LeaderPlacement {
-    /// Set if a scan for leaderships on the wrong store was skipped, or if the last one found any.
-    is_pending: bool,
-    paused_until: Option<Instant>,
+struct Pacing {
     /// For each group that this store still leads after trying to transfer its leadership: the time of the
     /// next attempt, and the current back-off.
     retries: BTreeMap<GroupId, (Instant, Duration)>,
+    uneven_since: Option<Instant>,
+    balanced_at: Option<Instant>,
 }
 
-impl LeaderPlacement {
-    /// Returns whether leaderships may still be on the wrong store, so that `step` must run again even if
-    /// nothing changes.
-    pub(crate) fn is_pending(&self) -> bool {
-        self.is_pending
-    }
-
-    /// Starts up to [`ATTEMPTS_MAX`] transfers of leaderships that this store should not hold, because it is
-    /// being drained, its disk is slow, or the keyspace prefers another zone.
-    pub(crate) async fn step(&mut self, node: &Node, registry: &Registry) {
-        let now = Instant::now();
-        self.is_pending = !registry.sites.stores.is_empty() || has_slow_disk(node);
-        if !self.is_pending || self.paused_until.is_some_and(|until| now < until) {
-            return;
-        }
-        let misplaced = misplaced(node, registry);
-        self.paused_until = Some(Instant::now() + now.elapsed() * PAUSE_FACTOR);
-        self.is_pending = !misplaced.is_empty();
-        for group in self.take_due(&misplaced, now) {
-            offer(node, group, &misplaced[&group]).await;
-        }
-    }
-
-    /// Returns the `misplaced` groups (led by the wrong store) whose back-off between leadership transfers
-    /// has ended, and doubles that back-off. Forgets the back-off of groups that are not misplaced.
-    fn take_due(&mut self, misplaced: &BTreeMap<GroupId, Vec<u64>>, now: Instant) -> Vec<GroupId> {
+impl Pacing {
+    /// Returns the `misplaced` groups whose back-off has ended, and doubles that back-off. Forgets all other groups.
+    fn take_due(&mut self, mut misplaced: Moves, now: Instant) -> Moves {
         self.retries.retain(|group, _| misplaced.contains_key(group));
-        let is_due = |group: &GroupId| self.retries.get(group).is_none_or(|(at, _)| *at <= now);
-        let due: Vec<_> = misplaced.keys().copied().filter(is_due).take(ATTEMPTS_MAX).collect();
-        for group in &due {
+        misplaced.retain(|group, _| self.retries.get(group).is_none_or(|(at, _)| *at <= now));
+        let due: Moves = misplaced.into_iter().take(URGENT_MAX).collect();
+        for group in due.keys() {
             let backoff =
                 self.retries.get(group).map_or(BACKOFF_MIN, |(_, last)| (*last * 2).min(BACKOFF_MAX));
             self.retries.insert(*group, (now + backoff, backoff));
         }
         due
     }
+
+    /// Returns the transfers that even out the leader counts, if they are due.
+    fn balance(&mut self, node: &Node, registry: &Registry, view: &mut View, now: Instant) -> Moves {
+        if self.balanced_at.is_some_and(|at| now < at + BALANCE_INTERVAL) {
+            return Moves::new();
+        }
+        self.balanced_at = Some(now);
+        let is_uneven =
+            view.is_uneven() && movable(node, registry, view, |it| it == Reason::Balance).next().is_some();
+        self.uneven_since = is_uneven.then(|| self.uneven_since.unwrap_or(now));
+        if self.uneven_since.is_none_or(|since| now < since + IMBALANCE_MIN) {
+            return Moves::new();
+        }
+        let most = OPTIONAL_MAX.max(view.leads() / BALANCED_DIVISOR);
+        let groups: Vec<_> =
+            movable(node, registry, view, |it| it == Reason::Balance).map(|it| (it, None)).collect();
+        optional(registry, view, groups, Reason::Balance, most)
+    }
 }
 
-/// Returns whether a store may be offered leaderships. One with a full disk would decline them.
-pub(crate) fn is_fit(registry: &Registry, reached: &BTreeSet<u64>, store: u64) -> bool {
-    reached.contains(&store)
-        && registry.sites.accepts(store)
-        && registry.stores.get(&store).is_some_and(|record| record.stays())
+/// Returns the groups that this store leads, and that should move for a reason that `counts`. Groups with the same replicas
+/// and settings are decided together.
+fn movable<'a: 'v, 'v>(
+    node: &'a Node,
+    registry: &'a Registry,
+    view: &'v View,
+    counts: fn(Reason) -> bool,
+) -> impl Iterator<Item = &'a GroupRecord> + use<'a, 'v> {
+    let moves = move |group: &GroupRecord| {
+        group.on(node.store().0).is_some()
+            && matches!(view.choose(registry, group, None), Choice::Move(reason, _) if counts(reason))
+    };
+    let alike = registry.groups.sorts().filter(move |(first, _)| moves(first)).flat_map(|(_, it)| it.each());
+    // The registry's own group stays out of the balance: its leader does work that the counts do not show.
+    let meta = registry.meta.iter().filter(move |meta| moves(meta) && !counts(Reason::Balance));
+    alike.chain(meta).filter(|group| node.leads(group.id()))
 }
 
-/// Returns the stores that should lead the group instead of `own`. The result is empty if `own` may stay the leader.
-fn successors(
+/// Returns up to `most` transfers of `groups` for one reason that depends on the leader counts, and updates those.
+fn optional<'a>(
     registry: &Registry,
-    group: &GroupRecord,
-    own: u64,
-    reached: &BTreeSet<u64>,
-    slow: &BTreeSet<u64>,
-) -> Vec<u64> {
-    let sites = &registry.sites;
-    let is_preferred = |store: u64| group.leader_zone() == Some(sites.zone(store));
-    let voters = group.voters().map(|voter| voter.store);
-    let mut successors: Vec<u64> = voters.filter(|store| is_fit(registry, reached, *store)).collect();
-    let has_fast = successors.iter().any(|store| !slow.contains(store));
-    // Only a drain moves a leadership to a slow disk, and only if there is no other.
-    successors.retain(|store| !slow.contains(store) || (sites.is_draining(own) && !has_fast));
-    let has_preferred = successors.iter().any(|store| is_preferred(*store));
-    let must_go = sites.is_draining(own) || slow.contains(&own) || (has_preferred && !is_preferred(own));
-    successors.retain(|store| must_go && (!has_preferred || is_preferred(*store)));
-    successors
+    view: &mut View,
+    groups: impl IntoIterator<Item = (&'a GroupRecord, Option<u64>)>,
+    wanted: Reason,
+    most: usize,
+) -> Moves {
+    let transfer = |(group, clients_at): (&GroupRecord, _)| match view.choose(registry, group, clients_at) {
+        Choice::Move(reason, to) if reason == wanted => {
+            view.count_transfer(to[0]);
+            Some((group.id(), (reason, to)))
+        }
+        _ => None,
+    };
+    groups.into_iter().filter_map(transfer).take(most).collect()
 }
 
-/// Returns the groups that this store leads and should not, each with the stores that should lead it instead.
-fn misplaced(node: &Node, registry: &Registry) -> BTreeMap<GroupId, Vec<u64>> {
-    let (own, reached) = (node.store().0, reached(&node.transport().links()));
-    let slow = slow_stores(node);
-    let successors = |group: &GroupRecord| successors(registry, group, own, &reached, &slow);
-    let sorts =
-        registry.groups.sorts().filter(|(first, _)| first.on(own).is_some() && !successors(first).is_empty());
-    let groups = sorts.flat_map(|(_, alike)| alike.each()).chain(&registry.meta);
-    let led = groups.filter(|group| node.leads(group.id())).map(|group| (group.id(), successors(group)));
-    led.filter(|(_, successors)| !successors.is_empty()).collect()
+/// Returns the transfers to the stores of the groups' clients.
+fn following(node: &Node, engine: &Engine, registry: &Registry, view: &mut View) -> Moves {
+    if registry.groups.len() <= FOLLOWING_GROUPS_MIN {
+        return Moves::new();
+    }
+    let groups = node.forwarded_groups().into_iter().filter_map(|(group, to)| {
+        // Clients that keep moving must not keep a lease from expiring.
+        let restarts_leases = engine.keyspace(group).is_some_and(|keyspace| keyspace.has_restarted_leases());
+        Some((registry.groups.get(&group.0).filter(|_| !restarts_leases)?, Some(to.0)))
+    });
+    optional(registry, view, groups, Reason::Clients, OPTIONAL_MAX)
+}
+
+/// Places the leaders of this store, for ever. With `clients`, the engine of the keyspaces, leaders also follow their clients.
+pub(crate) async fn run(node: Node, mut registry: watch::Receiver<Arc<Registry>>, clients: Option<Engine>) {
+    let mut pacing = Pacing::default();
+    loop {
+        let (now, current) = (Instant::now(), Arc::clone(&registry.borrow_and_update()));
+        if has_slow_disk(&node) {
+            node.transport().note_disk_trouble();
+        }
+        let mut view = View::new(&node, &current);
+        let misplaced =
+            movable(&node, &current, &view, |reason| reason < Reason::Balance).filter_map(|group| {
+                let Choice::Move(reason, to) = view.choose(&current, group, None) else { return None };
+                Some((group.id(), (reason, to)))
+            });
+        let mut moves = pacing.take_due(misplaced.collect(), now);
+        if is_busy(&current) {
+            pacing.uneven_since = None;
+        } else {
+            moves.extend(pacing.balance(&node, &current, &mut view, now));
+            moves.extend(clients.iter().flat_map(|engine| following(&node, engine, &current, &mut view)));
+        }
+        drop(current);
+        let (took, is_idle) = (now.elapsed(), moves.is_empty());
+        for (group, (reason, successors)) in moves {
+            offer(&node, group, reason, &successors).await;
+        }
+        tokio::time::sleep(BUSY_INTERVAL.max(took * PAUSE_FACTOR)).await;
+        if is_idle && let Ok(Err(_)) = tokio::time::timeout(IDLE_INTERVAL, in_order(registry.changed())).await
+        {
+            std::future::pending::<()>().await;
+        }
+    }
 }
 
 /// Offers the leadership to one of the `successors` that is up to date.
-async fn offer(node: &Node, group: GroupId, successors: &[u64]) {
+async fn offer(node: &Node, group: GroupId, reason: Reason, successors: &[u64]) {
     let Some(status) = node.group_status(group).await.map(|status| status.core) else { return };
     let followers = status.followers.iter().filter(|follower| {
         successors.contains(&follower.id.store.0)
@@ -141,71 +190,77 @@ async fn offer(node: &Node, group: GroupId, successors: &[u64]) {
     let current: Vec<StoreId> = followers.map(|follower| follower.id.store).collect();
     // Choose the successor by group id, which spreads the leaderships over the candidates.
     let successor = current.get((group.0 % current.len().max(1) as u64) as usize);
-    if let Some(successor) = successor.filter(|_| status.transferring_to.is_none())
-        && let Err(error) = node.offer_leadership(group, *successor).await
-    {
-        tracing::debug!(%group, error, "cannot transfer the leadership yet");
+    let Some(to) = successor.filter(|_| status.transferring_to.is_none()) else { return };
+    match node.try_offer_leadership(group, *to).await {
+        Ok(()) if TRANSFERS.should_log() => {
+            tracing::info!(%group, %to, ?reason, "transferring the leadership")
+        }
+        Ok(()) => {}
+        Err(error) => tracing::debug!(%group, %error, "cannot transfer the leadership yet"),
+    }
+}
+
+/// Says why this store leads `group`, or why the leadership is about to move. The text continues a sentence that begins with the
+/// store's name.
+#[doc(hidden)]
+#[must_use]
+pub fn why_it_leads(node: &Node, registry: &Registry, group: &GroupRecord) -> String {
+    let view = View::new(node, registry);
+    let latency = |store| view.quorum_latency(group, store).unwrap_or_default().as_millis();
+    let (own, zone) = (latency(node.store().0), group.leader_zone().unwrap_or_default());
+    match view.choose(registry, group, None) {
+        Choice::Stay(Some(Reason::SlowDisk)) => "leads, because another store has a slow disk".into(),
+        Choice::Stay(Some(Reason::Unsteady)) => {
+            "leads, because another store's disk or links have failed repeatedly".into()
+        }
+        Choice::Stay(Some(Reason::LeaderZone)) => format!("leads, because it is in the leader zone {zone}"),
+        Choice::Stay(Some(Reason::Latency)) => {
+            format!("leads, because its latency to a quorum is among the lowest ({own} ms)")
+        }
+        Choice::Stay(_) => "leads; no other store is a better place, and the leaders are in balance".into(),
+        Choice::Move(reason, to) => {
+            let why = match reason {
+                Reason::Drain => "it is being drained".into(),
+                Reason::SlowDisk => "its disk is slow".into(),
+                Reason::Unsteady => "its disk or links have failed repeatedly".into(),
+                Reason::LeaderZone => format!("it is outside the leader zone {zone}"),
+                Reason::Latency => {
+                    format!(
+                        "its latency to a quorum is {own} ms, and another store's is {} ms",
+                        latency(to[0])
+                    )
+                }
+                Reason::Balance | Reason::Clients => "it leads more than its share of the groups".into(),
+            };
+            format!("leads, but may hand over, because {why}")
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pontoon_node::meta::{DEFAULT_GROUP, Site, StoreRecord};
-
     use super::*;
 
-    fn groups(count: u64) -> BTreeMap<GroupId, Vec<u64>> {
-        (0..count).map(|group| (GroupId(group), vec![2])).collect()
+    fn groups(count: u64) -> Moves {
+        (0..count).map(|group| (GroupId(group), (Reason::Drain, vec![2]))).collect()
     }
 
     #[test]
     fn a_failing_handover_backs_off_and_starts_over_after_a_success() {
-        let (mut leader_placement, start) = (LeaderPlacement::default(), Instant::now());
+        let (mut pacing, start) = (Pacing::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        let attempts: Vec<_> = (0..200)
-            .filter(|second| !leader_placement.take_due(&groups(1), at(*second)).is_empty())
-            .collect();
+        let attempts: Vec<_> =
+            (0..200).filter(|second| !pacing.take_due(groups(1), at(*second)).is_empty()).collect();
         assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 123, 183]);
-        assert!(leader_placement.take_due(&groups(0), at(200)).is_empty());
-        assert_eq!(leader_placement.take_due(&groups(1), at(201)), [GroupId(0)]);
-        assert_eq!(leader_placement.take_due(&groups(1), at(202)), [GroupId(0)]);
+        assert!(pacing.take_due(groups(0), at(200)).is_empty());
+        assert_eq!(pacing.take_due(groups(1), at(201)), groups(1));
+        assert_eq!(pacing.take_due(groups(1), at(202)), groups(1));
     }
 
     #[test]
     fn groups_in_back_off_do_not_starve_the_others() {
-        let (mut leader_placement, now) = (LeaderPlacement::default(), Instant::now());
-        let all = groups(ATTEMPTS_MAX as u64 + 1);
-        assert_eq!(leader_placement.take_due(&all, now).len(), ATTEMPTS_MAX);
-        assert_eq!(leader_placement.take_due(&all, now), [GroupId(ATTEMPTS_MAX as u64)]);
-    }
-
-    #[test]
-    fn a_store_that_is_full_or_down_is_not_offered_a_leadership() {
-        let mut registry =
-            Registry::bootstrap((1..=4).map(|store| StoreRecord { store, ..StoreRecord::default() }));
-        registry.sites.stores.insert(1, Site { draining: true, ..Site::default() });
-        registry.sites.stores.insert(2, Site { low_space: true, ..Site::default() });
-        assert_eq!(
-            successors(&registry, &registry.groups[&DEFAULT_GROUP.0], 1, &[2, 3].into(), &[].into()),
-            [3]
-        );
-    }
-
-    #[test]
-    fn a_leader_with_a_slow_disk_yields_only_to_a_fast_one() {
-        let registry =
-            Registry::bootstrap((1..=3).map(|store| StoreRecord { store, ..StoreRecord::default() }));
-        let with_slow = |slow: &[u64]| {
-            successors(
-                &registry,
-                &registry.groups[&DEFAULT_GROUP.0],
-                1,
-                &[2, 3].into(),
-                &slow.iter().copied().collect(),
-            )
-        };
-        assert_eq!(with_slow(&[1]), [2, 3]);
-        assert_eq!(with_slow(&[1, 2]), [3]);
-        assert!(with_slow(&[1, 2, 3]).is_empty() && with_slow(&[2]).is_empty());
+        let (mut pacing, now, count) = (Pacing::default(), Instant::now(), URGENT_MAX as u64 + 1);
+        assert_eq!(pacing.take_due(groups(count), now).len(), URGENT_MAX);
+        assert!(pacing.take_due(groups(count), now).into_keys().eq([GroupId(count - 1)]));
     }
 }

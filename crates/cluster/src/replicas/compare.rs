@@ -36,7 +36,6 @@ use tonic::transport::Channel;
 
 use self::schedule::Schedule;
 use self::verdict::{Verdict, majority_verdict};
-use crate::net::rpc;
 
 mod schedule;
 mod service;
@@ -161,21 +160,19 @@ pub struct Comparer {
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The cluster's id.
     pub cluster: u64,
-    /// The TLS settings for connections to peers.
+    /// Ignored: the node's transport dials the peers.
     pub links: Option<ClientTls>,
 }
 
 impl Comparer {
     /// Compares the replicas of the groups that this store leads, until `stop` is cancelled.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        let Self { node, engine, registry, cluster, links } = self;
-        ComparerState { node, engine, registry, cluster, links, lines: Arc::default() }
-            .compare_all(stop)
-            .boxed()
+        let Self { node, engine, registry, cluster, .. } = self;
+        ComparerState { node, engine, registry, cluster, lines: Arc::default() }.compare_all(stop).boxed()
     }
 }
 
-type PeerClients = BTreeMap<StoreId, (String, ReplicasClient<Channel>)>;
+type PeerClients = BTreeMap<StoreId, ReplicasClient<Channel>>;
 
 /// The state of a running [`Comparer`].
 #[derive(Clone, Debug)]
@@ -184,8 +181,7 @@ struct ComparerState {
     engine: Engine,
     registry: watch::Receiver<Arc<Registry>>,
     cluster: u64,
-    links: Option<ClientTls>,
-    /// Cached peer clients with their addresses, kept while comparisons are running.
+    /// Cached peer clients, kept while comparisons are running.
     lines: Arc<Mutex<PeerClients>>,
 }
 
@@ -452,15 +448,14 @@ impl ComparerState {
     }
 
     fn client(&self, store: StoreId) -> Option<ReplicasClient<Channel>> {
-        let address = self.node.transport().peer_address(store)?;
-        if let Some((known, client)) = self.lines().get(&store)
-            && *known == address
-        {
-            return Some(client.clone());
-        }
-        let client = ReplicasClient::new(rpc::channel(&address, self.links.clone())?);
-        self.lines().insert(store, (address, client.clone()));
-        Some(client)
+        let transport = self.node.transport();
+        transport.peer_address(store)?;
+        Some(
+            self.lines()
+                .entry(store)
+                .or_insert_with(|| ReplicasClient::new(transport.channel(store)))
+                .clone(),
+        )
     }
 
     fn name_of(&self, store: StoreId) -> String {

@@ -100,19 +100,18 @@ pub struct Positions {
     node: Node,
     registry: watch::Receiver<Arc<Registry>>,
     cluster: u64,
-    links: Option<ClientTls>,
 }
 
 impl Positions {
-    /// Creates the service. `links` has the TLS settings for connections to peers.
+    /// Creates the service. The last argument is ignored: the node's transport dials the peers.
     #[must_use]
     pub fn new(
         node: Node,
         registry: watch::Receiver<Arc<Registry>>,
         cluster: u64,
-        links: Option<ClientTls>,
+        _links: Option<ClientTls>,
     ) -> Self {
-        Self { node, registry, cluster, links }
+        Self { node, registry, cluster }
     }
 
     /// Sends the log positions of this store's dormant replicas to all other stores. Completes when each
@@ -162,10 +161,7 @@ impl Positions {
     /// Sends the last log indexes of this store's dormant (unopened) replicas to `store`. Returns the groups
     /// in which that store is ahead.
     async fn send_positions(&self, store: StoreId) -> Result<Vec<GroupId>, Status> {
-        let address = self.node.transport().peer_address(store);
-        let channel = address.and_then(|address| rpc::channel(&address, self.links.clone()));
-        let mut client =
-            DormantClient::new(channel.ok_or_else(|| Status::unavailable("the store has no peer address"))?);
+        let mut client = DormantClient::new(self.node.transport().channel(store));
         let (mut from, mut behind) = (GroupId(0), Vec::new());
         loop {
             let some = self.node.dormant_groups(from, GROUPS_PER_REQUEST_MAX);

@@ -65,7 +65,7 @@ pub struct Repairer {
     pub directory: Arc<KeyspaceDirectory>,
     /// The cluster id.
     pub cluster: u64,
-    /// The TLS settings for connections to peers.
+    /// Ignored: the node's transport dials the peers.
     pub links: Option<ClientTls>,
     /// The time from the start of one scrub to the next; `None` disables the scrub.
     pub scrub_interval: Option<Duration>,

@@ -1,18 +1,11 @@
 //! Determines the client identity that a keyspace records with each write, and carries it across forwarding.
 //!
-//! The store that the client connects to verifies its token and certificate. If that store forwards the request, it signs the
-//! result with the cluster's secret, as `access/forwarded_identity.rs` describes:
-//!
-//! ```text
-//! pontoon-identity: NAMES.END.SIGNATURE      NAMES is the operator, a line feed and the common name, in hexadecimal
-//! ```
-//!
-//! A header without a valid signature is ignored. The identity then comes from the connection itself, so a client cannot hide
-//! its certificate by claiming to be a proxy or a store.
+//! The store that the client connects to verifies its token and certificate, and forwards the result with the request. Without
+//! that, the identity comes from the connection itself, so a client cannot hide its certificate by claiming to be a store.
 
 use std::sync::Arc;
 
-use http::{HeaderValue, Request};
+use http::Request;
 use pontoon_kv::keyspace::{HiddenKeyspace, with_name};
 use pontoon_kv::{CertificateUser, ClientIdentity};
 use pontoon_node::meta::{AUDIT_NAME, OperatorRole};
@@ -20,16 +13,8 @@ use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::Caller;
-use crate::access::forwarded_identity::IdentitySigner;
+use crate::access::forwarded_identity::{ForwardedAuthor, ForwardedIdentity};
 use crate::access::policy::Policy;
-
-const HEADER: &str = "pontoon-identity";
-
-/// Returns the bytes to sign for a forwarded client identity. They include the keyspace's name, so the header
-/// is not valid for any other keyspace.
-fn statement(keyspace: &str, names: &str, end: u64) -> Vec<u8> {
-    [b"pontoon-identity v1", &end.to_le_bytes()[..], keyspace.as_bytes(), b"\n", names.as_bytes()].concat()
-}
 
 fn non_empty(name: &str) -> Option<Arc<str>> {
     (!name.is_empty()).then(|| name.into())
@@ -41,19 +26,17 @@ pub(crate) fn identify(head: &mut Request<()>, policy: &Policy) {
     let identity = with_name(head.headers(), head.extensions(), |keyspace| {
         let limits = policy.registry.borrow().group_named(keyspace)?.limits?;
         let direct = || of_connection(head, policy);
-        limits.record_authors().then(|| forwarded(head, keyspace, &policy.signer).unwrap_or_else(direct))
+        limits.record_authors().then(|| forwarded(head).unwrap_or_else(direct))
     });
     if let Ok(Some(identity)) = identity {
         head.extensions_mut().insert(identity);
     }
 }
 
-/// The original client's identity in a forwarded request, if the forwarding store has signed it.
-fn forwarded(head: &Request<()>, keyspace: &str, signer: &IdentitySigner) -> Option<ClientIdentity> {
-    let signed = head.headers().get(HEADER)?.to_str().ok()?;
-    let names = signer.read(signed, |names, end| statement(keyspace, names, end))?;
-    // An operator's name never contains a line feed, so the first one is the separator.
-    let (operator, certificate) = names.split_once('\n')?;
+/// The original client's identity in a forwarded request.
+fn forwarded(head: &Request<()>) -> Option<ClientIdentity> {
+    let ForwardedAuthor { operator, certificate } =
+        head.extensions().get::<ForwardedIdentity>()?.author.as_ref()?;
     let mut identity = ClientIdentity::default();
     (identity.operator, identity.certificate) = (non_empty(operator), non_empty(certificate));
     Some(identity)
@@ -68,17 +51,10 @@ fn of_connection(head: &Request<()>, policy: &Policy) -> ClientIdentity {
     identity
 }
 
-/// Signs the [`ClientIdentity`] of a request that is being forwarded, if it has one.
-pub(crate) async fn sign<B>(request: &mut Request<B>, keyspace: &str, signer: &IdentitySigner) {
-    request.headers_mut().remove(HEADER);
-    // Do not wait for the signing secret. A cluster has one only if it has client certificates or an admin,
-    // and without those there is no identity to sign.
-    let identity = request.extensions().get::<ClientIdentity>().filter(|_| !signer.lacks_secret());
-    let Some(ClientIdentity { operator, certificate, .. }) = identity else { return };
-    let names = [operator, certificate].map(|name| name.as_deref().unwrap_or_default()).join("\n");
-    let signed = signer.sign(&names, |names, end| statement(keyspace, names, end)).await;
-    if let Some(value) = signed.and_then(|signed| HeaderValue::from_str(&signed).ok()) {
-        request.headers_mut().insert(HEADER, value);
+impl From<&ClientIdentity> for ForwardedAuthor {
+    fn from(identity: &ClientIdentity) -> Self {
+        let text = |name: &Option<Arc<str>>| name.as_deref().unwrap_or_default().to_owned();
+        Self { operator: text(&identity.operator), certificate: text(&identity.certificate) }
     }
 }
 

@@ -1,14 +1,10 @@
-//! Identifies the operator that sends a request, and forwards that identity to other stores.
+//! Identifies the operator that sends a request.
 //!
 //! The sources of the identity, in this order:
-//! 1. the signed identity from a store that has forwarded the request;
+//! 1. the identity from a store that has forwarded the request;
 //! 2. a Unix socket of this store, dialled by its own user or by root, who control the store anyway;
 //! 3. a token, in the metadata that etcd's clients use for theirs (`token`, `authorization`);
 //! 4. the common name of a verified client certificate that is not bound to keyspaces.
-//!
-//! ```text
-//! pontoon-operator: v1.ROLE.NAME.END.SIGNATURE     as in `access/forwarded_identity.rs`, with the same secret
-//! ```
 
 use std::sync::Arc;
 
@@ -16,13 +12,11 @@ use http::{Extensions, HeaderMap, HeaderValue};
 use pontoon_cluster::{OperatorToken, now_ms};
 use pontoon_kv::CertificateUser;
 use pontoon_node::meta::{GroupRecord, OperatorRecord, OperatorRole, Registry};
-use pontoon_proto::metadata::{FORWARDED, OPERATOR};
+use pontoon_proto::metadata::FORWARDED;
 use pontoon_tls::{ConnectionInfo, PeerCertificate};
-use tokio::sync::watch;
-use tonic::metadata::{AsciiMetadataValue, MetadataValue};
-use tonic::{Request, Status};
+use tonic::Status;
 
-use crate::access::forwarded_identity::IdentitySigner;
+use crate::access::forwarded_identity::{ForwardedIdentity, ForwardedOperator};
 
 /// The metadata keys that may carry a token.
 const TOKEN_METADATA: [&str; 2] = ["authorization", "token"];
@@ -140,13 +134,8 @@ pub(crate) fn token_expiry_ms(registry: &Registry, headers: &HeaderMap) -> Optio
 }
 
 /// Authenticates the sender of a request.
-pub(crate) fn identify(
-    registry: &Registry,
-    signer: &IdentitySigner,
-    headers: &HeaderMap,
-    extensions: &Extensions,
-) -> Authentication {
-    if let Some(caller) = forwarded_operator(registry, signer, headers) {
+pub(crate) fn identify(registry: &Registry, headers: &HeaderMap, extensions: &Extensions) -> Authentication {
+    if let Some(caller) = forwarded_operator(registry, extensions) {
         return Authentication::Operator(caller);
     }
     if extensions.get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user) {
@@ -159,7 +148,7 @@ pub(crate) fn identify(
     }
     // A certificate that is bound to keyspaces never identifies an operator, because a tenant may choose its
     // common name. Nor does the certificate of a forwarded request, whose client may have used such a
-    // certificate. An operator's forwarded request carries a signed identity, which is handled above.
+    // certificate. An operator's forwarded request carries its identity, which is handled above.
     let certificate =
         extensions.get::<ConnectionInfo>().and_then(|connection| connection.certificate.as_deref());
     if certificate.is_some_and(|certificate| !certificate.keyspaces.is_empty())
@@ -174,94 +163,18 @@ pub(crate) fn identify(
         .map_or(Authentication::Anonymous, |operator| Authentication::Operator(Caller::operator(operator)))
 }
 
-/// Returns the bytes that a store signs when it forwards an operator's request.
-fn statement(role: i32, name: &str, end: u64) -> Vec<u8> {
-    let mut bytes = b"pontoon-operator v1".to_vec();
-    bytes.extend_from_slice(&end.to_le_bytes());
-    bytes.extend_from_slice(&role.to_le_bytes());
-    bytes.extend_from_slice(name.as_bytes());
-    bytes
+/// Returns the operator for which another store has forwarded the request.
+pub(crate) fn forwarded_operator(registry: &Registry, extensions: &Extensions) -> Option<Caller> {
+    let ForwardedOperator { name, role } = extensions.get::<ForwardedIdentity>()?.operator.as_ref()?;
+    let role = OperatorRole::try_from(*role).ok().filter(|role| *role != OperatorRole::Unknown)?;
+    // The groups that the operator owns come from the local registry, because they may change while the request runs.
+    let owns = registry.operators.by_name.get(name).map(|record| record.owns.as_slice().into());
+    Some(Caller { name: name.as_str().into(), role, owns: owns.unwrap_or_default() })
 }
 
-/// Returns the operator whose identity another store has signed.
-pub(crate) fn forwarded_operator(
-    registry: &Registry,
-    signer: &IdentitySigner,
-    headers: &HeaderMap,
-) -> Option<Caller> {
-    let mut parts = headers.get(OPERATOR)?.to_str().ok()?.splitn(3, '.');
-    let (version, role, signed) = (parts.next()?, parts.next()?, parts.next()?);
-    let role: i32 = role.parse().ok()?;
-    let name = signer.read(signed, |name, end| statement(role, name, end)).filter(|_| version == "v1")?;
-    let role = OperatorRole::try_from(role).ok().filter(|role| *role != OperatorRole::Unknown)?;
-    // Look up the groups that the operator owns in the local registry. The signed identity omits them,
-    // because they may have changed since it was signed.
-    let owns = registry.operators.by_name.get(&name).map(|record| record.owns.as_slice().into());
-    Some(Caller { name: name.into(), role, owns: owns.unwrap_or_default() })
-}
-
-impl From<IdentitySigner> for Relay {
-    fn from(signer: IdentitySigner) -> Self {
-        Self(signer)
-    }
-}
-
-/// Attaches a signed caller identity to admin API calls that this store forwards or makes itself.
-#[derive(Clone, Debug)]
-pub struct Relay(IdentitySigner);
-
-impl Relay {
-    /// Creates a relay that signs with the cluster secret in the registry.
-    #[must_use]
-    pub fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self(IdentitySigner::new(registry))
-    }
-
-    /// Returns the signed identity header for `caller`; `None` if there is no secret to sign with.
-    pub(crate) async fn identity_header(&self, caller: &Caller) -> Option<HeaderValue> {
-        if !self.0.registry().operators.ask_for_login() {
-            // In a cluster without logins, the identity header is needed only if the admin API has its own
-            // listener. So wait only briefly for the signing secret, which a new cluster creates soon after
-            // it starts.
-            self.0.wait_briefly_for_secret().await;
-            if self.0.lacks_secret() {
-                return None;
-            }
-        }
-        let role = caller.role as i32;
-        let signed = self.0.sign(&caller.name, |name, end| statement(role, name, end)).await?;
-        HeaderValue::from_str(&format!("v1.{role}.{signed}")).ok()
-    }
-
-    async fn attach_identity<T>(&self, caller: &Caller, request: &mut Request<T>) {
-        if let Some(header) = self.identity_header(caller).await
-            && let Ok(header) = AsciiMetadataValue::try_from(header.as_bytes())
-        {
-            request.metadata_mut().insert(OPERATOR, header);
-        }
-    }
-
-    /// Returns the number of times that a call was forwarded.
-    pub fn hops<T>(request: &Request<T>) -> u8 {
-        hops(request.metadata().as_ref())
-    }
-
-    /// Increments the hop count of a call that is being forwarded, and attaches its caller's signed identity.
-    pub async fn pass_on<T>(&self, request: &mut Request<T>) {
-        let hops = Self::hops(request).saturating_add(1);
-        request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(hops)));
-        if let Some(caller) = request.extensions().get::<Caller>().cloned() {
-            self.attach_identity(&caller, request).await;
-        }
-    }
-
-    /// Creates a request that this store sends to another store on its own behalf, with a signed identity
-    /// that has the viewer role.
-    pub async fn own<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        let store = Caller { role: OperatorRole::Viewer, ..Caller::anonymous_admin() };
-        self.attach_identity(&store, &mut request).await;
-        request
+impl From<&Caller> for ForwardedOperator {
+    fn from(caller: &Caller) -> Self {
+        Self { name: caller.name.to_string(), role: caller.role.into() }
     }
 }
 

@@ -23,7 +23,6 @@ use pontoon_kv::outcome;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::keyspace::PATH_PREFIX;
-use pontoon_proto::metadata::{OPERATOR, VOUCHED};
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::watch;
@@ -35,7 +34,6 @@ use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::access::authors;
 use crate::access::callers::{Caller, bad_token, remove_tokens, token};
 use crate::access::changes::{Changes, remote, set_caller};
-use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::grant::Grant;
 use crate::access::policy::{LOGIN, Policy, Refusal, lacks_first_admin};
 use crate::access::private_keyspaces::EnteredByRole;
@@ -45,6 +43,7 @@ use crate::access::trust::RegistryTrust;
 use crate::admission::Account;
 use crate::admission::layer::{IdentifyOrigin, Origin};
 use crate::admission::receiving::ReceivingLayer;
+use crate::forward::client_port::IdentitySigner;
 use crate::forward::lookup::KeyspaceLookup;
 use crate::protocol::is_diagnosis;
 use crate::telemetry::outcomes::Outcomes;
@@ -397,10 +396,11 @@ impl GuardLayer {
         {
             Box::pin(shared.await_first_admin()).await?;
         }
-        if [VOUCHED, OPERATOR].iter().any(|name| head.headers().contains_key(*name))
-            && policy.signer.lacks_secret()
-        {
+        if policy.signer.is_signed(head.headers()) {
             Box::pin(policy.signer.clone().wait_for_secret()).await;
+            if let Some(identity) = policy.signer.verify(head.headers(), head.extensions()) {
+                head.extensions_mut().insert(identity);
+            }
         }
         let decided_by = Arc::downgrade(&policy.registry.borrow());
         let certified = policy.certify(&mut head);

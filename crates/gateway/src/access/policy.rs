@@ -19,11 +19,11 @@ use super::{certificates, scope};
 use crate::access::callers::{
     Authentication, Caller, bad_token, forwarded_operator, identify, login_needed, operator_of,
 };
-use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
 use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
 use crate::admission::layer::Origin;
+use crate::forward::client_port::IdentitySigner;
 use crate::telemetry::outcomes::Outcomes;
 
 /// The permission needed to read the metrics while any keyspace is private.
@@ -83,20 +83,20 @@ impl Policy {
         rights::of_call(path)
     }
 
-    /// Returns whether the request was forwarded by another store, with the signed identity of an operator.
+    /// Returns whether the request was forwarded by another store, with the identity of an operator.
     pub(crate) fn comes_from_store(&self, head: &Request<()>) -> bool {
-        forwarded_operator(&self.registry(), &self.signer, head.headers()).is_some()
+        forwarded_operator(&self.registry(), head.extensions()).is_some()
     }
 
     /// Returns whether another store has authorized and forwarded the request. That store then also rechecks
     /// the authorization for each message.
     pub(crate) fn is_checked_elsewhere(&self, head: &Request<()>) -> bool {
-        self.comes_from_store(head) || admitted_to(&self.signer, head.headers()).is_some()
+        self.comes_from_store(head) || admitted_to(head.extensions()).is_some()
     }
 
     /// The operator that the request's credentials identify, whether or not it may make the call.
     pub(crate) fn caller(&self, head: &Request<()>) -> Option<Caller> {
-        match identify(&self.registry(), &self.signer, head.headers(), head.extensions()) {
+        match identify(&self.registry(), head.headers(), head.extensions()) {
             Authentication::Operator(caller) => Some(caller),
             Authentication::Anonymous | Authentication::BadToken => None,
         }
@@ -121,10 +121,13 @@ impl Policy {
             return self.keyspace_of_certificate(extensions).map_or(Origin::Anonymous, Origin::Tenant);
         }
         let mut extensions = extensions.clone();
-        if let Some(user) = scope::user(headers, &extensions, &self.signer) {
+        if let Some(identity) = self.signer.verify(headers, &extensions) {
+            extensions.insert(identity);
+        }
+        if let Some(user) = scope::user(headers, &extensions) {
             extensions.insert(user);
         }
-        match identify(&registry, &self.signer, headers, &extensions) {
+        match identify(&registry, headers, &extensions) {
             Authentication::Operator(caller) if caller.role == OperatorRole::Owner => {
                 let owned = caller.owned().iter().find(|id| registry.groups.get(id).is_some());
                 owned.map_or(Origin::Anonymous, |id| Origin::Tenant(GroupId(*id)))
@@ -170,7 +173,7 @@ impl Policy {
         if !registry.operators.ask_for_login() {
             return Ok(Caller::anonymous_admin());
         }
-        let caller = match identify(&registry, &self.signer, head.headers(), head.extensions()) {
+        let caller = match identify(&registry, head.headers(), head.extensions()) {
             Authentication::Operator(caller) => caller,
             Authentication::Anonymous => return Err(Refusal::Final(login_needed())),
             Authentication::BadToken => return Err(Refusal::BadToken),
@@ -189,12 +192,12 @@ impl Policy {
         if head.uri().path() == LOGIN {
             head.extensions_mut().insert(logins(self.registry.clone()));
         }
-        if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry, &self.signer) }
+        if registry.closed.is_empty() { Ok(()) } else { enter(head, &registry) }
     }
 
     /// Resolves a request's keyspace, and checks that the connection's client certificate is valid for the request.
     pub(crate) fn certify(&self, head: &mut Request<()>) -> Result<(), Status> {
-        scope::bind(head, &self.signer)?;
+        scope::bind(head, &self.registry())?;
         certificates::check(&self.registry.borrow(), head)
     }
 

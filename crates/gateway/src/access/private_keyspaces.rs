@@ -6,14 +6,14 @@
 //! single keyspace does not need to name it.
 
 use http::header::HeaderValue;
-use http::{HeaderMap, Request};
+use http::{Extensions, Request};
 use pontoon_kv::keyspace::{BoundKeyspace, DialledHost, HiddenKeyspace, names_one, with_name};
 use pontoon_node::meta::{AUDIT_NAME, GroupKind, GroupRecord, OperatorRole, Registry};
-use pontoon_proto::metadata::{KEYSPACE, OPERATOR, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD};
+use pontoon_proto::metadata::{KEYSPACE, SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_ETCD};
 use pontoon_tls::ConnectionInfo;
 
 use crate::access::callers::{Authentication, Caller, identify};
-use crate::access::forwarded_identity::IdentitySigner;
+use crate::access::forwarded_identity::ForwardedIdentity;
 
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
@@ -28,49 +28,16 @@ const READS: [&str; 5] = [
 
 /// A request extension: the request is authorized for the private keyspace of this name.
 #[derive(Clone, Debug)]
-pub(crate) struct Admitted(String);
+pub(crate) struct Admitted(pub(crate) String);
 
 /// A request extension: an operator or admin accesses a private keyspace by virtue of its role. Such access
 /// is audited.
 #[derive(Clone, Debug)]
 pub(crate) struct EnteredByRole(pub(crate) Caller);
 
-/// Returns the bytes that a store signs when it forwards a request that it has admitted to a keyspace. Their
-/// prefix differs from that of an operator identity, so neither signature can be used as the other.
-fn statement(keyspace: &str, end: u64) -> Vec<u8> {
-    let mut bytes = b"pontoon-admitted v1".to_vec();
-    bytes.extend_from_slice(&end.to_le_bytes());
-    bytes.extend_from_slice(keyspace.as_bytes());
-    bytes
-}
-
-/// The prefix of the signed header value which states that another store has admitted a request to a private
-/// keyspace. The same header can instead carry an operator's identity, with the prefix `v1.ROLE.`.
-const PREFIX: &str = "v1.admitted.";
-
-impl Admitted {
-    /// Marks a request as admitted to `keyspace` by this store.
-    pub(crate) fn to(keyspace: &str) -> Self {
-        Self(keyspace.to_owned())
-    }
-
-    /// Returns a signed header which tells the next store that this store has authorized the request for its
-    /// private keyspace.
-    pub(crate) async fn signed_header(&self, signer: &IdentitySigner) -> Option<HeaderValue> {
-        let signed = signer.sign(&self.0, statement).await?;
-        HeaderValue::from_str(&format!("{PREFIX}{signed}")).ok()
-    }
-}
-
-/// Returns whether the forwarding store has authorized the request for the private keyspace `keyspace`.
-fn is_admitted(signer: &IdentitySigner, headers: &HeaderMap, keyspace: &str) -> bool {
-    admitted_to(signer, headers).is_some_and(|name| name == keyspace)
-}
-
 /// Returns the private keyspace for which the forwarding store has authorized the request.
-pub(crate) fn admitted_to(signer: &IdentitySigner, headers: &HeaderMap) -> Option<String> {
-    let signed = headers.get(OPERATOR)?.to_str().ok()?.strip_prefix(PREFIX)?;
-    signer.read(signed, statement)
+pub(crate) fn admitted_to(extensions: &Extensions) -> Option<&str> {
+    extensions.get::<ForwardedIdentity>()?.admitted.as_deref()
 }
 
 /// Returns the keyspace's name if `groups` has exactly one group, and that group is a closed (private)
@@ -112,19 +79,18 @@ fn dials_store<B>(request: &Request<B>, registry: &Registry) -> bool {
 /// Routes a request that names no keyspace by its client certificate. If any keyspaces are configured to
 /// accept the certificate, selects the oldest of them. Otherwise, if the certificate's subject alternative
 /// names contain exactly one keyspace and it is private, selects that keyspace.
-pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, signer: &IdentitySigner) {
+pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, registry: &Registry) {
     let credential = request.extensions().get::<ConnectionInfo>().and_then(ConnectionInfo::bound_credential);
     if let Some(oldest) = credential.and_then(|it| it.accepted_by.as_ref()?.keyspaces.first()).cloned() {
-        if !names_one(request.headers(), request.extensions()) || dials_store(request, &signer.registry()) {
+        if !names_one(request.headers(), request.extensions()) || dials_store(request, registry) {
             set_name(request, &oldest);
         }
         return;
     }
     let certificate = request.extensions().get::<ConnectionInfo>().and_then(|info| info.certificate.clone());
     if let Some(bound) = certificate.filter(|certificate| certificate.keyspaces.len() == 1) {
-        let registry = signer.registry();
         let groups = bound.keyspaces.iter().filter_map(|name| registry.group_named(name));
-        name(request, only(&registry, groups));
+        name(request, only(registry, groups));
     }
 }
 
@@ -132,14 +98,10 @@ pub(crate) fn name_by_certificate<B>(request: &mut Request<B>, signer: &Identity
 ///
 /// # Errors
 /// The request's token is unknown to this store.
-pub(crate) fn enter<B>(
-    request: &mut Request<B>,
-    registry: &Registry,
-    signer: &IdentitySigner,
-) -> Result<(), UnknownToken> {
+pub(crate) fn enter<B>(request: &mut Request<B>, registry: &Registry) -> Result<(), UnknownToken> {
     // Clear the result of an earlier authorization of this request, which used an older registry.
     request.extensions_mut().remove::<HiddenKeyspace>();
-    let authentication = identify(registry, signer, request.headers(), request.extensions());
+    let authentication = identify(registry, request.headers(), request.extensions());
     let caller = match &authentication {
         Authentication::Operator(caller) => Some(caller),
         _ => None,
@@ -162,7 +124,7 @@ pub(crate) fn enter<B>(
     let is_tenant = caller.is_some_and(|caller| caller.owns(group))
         || bound.is_some_and(|certificate| certificate.keyspaces.contains(&name));
     let by_role = caller.filter(|caller| caller.has_access_to_all());
-    if (is_tenant || by_role.is_some()) && !is_reserved || is_admitted(signer, request.headers(), &name) {
+    if (is_tenant || by_role.is_some()) && !is_reserved || admitted_to(request.extensions()) == Some(&name) {
         if let Some(caller) = by_role.filter(|_| name != AUDIT_NAME) {
             request.extensions_mut().insert(EnteredByRole(caller.clone()));
         }

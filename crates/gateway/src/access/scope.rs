@@ -11,7 +11,7 @@ use pontoon_proto::metadata::FORWARDED;
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
 
-use crate::access::forwarded_identity::IdentitySigner;
+use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::private_keyspaces::name_by_certificate;
 use crate::access::{hosts, rights};
 use crate::protocol::GATEWAY_METADATA;
@@ -20,14 +20,13 @@ use crate::protocol::GATEWAY_METADATA;
 ///
 /// # Errors
 /// The request is outside the scope of the connection's certificate or handshake.
-pub(crate) fn bind<B>(request: &mut Request<B>, signer: &IdentitySigner) -> Result<(), Status> {
-    let registry = signer.registry();
-    hosts::resolve(request, &registry);
-    name_by_certificate(request, signer);
-    if let Some(user) = user(request.headers(), request.extensions(), signer) {
+pub(crate) fn bind<B>(request: &mut Request<B>, registry: &Registry) -> Result<(), Status> {
+    hosts::resolve(request, registry);
+    name_by_certificate(request, registry);
+    if let Some(user) = user(request.headers(), request.extensions()) {
         request.extensions_mut().insert(user);
     }
-    check(request, &registry).map_err(|status| outcome::mark(status, outcome::NOT_EXECUTED))
+    check(request, registry).map_err(|status| outcome::mark(status, outcome::NOT_EXECUTED))
 }
 
 /// Checks that a request is for a keyspace that the connection's certificate and TLS server name allow.
@@ -86,14 +85,11 @@ fn check<B>(request: &Request<B>, registry: &Registry) -> Result<(), Status> {
 
 /// Returns the user that the client certificate identifies: its common name. A request from the JSON gateway
 /// has none, and is recognized by the same header as in etcd. For a forwarded request, it is the original
-/// user that the forwarding store has signed.
-pub(crate) fn user(
-    headers: &HeaderMap,
-    extensions: &Extensions,
-    signer: &IdentitySigner,
-) -> Option<CertificateUser> {
+/// user that the forwarding store has verified.
+pub(crate) fn user(headers: &HeaderMap, extensions: &Extensions) -> Option<CertificateUser> {
     if headers.contains_key(FORWARDED) {
-        return signer.verified_user(headers, extensions);
+        let user = extensions.get::<ForwardedIdentity>()?.user.as_deref();
+        return user.filter(|user| !user.is_empty()).map(|user| CertificateUser(user.into()));
     }
     let connection = extensions.get::<ConnectionInfo>()?;
     let name = connection.certificate.as_deref()?.common_name.as_ref()?;
@@ -158,7 +154,6 @@ mod tests {
 
     #[test]
     fn the_common_name_is_the_user_unless_the_request_is_proxied() {
-        let signer = IdentitySigner::new(tokio::sync::watch::channel(Arc::default()).1);
         let of = |name: Option<&str>, header: Option<&'static str>| {
             let mut request = Request::new(());
             request.extensions_mut().insert(ConnectionInfo {
@@ -172,14 +167,14 @@ mod tests {
             if let Some(header) = header {
                 request.headers_mut().insert(header, "1".parse().expect("a value"));
             }
-            user(request.headers(), request.extensions(), &signer)
+            user(request.headers(), request.extensions())
         };
         assert_eq!(of(Some("alice"), None), Some(CertificateUser("alice".into())));
         assert_eq!(of(None, None), None);
         assert_eq!(of(Some(""), None), None);
         assert_eq!(of(Some("gateway"), Some(GATEWAY_METADATA)), None);
         assert_eq!(of(Some("store"), Some(FORWARDED)), None);
-        assert_eq!(user(&HeaderMap::new(), &Extensions::new(), &signer), None, "no TLS, no certificate");
+        assert_eq!(user(&HeaderMap::new(), &Extensions::new()), None, "no TLS, no certificate");
     }
 
     #[test]

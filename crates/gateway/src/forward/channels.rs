@@ -1,4 +1,4 @@
-//! Connections to the client listeners of other stores.
+//! Connections for calls to other stores: tunnels of the peer transport.
 //!
 //! Calls of all tenants share these connections, so no call may exhaust a resource of its connection. Another connection is opened
 //! before the stream limit is near, and the connection window is far larger than the windows of all stalled streams together
@@ -7,16 +7,25 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use http::{Request, Response};
 use pontoon_kv::outcome;
 use pontoon_node::meta::Registry;
 use pontoon_raft_core::types::StoreId;
 use tokio::sync::watch;
 use tonic::Status;
+use tonic::body::Body;
 use tonic::transport::Channel;
+use tower::ServiceExt as _;
+use tower::util::BoxCloneSyncService;
 
+use crate::access::forwarded_identity::ForwardedIdentity;
+use crate::forward::client_port::{self, IdentitySigner};
 use crate::tls::StoreDialer;
 
-/// The receive window of one stream: hyper's default, which [`StoreDialer`] keeps.
+/// A gRPC channel to another store.
+pub type StoreChannel = BoxCloneSyncService<Request<Body>, Response<Body>, tonic::transport::Error>;
+
+/// The receive window of one stream, as the transport sets it.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
 /// The maximum number of streams on one connection to another store. It is well below that store's limit of
@@ -35,15 +44,15 @@ pub(crate) enum Traffic {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StreamSlot(Arc<()>);
 
-/// The connections to one address. Each has a `StreamSlot` whose clones count its streams.
+/// The connections to one store. Each has a `StreamSlot` whose clones count its streams.
 #[derive(Debug, Default)]
-struct Connections(Vec<(Channel, StreamSlot)>);
+struct Connections(Vec<(StoreChannel, StreamSlot)>);
 
 impl Connections {
     fn reserve(
         &mut self,
-        dial: impl FnOnce() -> Result<Channel, Status>,
-    ) -> Result<(Channel, StreamSlot), Status> {
+        dial: impl FnOnce() -> Result<StoreChannel, Status>,
+    ) -> Result<(StoreChannel, StreamSlot), Status> {
         if let Some(found) = self.0.iter().find(|(_, slots)| Arc::strong_count(&slots.0) <= STREAMS_MAX) {
             return Ok(found.clone());
         }
@@ -53,29 +62,79 @@ impl Connections {
     }
 }
 
-/// This store's gRPC channels to the other stores. Cheap to clone.
-#[derive(Clone, Debug)]
-pub(crate) struct Channels(Arc<Shared>);
+/// The way to a store. Connections are replaced when it changes.
+#[derive(Debug, PartialEq, Eq)]
+enum Route {
+    Tunnel { link_generation: u64 },
+    ClientPort { address: String },
+}
 
-#[derive(Debug)]
-struct Shared {
-    registry: watch::Receiver<Arc<Registry>>,
+type Open = HashMap<(StoreId, Traffic), (Route, Connections)>;
+
+/// This store's gRPC channels to the other stores. Clones share the connections.
+#[derive(Clone, Debug)]
+pub(crate) struct Channels {
     dialer: StoreDialer,
-    open: Mutex<HashMap<(String, Traffic), Connections>>,
+    signer: IdentitySigner,
+    open: Arc<Mutex<Open>>,
+}
+
+/// Returns a channel that sends each request's [`ForwardedIdentity`] through a tunnel.
+fn through_tunnel(channel: Channel) -> StoreChannel {
+    StoreChannel::new(channel.map_request(|mut request: Request<Body>| {
+        let identity = request.extensions_mut().remove::<ForwardedIdentity>().unwrap_or_default();
+        client_port::remove_headers(request.headers_mut());
+        identity.write_to(request.headers_mut());
+        request
+    }))
+}
+
+fn through_client_port(channel: Channel, signer: IdentitySigner) -> StoreChannel {
+    StoreChannel::new(tower::service_fn(move |request: Request<Body>| {
+        let ((head, body), channel, signer) = (request.into_parts(), channel.clone(), signer.clone());
+        async move {
+            let mut head = Request::from_parts(head, ());
+            client_port::remove_headers(head.headers_mut());
+            signer.attach(&mut head).await;
+            channel.oneshot(head.map(|()| body)).await
+        }
+    }))
 }
 
 impl Channels {
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, dialer: StoreDialer) -> Self {
-        Self(Arc::new(Shared { registry, dialer, open: Mutex::default() }))
+        let signer = IdentitySigner::new(registry, dialer.transport().is_some());
+        Self { dialer, signer, open: Arc::default() }
+    }
+
+    pub(crate) fn signer(&self) -> &IdentitySigner {
+        &self.signer
+    }
+
+    /// Returns a clone that opens new connections with `dialer`.
+    pub(crate) fn dialling(&self, dialer: &StoreDialer) -> Self {
+        Self { dialer: dialer.clone(), signer: self.signer.clone(), open: Arc::clone(&self.open) }
     }
 
     /// Returns a channel to `store`, for an occasional short call that this store makes itself. It connects
     /// on first use, and reconnects when necessary.
     ///
     /// # Errors
-    /// `store` has not announced its client address. Nothing was sent.
-    pub(crate) fn to(&self, store: StoreId) -> Result<Channel, Status> {
+    /// The address of `store` is unknown. Nothing was sent.
+    pub(crate) fn to(&self, store: StoreId) -> Result<StoreChannel, Status> {
         self.reserve(store, Traffic::Own).map(|(channel, _)| channel)
+    }
+
+    fn route(&self, registry: &Registry, store: StoreId) -> Option<Route> {
+        let record = registry.stores.get(&store.0);
+        match self.dialer.transport() {
+            Some(transport) if !record.is_some_and(|record| client_port::is_needed_for(registry, record)) => {
+                Some(Route::Tunnel { link_generation: transport.link_generation(store) })
+            }
+            _ => Some(&record?.client_address)
+                .filter(|address| !address.is_empty())
+                .map(|address| Route::ClientPort { address: address.clone() }),
+        }
     }
 
     /// Returns a channel to `store` that has capacity for one more stream, and the slot that reserves that
@@ -83,28 +142,30 @@ impl Channels {
     ///
     /// # Errors
     /// As for [`Channels::to`].
-    pub(crate) fn reserve(&self, store: StoreId, traffic: Traffic) -> Result<(Channel, StreamSlot), Status> {
-        let registry = Arc::clone(&self.0.registry.borrow());
-        let address = registry
-            .stores
-            .get(&store.0)
-            .map(|record| record.client_address.clone())
-            .filter(|address| !address.is_empty())
-            .ok_or_else(|| {
-                let text = format!("pontoon: store {store} has not announced its address yet");
-                outcome::mark(Status::unavailable(text), outcome::NOT_EXECUTED)
-            })?;
-        let mut open = self.0.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (address, traffic);
-        if let Some(connections) = open.get_mut(&key) {
-            return connections.reserve(|| self.0.dialer.channel(&key.0));
+    pub(crate) fn reserve(
+        &self,
+        store: StoreId,
+        traffic: Traffic,
+    ) -> Result<(StoreChannel, StreamSlot), Status> {
+        let registry = self.signer.registry();
+        let route = self.route(&registry, store).ok_or_else(|| {
+            let text = format!("pontoon: store {store} has not announced its address yet; try again");
+            outcome::mark(Status::unavailable(text), outcome::NOT_EXECUTED)
+        })?;
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if open.get(&(store, traffic)).is_none_or(|(known, _)| *known != route) {
+            // Calls in flight keep their connections. Those to stores that have left are dropped here too.
+            open.retain(|key, _| *key != (store, traffic) && registry.stores.contains_key(&key.0.0));
         }
-        let mut connections = Connections::default();
-        let reserved = connections.reserve(|| self.0.dialer.channel(&key.0))?;
-        // Close the connections to stores that have moved or left.
-        open.retain(|(known, _), _| registry.stores.values().any(|record| record.client_address == *known));
-        open.insert(key, connections);
-        Ok(reserved)
+        let (route, connections) = open.entry((store, traffic)).or_insert((route, Connections::default()));
+        connections.reserve(|| match (route, self.dialer.transport()) {
+            (Route::ClientPort { address }, _) => {
+                Ok(through_client_port(self.dialer.channel(address)?, self.signer.clone()))
+            }
+            (Route::Tunnel { .. }, transport) => {
+                Ok(through_tunnel(transport.expect("only a transport has tunnels").tunnel(store)))
+            }
+        })
     }
 }
 
@@ -116,7 +177,7 @@ mod tests {
     async fn a_further_connection_is_opened_only_while_the_others_are_full() {
         let mut connections = Connections::default();
         // The channels connect lazily and are never used, so the address does not matter.
-        let dial = || StoreDialer::default().channel("127.0.0.1:1");
+        let dial = || StoreDialer::default().channel("127.0.0.1:1").map(through_tunnel);
         let mut slots: Vec<_> = (0..2 * STREAMS_MAX).map(|_| connections.reserve(dial).unwrap()).collect();
         assert_eq!(connections.0.len(), 2);
         slots.swap_remove(0);

@@ -1,4 +1,4 @@
-//! Forwards lease calls to the client listener of the store that leads the keyspace.
+//! Forwards lease calls to the store that leads the keyspace.
 
 use std::sync::Arc;
 
@@ -10,15 +10,14 @@ use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use pontoon_proto::metadata::{AS_LEADER, FORWARDED, KEYSPACE, OPERATOR, VOUCHED};
+use pontoon_proto::metadata::{AS_LEADER, FORWARDED, KEYSPACE};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use crate::access::forwarded_identity::IdentitySigner;
-use crate::access::private_keyspaces::Admitted;
+use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::forward::HOPS_MAX;
 use crate::forward::channels::{Channels, Traffic};
 
@@ -27,13 +26,12 @@ use crate::forward::channels::{Channels, Traffic};
 pub(crate) struct LeaderLeases {
     pub(crate) channels: Channels,
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
-    pub(crate) signer: IdentitySigner,
 }
 
 impl LeaderLeases {
     /// Marks a request as for the leader only: any other store rejects it. The leader authorizes the original caller: a
-    /// token is forwarded unchanged, and this store signs the user of a certificate.
-    async fn for_leader<T>(&self, group: GroupId, mut request: Request<T>) -> Result<Request<T>, Status> {
+    /// token is forwarded unchanged, and this store vouches for the user of a certificate.
+    fn for_leader<T>(&self, group: GroupId, mut request: Request<T>) -> Result<Request<T>, Status> {
         let name = self.registry.borrow().group(group).map(|record| record.name.clone());
         let name =
             name.ok_or_else(|| Status::unavailable("pontoon: the keyspace is gone from the registry"))?;
@@ -41,21 +39,10 @@ impl LeaderLeases {
         let value = value
             .map_err(|_| Status::internal("pontoon: the keyspace's name is not a valid header value"))?;
         request.metadata_mut().insert(KEYSPACE, value);
-        if let Some(user) = request.extensions_mut().remove::<CertificateUser>()
-            && let Some(signed_user) = self.signer.sign_user(&name, &user).await
-            && let Ok(signed_user) = MetadataValue::try_from(signed_user.as_bytes())
-        {
-            request.metadata_mut().insert(VOUCHED, signed_user);
-        }
-        let is_closed = self.registry.borrow().is_closed(group);
-        // Tell the leader that this store has already authorized the request for the private (closed)
-        // keyspace.
-        if is_closed
-            && let Some(identity) = Admitted::to(&name).signed_header(&self.signer).await
-            && let Ok(identity) = MetadataValue::try_from(identity.as_bytes())
-        {
-            request.metadata_mut().insert(OPERATOR, identity);
-        }
+        let user = request.extensions_mut().remove().map(|CertificateUser(user)| user.to_string());
+        // This store has already authorized the request for a private keyspace.
+        let admitted = self.registry.borrow().is_closed(group).then_some(name);
+        request.extensions_mut().insert(ForwardedIdentity { user, admitted, ..ForwardedIdentity::default() });
         request.metadata_mut().insert(AS_LEADER, MetadataValue::from_static("1"));
         // Older versions ignore the `AS_LEADER` metadata. A hop count above the maximum keeps them from
         // forwarding the request.
@@ -80,7 +67,7 @@ impl LeasesElsewhere for LeaderLeases {
                 let _held = &slot;
             })
         });
-        let request = self.for_leader(group, requests).await?;
+        let request = self.for_leader(group, requests)?;
         let mut client = LeaseClient::new(channel);
         client.lease_keep_alive(request).await.map(tonic::Response::into_inner)
     }
@@ -91,7 +78,7 @@ impl LeasesElsewhere for LeaderLeases {
         group: GroupId,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let request = self.for_leader(group, request).await?;
+        let request = self.for_leader(group, request)?;
         let (channel, _slot) = self.channels.reserve(leader, Traffic::Own)?;
         let mut client = LeaseClient::new(channel);
         client.lease_time_to_live(request).await.map(tonic::Response::into_inner)

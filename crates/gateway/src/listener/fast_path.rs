@@ -16,10 +16,11 @@ use pontoon_cluster::NodeConsensus;
 use pontoon_http2::Answer;
 use pontoon_kv::keyspace::{BoundKeyspace, note_authority};
 use pontoon_kv::{FastPathKv, FastPathResponse, Keyspace, SmallCall, outcome};
-use pontoon_proto::metadata::KEYSPACE;
+use pontoon_proto::metadata::{DIALLED, FORWARDED, KEYSPACE};
 use tonic::body::Body;
 use tracing::Level;
 
+use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::guard::{Decision, GuardLayer};
 use crate::admission::layer::AdmissionLayer;
 use crate::admission::receiving::ReceivingLayer;
@@ -69,6 +70,7 @@ pub(crate) struct Admitted {
 
 /// Returns the kind of call if `request` is a small KV call and none of its headers needs the layer stack.
 fn eligible_call<B>(request: &Request<B>) -> Option<SmallCall> {
+    let is_from_store = request.extensions().get::<ForwardedIdentity>().is_some();
     let is_plain = request.method() == Method::POST
         && is_grpc(request.headers())
         && request.headers().keys().all(|name| {
@@ -84,7 +86,7 @@ fn eligible_call<B>(request: &Request<B>) -> Option<SmallCall> {
                     | "token"
                     | "authorization"
                     | KEYSPACE
-            )
+            ) || (is_from_store && matches!(name.as_str(), FORWARDED | DIALLED))
         });
     SmallCall::of(request).filter(|_| is_plain)
 }
@@ -137,7 +139,8 @@ impl FastPath {
         let mut body = request.body;
         Box::pin(async move {
             let (began, mut permit) = (Instant::now(), None);
-            let mut counted = self.times.times.calls.begin(method, false);
+            let mut counted =
+                self.times.times.calls.begin(method, head.request.headers().contains_key(FORWARDED));
             counted.assign(keyspace.group());
             let answered = {
                 let _running = self.times.begin(&decision.request);

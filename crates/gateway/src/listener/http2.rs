@@ -5,7 +5,7 @@ use std::error::Error;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use http::{Extensions, Request, Response};
+use http::{Request, Response};
 use pontoon_http2::{Answer, Budget, Call, Handler, Rules};
 use pontoon_kv::StreamAbort;
 use pontoon_raft_core::types::GroupId;
@@ -14,6 +14,7 @@ use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt as _};
 
+use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::admission::layer::slots_of;
 use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, Tenant};
@@ -42,6 +43,8 @@ pub(crate) struct ListenerState {
     pub(crate) rules: Rules,
     /// The pool that limits the number of client connections to keyspaces; see `admission/connections.rs`.
     pub(crate) connections: Option<Arc<Pool>>,
+    /// Whether the connections are tunnels, on which stores state their callers' identities.
+    pub(crate) is_for_stores: bool,
 }
 
 impl ListenerState {
@@ -53,7 +56,13 @@ impl ListenerState {
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let service = BoxCloneSyncService::new(service.map_response(|response| response.map(Body::new)));
-        Self { service, fast_path: fast_path.map(Arc::new), rules: Rules::default(), connections: None }
+        Self {
+            service,
+            fast_path: fast_path.map(Arc::new),
+            rules: Rules::default(),
+            connections: None,
+            is_for_stores: false,
+        }
     }
 }
 
@@ -145,6 +154,10 @@ impl Handler for Client {
 
     fn head(&self, mut request: Request<()>) -> Head {
         request.extensions_mut().insert(self.info.clone());
+        if self.state.is_for_stores {
+            let identity = ForwardedIdentity::take_from(request.headers_mut());
+            request.extensions_mut().insert(identity);
+        }
         let eligible_call =
             self.state.fast_path.as_ref().and_then(|fast_path| fast_path.prepare(&mut request));
         self.account.mark_active();
@@ -176,8 +189,11 @@ impl Handler for Client {
         let head = &head.parsed;
         let mut request = head.request.clone().map(|()| Body::new(own.body));
         // Drop the extensions that were prepared for the fast path; the layers compute their own.
-        *request.extensions_mut() = Extensions::new();
+        let identity = std::mem::take(request.extensions_mut()).remove::<ForwardedIdentity>();
         request.extensions_mut().insert(self.info.clone());
+        if let Some(identity) = identity {
+            request.extensions_mut().insert(identity);
+        }
         if let Some(timeout) = own.timeout {
             request.headers_mut().insert(TIMEOUT, timeout);
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::{HeaderValue, Request, Response};
 use pontoon_cluster::placement::probed_group;
@@ -16,7 +17,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_proto::v1::turns_server::TurnsServer;
-use pontoon_tls::{ConnectionLimit, ServerTls};
+use pontoon_tls::{ClientStream, ConnectionLimit, ServerTls};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +31,6 @@ use tower_http::trace::TraceLayer;
 
 use crate::access::audit::Auditor;
 use crate::access::browsers::Browsers;
-use crate::access::forwarded_identity::IdentitySigner;
 use crate::access::guard::GuardLayer;
 use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::AdmissionLayer;
@@ -47,6 +47,7 @@ use crate::listener::fast_path::FastPath;
 use crate::listener::http2::ListenerState;
 use crate::listener::router::InnerRouter;
 use crate::listener::stage::Stages;
+use crate::listener::tunnels::Tunnels;
 use crate::protocol::ProtocolLayer;
 use crate::protocol::deadline::DeadlineLayer;
 use crate::telemetry::calls::CallsLayer;
@@ -118,6 +119,12 @@ pub struct ListenerConfig {
     pub has_admin: bool,
 }
 
+/// The callers of one listener.
+enum Callers {
+    Clients { bound: Option<String>, has_admin: bool },
+    Stores,
+}
+
 /// A KV service for callers in this process.
 pub type InternalKv = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
 
@@ -149,14 +156,12 @@ impl ClientServer {
     /// Creates the server of one store.
     pub fn new(served: ClientServices, tls: &Tls) -> Self {
         let ClientServices { node, registry, directory, stages, etcd, services, pages, places } = served;
-        let signer = IdentitySigner::new(registry.clone());
-        let guard = GuardLayer::new(node.clone(), registry.clone(), signer.clone());
-        let guard = guard.trusting_keyspaces(tls.clients.as_ref());
         let channels = Channels::new(registry.clone(), tls.stores.clone());
-        let leases =
-            LeaderLeases { channels: channels.clone(), registry: registry.clone(), signer: signer.clone() };
+        let guard = GuardLayer::new(node.clone(), registry.clone(), channels.signer().clone());
+        let guard = guard.trusting_keyspaces(tls.clients.as_ref());
+        let leases = LeaderLeases { channels: channels.clone(), registry: registry.clone() };
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));
-        let forward = ForwardLayer::new(node.clone(), directory, registry, stages.clone(), channels, signer);
+        let forward = ForwardLayer::new(node.clone(), directory, registry, stages.clone(), channels);
         Self {
             node,
             receiving: ReceivingLayer::new(etcd.message_bytes_max()),
@@ -245,7 +250,7 @@ impl ClientServer {
     pub fn inside(&self, keyspace: &'static str) -> InternalKv {
         let select_keyspace = move |mut request: Request<Body>| {
             request.headers_mut().insert(KEYSPACE, HeaderValue::from_static(keyspace));
-            request.extensions_mut().insert(Admitted::to(keyspace));
+            request.extensions_mut().insert(Admitted(keyspace.to_owned()));
             request
         };
         let routes = Routes::new(self.etcd.kv()).prepare();
@@ -292,11 +297,37 @@ impl ClientServer {
 
     /// Serves one listener until `stop` is cancelled.
     pub fn run(self, config: ListenerConfig, stop: CancellationToken) -> BoxFuture<'static, ()> {
-        self.serve(config, stop).boxed()
+        async move {
+            let ListenerConfig { listener, keyspace, has_admin } = config;
+            let (places, stopped) = (Arc::clone(&self.places), stop.clone().cancelled_owned());
+            let accepted = match listener {
+                Listener::Network(listener) => {
+                    pontoon_tls::accept_until(listener, self.tls.clone(), places, stopped).boxed()
+                }
+                Listener::Unix(listener) => {
+                    pontoon_tls::accept_local(listener, places).take_until(Box::pin(stopped)).boxed()
+                }
+            };
+            self.serve(accepted, Callers::Clients { bound: keyspace, has_admin }, stop).await;
+        }
+        .boxed()
     }
 
-    async fn serve(self, config: ListenerConfig, stop: CancellationToken) {
-        let ListenerConfig { listener, keyspace: bound, has_admin } = config;
+    /// Serves the calls of the other stores until `stop` is cancelled.
+    pub fn serve_tunnels(self, tunnels: Tunnels, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        self.serve(tunnels.until(stop.clone()), Callers::Stores, stop).boxed()
+    }
+
+    async fn serve(
+        self,
+        accepted: BoxStream<'static, std::io::Result<ClientStream>>,
+        callers: Callers,
+        stop: CancellationToken,
+    ) {
+        let (bound, has_admin, is_for_stores) = match callers {
+            Callers::Clients { bound, has_admin } => (bound, has_admin, false),
+            Callers::Stores => (None, true, true),
+        };
         let etcd = self.etcd;
         // Allow twice the protobuf limit for JSON: base64 adds a third, and the text may contain a lot of white space.
         let json_bytes_max = 2 * etcd.message_bytes_max();
@@ -352,18 +383,8 @@ impl ClientServer {
                 watchers: self.watchers,
                 metrics: Arc::new(metrics),
             });
-        let accepted = match listener {
-            Listener::Network(listener) => {
-                let stop = stop.clone().cancelled_owned();
-                pontoon_tls::accept_until(listener, self.tls, self.places, stop).boxed()
-            }
-            Listener::Unix(listener) => {
-                let stop = Box::pin(stop.clone().cancelled_owned());
-                pontoon_tls::accept_local(listener, self.places).take_until(stop).boxed()
-            }
-        };
         let mut state = ListenerState::new(service, Some(fast_path));
-        state.connections = Some(self.connections);
+        (state.connections, state.is_for_stores) = (Some(self.connections), is_for_stores);
         connections::serve(accepted, state, stop).await;
         watching.abort();
     }

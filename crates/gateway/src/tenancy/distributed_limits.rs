@@ -16,8 +16,8 @@ use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::{Notify, watch};
 
-use crate::access::callers::Relay;
 use crate::forward::channels::Channels;
+use crate::forward::relay::Relay;
 
 /// The minimum duration of a round, in which this store polls the others for their demand on each active
 /// rate-limited keyspace.

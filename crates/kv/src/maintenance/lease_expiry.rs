@@ -38,21 +38,33 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
         ticks.tick().await;
         let now = Instant::now();
         let late = now.duration_since(last).checked_sub(TICK_GAP_MAX).unwrap_or_default();
-        last = now;
+        let before = std::mem::replace(&mut last, now);
+        let may_announce = consensus.all_run_0_3().is_ok();
         for keyspace in engine.leased() {
-            let leading = consensus
-                .status(keyspace.group())
-                .filter(|status| status.leader == Some(consensus.store_id()) && !keyspace.is_frozen())
-                .map(|status| status.term);
+            let status = consensus.status(keyspace.group());
+            let status = status.filter(|status| status.leader.is_some() && !keyspace.is_frozen());
             let mut leases = keyspace.leases();
-            let Some(term) = leading else {
+            if status.is_none() || !late.is_zero() {
+                leases.note_outage(before, now);
+            } else {
+                leases.end_outage();
+            }
+            let Some(term) = status.filter(|it| it.leader == Some(consensus.store_id())).map(|it| it.term)
+            else {
                 leases.follow();
                 continue;
             };
             if !late.is_zero() {
                 leases.extend_deadlines(late);
             }
-            leases.lead(term, now);
+            if !leases.lead(term, now) {
+                continue;
+            }
+            if let Some(note) = leases.first_note(may_announce, now) {
+                let (consensus, group) = (Arc::clone(&consensus), keyspace.group());
+                // The note is proposed again if it is not applied.
+                tokio::spawn(async move { drop(consensus.propose(group, note.to_command()).await) });
+            }
             let expired = leases.take_expired(now, EXPIRED_MAX);
             drop(leases);
             if !expired.is_empty() {

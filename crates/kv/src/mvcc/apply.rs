@@ -25,6 +25,7 @@ use crate::engine::staging::{SnapshotReceiver, StagingFlag};
 use crate::engine::{Engine, machine_error};
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::idempotency_key::IdempotencyKey;
+use crate::leases::LeaseNote;
 use crate::mvcc::compaction::{self, Removal};
 use crate::mvcc::edit::{delete_range, header, put};
 use crate::mvcc::once::Verdict;
@@ -43,7 +44,7 @@ pub struct KeyspaceMachine {
     replies: BytesMut,
     /// Whether the current batch of log entries has applied a compaction.
     compacted: bool,
-    /// The leases granted and revoked in this batch.
+    /// This batch's events for the lessor.
     lease_changes: Vec<LeaseChange>,
     /// The term in which a restore finished, if the current batch finished one. The restored leases still
     /// have to be loaded into the lessor.
@@ -58,10 +59,12 @@ pub struct KeyspaceMachine {
 /// The placeholder for a response that is too large to be stored for retries.
 static NOT_KEPT: Bytes = Bytes::new();
 
-/// A lease's grant or end, which is passed to the lessor once it is committed to the engine.
+/// An event that is passed to the lessor once its entry is committed to the engine.
 enum LeaseChange {
-    Granted { id: i64, ttl_seconds: i64, term: Term },
+    Granted { id: i64, ttl_seconds: i64 },
     Ended { id: i64 },
+    Note(LeaseNote),
+    NewTerm(Term),
 }
 
 impl fmt::Debug for KeyspaceMachine {
@@ -118,6 +121,8 @@ impl KeyspaceMachine {
         };
         if machine.writer.lease_count() > 0 {
             machine.load_leases(None)?;
+        } else {
+            machine.shared.leases().enter(machine.writer.meta.term, Instant::now());
         }
         machine.show();
         machine.engine.note_open(&machine.shared);
@@ -153,6 +158,9 @@ impl KeyspaceMachine {
                 replies.push(Bytes::new());
                 continue;
             }
+            if entry.term != self.writer.meta.term {
+                self.lease_changes.push(LeaseChange::NewTerm(entry.term));
+            }
             let reply = match &entry.command {
                 Some(command) => self.execute_once(command, entry)?,
                 None => Bytes::new(),
@@ -182,9 +190,9 @@ impl KeyspaceMachine {
             let mut leases = self.shared.leases();
             for change in self.lease_changes.drain(..) {
                 match change {
-                    LeaseChange::Granted { id, ttl_seconds, term } => {
-                        leases.granted(id, ttl_seconds, term, now);
-                    }
+                    LeaseChange::Granted { id, ttl_seconds } => leases.granted(id, ttl_seconds, now),
+                    LeaseChange::Note(note) => leases.apply(&note, now),
+                    LeaseChange::NewTerm(term) => leases.enter(term, now),
                     LeaseChange::Ended { id } => leases.ended(id),
                 }
             }
@@ -222,7 +230,7 @@ impl KeyspaceMachine {
         let stored = self.writer.leases()?;
         let deadlines = std::mem::take(&mut self.writer.lease_deadlines);
         let mut leases = self.shared.leases();
-        leases.load(stored.into_iter(), Instant::now());
+        leases.load(stored.into_iter(), self.writer.meta.term, Instant::now());
         if let Some(term) = restored {
             leases.take_over(deadlines, term);
         }
@@ -262,6 +270,10 @@ impl KeyspaceMachine {
     }
 
     fn execute(&mut self, command: &Bytes, entry: &Entry, wants_reply: bool) -> Result<Bytes, StoreError> {
+        if let Some(note) = LeaseNote::of_command(command) {
+            self.lease_changes.push(LeaseChange::Note(note));
+            return Ok(self.reply_done(wants_reply));
+        }
         match decode_wrapped(command) {
             Ok(decoded) => self.execute_decoded(decoded, entry, wants_reply),
             Err(e) => Ok(self.reply(wants_reply, &Err::<PutResponse, _>(e))),
@@ -300,11 +312,7 @@ impl KeyspaceMachine {
             Command::LeaseGrant(r) => {
                 let result = settle(lease_grant(&mut self.writer, &r))?;
                 if result.is_ok() {
-                    self.lease_changes.push(LeaseChange::Granted {
-                        id: r.id,
-                        ttl_seconds: r.ttl,
-                        term: entry.term,
-                    });
+                    self.lease_changes.push(LeaseChange::Granted { id: r.id, ttl_seconds: r.ttl });
                 }
                 self.reply(wants_reply, &result)
             }
@@ -491,9 +499,9 @@ fn frees_space(command: &Bytes) -> bool {
     match decode_wrapped(&IdempotencyKey::split(command).1).map(|(_, _, command)| command) {
         Ok(Command::Txn(r)) => !txn::puts(&r),
         Ok(Command::Restore(RestoreStep::Rewind(step))) => step.action() == RewindAction::Discard,
-        Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) | Err(_) => {
-            false
-        }
+        Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) => false,
+        // Renewals need notes, and a full disk must not end leases.
+        Err(_) => LeaseNote::of_command(command).is_some(),
         Ok(
             Command::DeleteRange(_)
             | Command::Compact(_)

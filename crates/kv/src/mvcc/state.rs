@@ -233,11 +233,11 @@ impl Keyspace {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether this store restarted a lease's TTL when it became the leader, and that TTL is still running.
+    /// Returns whether a leader change would restart the TTLs of leases, as it does until an upgrade from 0.2 is finalized.
     #[must_use]
     #[doc(hidden)]
     pub fn has_restarted_leases(&self) -> bool {
-        self.leases().has_restarted(Instant::now())
+        self.leases().would_restart()
     }
 
     /// Alarms, users and roles as applied here.

@@ -2,8 +2,8 @@
 //!
 //! Grants and revocations are ordinary commands, and work on every store. Only the leader knows a lease's remaining
 //! time, so other stores forward keep-alives and TTL queries to it (`leaders.rs`), and retry with the next leader if it
-//! fails. The leader confirms its leadership before it renews leases (`keep_alives.rs`). A new leader restarts every
-//! lease at its full TTL.
+//! fails. The leader confirms its leadership before it renews leases (`keep_alives.rs`). `leases.rs` explains what a
+//! new leader knows of the deadlines.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -29,9 +29,9 @@ use super::session::{Credentials, Session, needs_leader};
 use super::{EtcdServices, LEASE_COST_BYTES, gather};
 use crate::auth::Access;
 use crate::command::Command;
-use crate::consensus::{Consensus, LeasesElsewhere, read_status};
+use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
 use crate::error::EtcdError;
-use crate::leases::Renewal;
+use crate::leases::{LeaseNote, Renewal};
 use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
 
@@ -85,10 +85,9 @@ impl<C: Consensus> EtcdServices<C> {
         let term = self.leading(keyspace)?;
         let barrier = self.consensus().read_barrier(keyspace.group()).await;
         barrier.map_err(|e| read_status(&e))?;
-        if self.leading(keyspace)? != term {
+        if self.leading(keyspace)? != term || !keyspace.leases().lead(term, Instant::now()) {
             return Err(Status::unavailable("etcdserver: leader changed"));
         }
-        keyspace.leases().lead(term, Instant::now());
         Ok(())
     }
 
@@ -117,6 +116,27 @@ impl<C: Consensus> EtcdServices<C> {
         Ok(())
     }
 
+    /// Replicates a note, and returns whether that was in the note's term. It keeps renewing `ids` meanwhile, so that a slow
+    /// disk does not end them.
+    async fn announce(
+        &self,
+        keyspace: &Keyspace,
+        note: &LeaseNote,
+        ids: &VecDeque<i64>,
+    ) -> Result<bool, Status> {
+        let mut proposal = pin!(self.consensus().propose(keyspace.group(), note.to_command()));
+        loop {
+            if let Ok(applied) = tokio::time::timeout(LEADERSHIP_RECHECK_INTERVAL, &mut proposal).await {
+                applied.map_err(|error| propose_status(&error))?;
+                return Ok(keyspace.leases().is_in(Term(note.term)));
+            }
+            let (mut leases, now) = (keyspace.leases(), Instant::now());
+            if leases.is_leading() {
+                ids.iter().for_each(|id| _ = leases.renew(*id, now));
+            }
+        }
+    }
+
     /// Renews leases while this store leads, with one confirmation for all. Returns the TTLs of those before the first
     /// that is expiring, and waits if there are none.
     async fn renew_here(&self, keyspace: &Keyspace, ids: &VecDeque<i64>) -> Result<Vec<i64>, Status> {
@@ -126,10 +146,20 @@ impl<C: Consensus> EtcdServices<C> {
             changed.as_mut().enable();
             self.lead_leases(keyspace).await?;
             // Renew the leases behind an expiring one too, so that they do not expire while their responses wait.
-            let renewals: Vec<_> = {
+            let may_announce = self.consensus().all_run_0_3().is_ok();
+            let (renewals, note) = {
                 let (mut leases, now) = (keyspace.leases(), Instant::now());
-                ids.iter().map(|id| leases.renew(*id, now)).collect()
+                if !leases.is_leading() {
+                    continue;
+                }
+                let renewals: Vec<_> = ids.iter().map(|id| leases.renew(*id, now)).collect();
+                (renewals, leases.note_for(ids.iter(), may_announce))
             };
+            if let Some(note) = note
+                && !self.announce(keyspace, &note, ids).await?
+            {
+                continue;
+            }
             let ttl = |renewal| match renewal {
                 Renewal::Renewed(ttl) => Some(ttl),
                 Renewal::Unknown => Some(0),

@@ -130,7 +130,7 @@ impl<C: Consensus> EtcdServices<C> {
 
     async fn rewind_step(&self, session: &Session, step: RewindStep) -> Result<RewindState, Status> {
         self.consensus()
-            .all_stage_rewinds()
+            .all_run_0_3()
             .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))?;
         session.permit_user()?;
         if step.edits.iter().any(|edit| edit.value.is_some()) {
@@ -354,7 +354,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         let mut response = blocking(&session.keyspace, read).await?;
         session.check_unchanged()?;
         self.complete(&session, &mut response.header);
-        let rewind = self.consensus().all_stage_rewinds().ok().map(|()| session.control().rewind().clone());
+        let rewind = self.consensus().all_run_0_3().ok().map(|()| session.control().rewind().clone());
         Ok(Response::new(ScanResponse { range: response.encode_to_vec().into(), rewind }))
     }
 

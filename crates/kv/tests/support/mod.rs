@@ -38,7 +38,22 @@ pub struct State {
     /// The number of read barriers so far.
     pub barriers: usize,
     pub leader: Option<StoreId>,
+    term: Term,
     pub client_url: String,
+}
+
+impl State {
+    /// Begins a new term with its empty entry.
+    pub fn elect(&mut self, leader: StoreId) {
+        (self.leader, self.term) = (Some(leader), Term(self.term.0 + 1));
+        for machine in &mut self.machines {
+            let index = machine.applied().next();
+            let id = EntryId(u128::from(index.0));
+            machine
+                .apply(&[Committed { index, term: self.term, id, command: None, wants_reply: false }])
+                .unwrap();
+        }
+    }
 }
 
 /// A `Consensus` without replication. Group n uses state machine n.
@@ -51,10 +66,11 @@ impl Consensus for Alone {
         if let Some(e) = &state.propose_error {
             return Err(e.clone());
         }
+        let term = state.term;
         let machine = &mut state.machines[group.0 as usize];
         let index = machine.applied().next();
         let id = EntryId(u128::from(index.0));
-        let entry = Committed { index, term: Term(3), id, command: Some(command), wants_reply: true };
+        let entry = Committed { index, term, id, command: Some(command), wants_reply: true };
         Ok(machine.apply(&[entry]).unwrap().remove(0))
     }
 
@@ -87,7 +103,7 @@ impl Consensus for Alone {
         let applied = state.machines[group.0 as usize].applied();
         Some(ReplicaStatus {
             leader: state.leader,
-            term: Term(3),
+            term: state.term,
             commit_index: applied,
             applied_index: applied,
             is_learner: false,
@@ -179,6 +195,7 @@ impl Running {
         let address = listener.local_addr().unwrap();
         let consensus = Alone(Arc::new(Mutex::new(State {
             machines,
+            term: Term(3),
             propose_error: None,
             read_error: None,
             written_meanwhile: None,

@@ -1,7 +1,7 @@
 //! Moves leadership away from a store whose disk hangs or is full.
 //!
-//! A disk **hangs** if a sync has been in flight for longer than the group's election timeout, or if a state machine has
-//! reported so long a stall of its own disk to the log store. The leader then
+//! A disk **hangs** if a sync has been in flight for longer than the group's election timeout. That can be a sync of the log,
+//! or one that a state machine has reported to the log store. The leader then
 //! transfers leadership to its most up-to-date follower, and steps down if it still leads after twice the timeout.
 //! While the disk hangs, the replica neither campaigns nor accepts a transfer. Messages flow as usual, except that
 //! the core holds back those that depend on the sync. All of this ends when the sync completes. Quiesced groups are

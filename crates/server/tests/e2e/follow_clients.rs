@@ -87,14 +87,13 @@ async fn a_leader_follows_its_clients_unless_they_spread_or_a_move_would_do_harm
         assert_eq!(pontoon_at(&cluster, taker, &["take-leadership", "t5"]).0, Some(0));
         write(&channels, "t5", &[first], taker).await;
     };
-    // No leader change has restarted this lease.
     grant_lease(&channels, "t4").await;
     tokio::join!(follows("t0"), follows("alone"), follows("t4"), spread, placed_by_hand, taken_by_hand);
     cluster.verify_backup(0, &["t0", "t4"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_returns_to_the_clients_of_a_restarted_store_unless_its_election_restarted_a_lease() {
+async fn a_leader_returns_to_the_clients_of_a_restarted_store_also_with_a_lease() {
     let (mut cluster, channels) = start(33, &[]).await;
     // The balancer moves the first groups, so it leaves these two alone.
     let (plain, leased) = ("t29", "t32");
@@ -104,9 +103,8 @@ async fn a_leader_returns_to_the_clients_of_a_restarted_store_unless_its_electio
     join_all([plain, leased].map(|keyspace| put(&cluster, (killed + 1) % 3, keyspace, "v"))).await;
     cluster.restart(killed);
     let channels = join_all((0..3).map(|store| cluster.channel(store))).await;
-    let (elected, through) = (leader(&channels, leased).await, [killed]);
-    assert_ne!(elected, killed);
-    tokio::join!(write(&channels, plain, &through, killed), write(&channels, leased, &through, elected));
+    let through = [killed];
+    tokio::join!(write(&channels, plain, &through, killed), write(&channels, leased, &through, killed));
 }
 
 #[tokio::test(flavor = "multi_thread")]

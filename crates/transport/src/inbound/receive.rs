@@ -2,6 +2,7 @@
 //! application. The stream is always drained. Messages that cannot be accepted are dropped and counted,
 //! because leaving them in the socket would block everything behind them.
 
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -50,12 +51,19 @@ const BAD_FRAMES_MAX: u32 = 100;
 
 type Replies = mpsc::Sender<Result<pb::LaneReply, Status>>;
 
-/// Spawns a task that reads `frames`, and returns the stream of its replies.
-pub(crate) fn start(shared: Arc<Shared>, frames: Frames) -> ReceiverStream<Result<pb::LaneReply, Status>> {
+/// Spawns a task that reads `frames` from the address `remote`, and returns the stream of its replies.
+pub(crate) fn start(
+    shared: Arc<Shared>,
+    frames: Frames,
+    remote: Option<IpAddr>,
+) -> ReceiverStream<Result<pb::LaneReply, Status>> {
     let (replies, stream) = mpsc::channel(REPLIES_MAX);
     tokio::spawn(async move {
         let mut frames = frames;
         if let Some((accepted_stream, credit)) = hello(&shared, &mut frames, &replies).await {
+            if let Some((name, remote)) = shared.name_of(accepted_stream.store).zip(remote) {
+                name.called_from(remote);
+            }
             serve(&shared, accepted_stream, credit, frames, replies).await;
         }
     });
@@ -392,6 +400,7 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
         disk_waits_ms,
         disk_full,
         leads,
+        link_report,
         wants,
         ping: _,
         pieces: _,
@@ -413,6 +422,9 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
         // This count is only a hint, and must not wait for the admission: two stores that lead none of each other's
         // groups exchange only probes, so they never admit each other.
         accepted_stream.counters.leads.store(leads, Ordering::Relaxed);
+        if let Some(report) = link_report {
+            shared.reports.received(accepted_stream.store, report);
+        }
         if accepted_stream.admitted
             && accepted_stream.counters.disk_full.swap(disk_full, Ordering::Relaxed) != disk_full
         {

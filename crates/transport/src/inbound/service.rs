@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::{NamedService, StreamingService};
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
+use tonic::transport::server::{TcpConnectInfo, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::grpc_framing::{AcceptCodec, Frames};
@@ -89,8 +90,8 @@ impl Service<http::Request<Body>> for PeerService {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let frames = Frames::new(body, shared.config.limits.message_bytes_max);
+            let call = LaneCall { shared, frames: Some(frames), remote: remote(&head.extensions) };
             let request = http::Request::from_parts(head, Body::empty());
-            let call = LaneCall { shared, frames: Some(frames) };
             Ok(tonic::server::Grpc::new(AcceptCodec).streaming(call, request).await)
         })
     }
@@ -100,6 +101,16 @@ impl Service<http::Request<Body>> for PeerService {
 struct LaneCall {
     shared: Arc<Shared>,
     frames: Option<Frames>,
+    remote: Option<IpAddr>,
+}
+
+/// Returns the address from which a request came, if its listener reports that.
+fn remote(extensions: &http::Extensions) -> Option<IpAddr> {
+    #[cfg(feature = "tls")]
+    if let Some(connection) = extensions.get::<pontoon_tls::ConnectionInfo>() {
+        return Some(connection.remote?.ip());
+    }
+    Some(extensions.get::<TcpConnectInfo>()?.remote_addr()?.ip())
 }
 
 impl StreamingService<pb::LaneFrame> for LaneCall {
@@ -108,10 +119,10 @@ impl StreamingService<pb::LaneFrame> for LaneCall {
     type Future = BoxFuture<Response<Self::ResponseStream>, Status>;
 
     fn call(&mut self, _: Request<Streaming<pb::LaneFrame>>) -> Self::Future {
-        let (shared, frames) = (Arc::clone(&self.shared), self.frames.take());
+        let (shared, frames, remote) = (Arc::clone(&self.shared), self.frames.take(), self.remote);
         Box::pin(async move {
             let frames = frames.ok_or_else(|| Status::internal("a stream is called once"))?;
-            Ok(Response::new(receive::start(shared, frames)))
+            Ok(Response::new(receive::start(shared, frames, remote)))
         })
     }
 }

@@ -7,13 +7,17 @@
 //! groups.
 
 use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_platform::net::TcpStream;
+use futures_util::future::BoxFuture;
+use hyper_util::rt::TokioIo;
+use pontoon_platform::net::connect_with;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::StoreId;
-use tokio_util::either::Either;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codegen::http;
@@ -26,6 +30,7 @@ use crate::config::TransportConfig;
 use crate::grpc_framing::{DialCodec, FrameBody};
 use crate::identity::Claim;
 use crate::outbound::frame_builder::FrameStream;
+use crate::outbound::names::Name;
 use crate::outbound::socket::{KillOnDrop, PeerSocket};
 use crate::status::LinkErrorKind;
 use crate::tls::{ClientTls, ConnectError, channel_over};
@@ -39,6 +44,14 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// HTTP/2 flow-control window per connection, raised for the same reason as [`STREAM_WINDOW_BYTES`].
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
+/// The timeout for opening a connection that carries calls.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The ping interval of such a connection, because a partitioned store never closes it. Stores allow one ping in 5 s.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest window that HTTP/2 allows, so that stalled calls cannot block the others on their connection.
+const CALLS_WINDOW_BYTES: u32 = u32::MAX >> 1;
+
 /// Maximum size of a peer's reply on an outbound stream, such as an acknowledgement. Real replies are tiny.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
@@ -50,6 +63,8 @@ pub(crate) enum DialError {
     ConnectionRefused { address: String },
     #[error("cannot connect to {address}: {source}")]
     Connect { address: String, source: io::Error },
+    #[error("store {0} is not a peer of this store")]
+    NoPeer(StoreId),
     #[error("{0:?} is not a host and port")]
     Address(String),
     #[error(transparent)]
@@ -62,6 +77,9 @@ pub(crate) enum DialError {
     NoAnswer,
     #[error("the peer refused the hello ({refusal}): {reason}")]
     Refused { refusal: String, reason: String },
+    /// The peer's registry does not list this store yet.
+    #[error("the peer refused the hello (unknown_store): {reason}")]
+    Unknown { reason: String },
     /// The peer has permanently rejected this store's data directory.
     #[error("the peer rejected this store permanently: {reason}")]
     Fenced { reason: String },
@@ -83,9 +101,10 @@ impl DialError {
     pub(crate) fn kind(&self) -> LinkErrorKind {
         match self {
             Self::ConnectionRefused { .. } => LinkErrorKind::Refused,
-            Self::Connect { .. } | Self::Address(_) => LinkErrorKind::Unreachable,
+            Self::Connect { .. } | Self::Address(_) | Self::NoPeer(_) => LinkErrorKind::Unreachable,
             Self::Tls(_) | Self::Channel(_) | Self::Stream(_) | Self::NoAnswer => LinkErrorKind::Broken,
             Self::Refused { .. }
+            | Self::Unknown { .. }
             | Self::Fenced { .. }
             | Self::Removed { .. }
             | Self::NotAdmitted { .. }
@@ -119,48 +138,95 @@ pub(crate) struct Session {
 
 /// Opens a separate connection to `address` for snapshots. `keep_alive` is the tolerated idle time.
 pub(crate) async fn connect(
-    address: &str,
+    address: &Arc<Name>,
     tls: Option<&ClientTls>,
     message_bytes_max: usize,
     keep_alive: Duration,
 ) -> Result<(PeerClient<Channel>, KillOnDrop), DialError> {
-    let (channel, kill) = open(address, tls, Some(keep_alive)).await?;
+    let (channel, kill) = open(address, tls, Some(keep_alive), None).await?;
     let client = PeerClient::new(channel)
         .max_decoding_message_size(REPLY_BYTES_MAX)
         .max_encoding_message_size(message_bytes_max);
     Ok((client, kill))
 }
 
-/// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which only snapshot connections need.
-/// Control and log connections send their own keep-alive probes.
+/// A connection to a peer listener.
+pub(crate) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<C: AsyncRead + AsyncWrite + Send + Unpin> Connection for C {}
+
+type Dialling = BoxFuture<'static, Result<Box<dyn Connection>, DialError>>;
+
+/// Opens a TCP connection. If the caller's handshake will identify the peer, `unverified` gets the connection's address.
+async fn tcp(
+    address: &Arc<Name>,
+    unverified: Option<&mut Option<SocketAddr>>,
+) -> Result<impl Connection + use<>, DialError> {
+    let dial = async {
+        let tcp = address.connect().await?;
+        if let (Some(unverified), Ok(remote)) = (unverified, tcp.peer_addr()) {
+            address.demote(remote);
+            *unverified = Some(remote);
+        }
+        Ok(tcp)
+    };
+    connect_with(address.text(), dial).await.map_err(|source| {
+        let address = address.text().to_owned();
+        match source.kind() {
+            io::ErrorKind::ConnectionRefused => DialError::ConnectionRefused { address },
+            io::ErrorKind::InvalidInput => DialError::Address(address),
+            _ => DialError::Connect { address, source },
+        }
+    })
+}
+
+async fn secure(
+    socket: impl Connection + 'static,
+    address: &Name,
+    tls: Option<&ClientTls>,
+) -> Result<Box<dyn Connection>, DialError> {
+    Ok(match tls {
+        None => Box::new(socket),
+        Some(tls) => Box::new(tls.connect(address.host(), socket).await?),
+    })
+}
+
+/// Opens a connection, with TLS if that is configured.
+pub(crate) async fn socket(
+    address: &Arc<Name>,
+    tls: Option<&ClientTls>,
+) -> Result<Box<dyn Connection>, DialError> {
+    secure(tcp(address, None).await?, address, tls).await
+}
+
+/// Returns a gRPC channel for calls, which gets its connection from `dial` on first use and after a failure.
+pub(crate) fn lazy_channel(dial: Box<dyn Fn() -> Dialling + Send>) -> Channel {
+    let connector = tower::service_fn(move |_| {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, dial());
+        async { connecting.await.unwrap_or(Err(DialError::TimedOut(CONNECT_TIMEOUT))).map(TokioIo::new) }
+    });
+    // An IP address as the authority selects no keyspace.
+    Endpoint::from_static("http://0.0.0.0")
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CALLS_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .connect_with_connector_lazy(tower::util::BoxService::new(connector))
+}
+
+/// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which control and log connections do not need: they send
+/// their own probes.
 pub(crate) async fn open(
-    address: &str,
+    address: &Arc<Name>,
     tls: Option<&ClientTls>,
     keep_alive: Option<Duration>,
+    unverified: Option<&mut Option<SocketAddr>>,
 ) -> Result<(Channel, KillOnDrop), DialError> {
-    let host = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    let tcp = TcpStream::connect(host).await.map_err(|source| match source.kind() {
-        io::ErrorKind::ConnectionRefused => DialError::ConnectionRefused { address: address.to_owned() },
-        io::ErrorKind::InvalidInput => DialError::Address(address.to_owned()),
-        _ => DialError::Connect { address: address.to_owned(), source },
-    })?;
-    // TCP self-connect: when dialling an unused local port, the kernel may pick that port as the source. The socket
-    // would talk to itself, and would keep the real store from binding the port.
-    if let (Ok(local), Ok(remote)) = (tcp.local_addr(), tcp.peer_addr())
-        && local == remote
-    {
-        return Err(DialError::ConnectionRefused { address: address.to_owned() });
-    }
-    tcp.set_nodelay(true).map_err(|source| DialError::Connect { address: address.to_owned(), source })?;
-    let (socket, kill) = PeerSocket::new(tcp);
-    let socket = match tls {
-        None => Either::Left(socket),
-        Some(tls) => {
-            Either::Right(tls.connect(host.rsplit_once(':').map_or(host, |(host, _)| host), socket).await?)
-        }
-    };
-    let mut endpoint = Endpoint::from_shared(format!("http://{host}"))
-        .map_err(|_| DialError::Address(address.to_owned()))?
+    let (socket, kill) = PeerSocket::new(tcp(address, unverified).await?);
+    let socket = secure(socket, address, tls).await?;
+    let mut endpoint = Endpoint::from_shared(format!("http://{}", address.text()))
+        .map_err(|_| DialError::Address(address.text().to_owned()))?
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     if let Some(silence) = keep_alive {
@@ -172,12 +238,13 @@ pub(crate) async fn open(
 /// Opens a message stream to a peer and completes the handshake. The first item of `frames` is the `Hello`
 /// message.
 pub(crate) async fn open_lane(
-    address: String,
+    address: Arc<Name>,
     config: &TransportConfig,
     expected: StoreId,
     frames: FrameStream,
 ) -> Result<Session, DialError> {
-    let (channel, kill) = open(&address, config.tls.as_ref(), None).await?;
+    let mut remote = None;
+    let (channel, kill) = open(&address, config.tls.as_ref(), None, Some(&mut remote)).await?;
     // Make the call as the generated gRPC client would, but with a request body that encodes the frames
     // itself.
     let mut body = Some(FrameBody(frames));
@@ -193,6 +260,12 @@ pub(crate) async fn open_lane(
     let (credit, clock_ms) = (first.credit, first.clock_ms);
     let ack = first.hello_ack.ok_or(DialError::NoAnswer)?;
     let expected_one = ack.cluster == config.cluster && ack.store == expected.0;
+    if let Some(remote) = remote.filter(|_| expected_one) {
+        address.verify(remote);
+    }
+    if ack.refusal() == pb::Refusal::UnknownStore {
+        return Err(DialError::Unknown { reason: cut(ack.reason) });
+    }
     if ack.refusal() == pb::Refusal::Fenced && expected_one {
         return Err(DialError::Fenced { reason: cut(ack.reason) });
     }

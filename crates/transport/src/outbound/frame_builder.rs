@@ -24,6 +24,7 @@ use crate::api::{
 };
 use crate::heartbeats::{self, BEAT_BYTES, Beat};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
+use crate::link_reports::LinkReports;
 use crate::send_queue::{
     Content, FRAGMENT_BYTES_MAX, FrameInput, Item, KEEP_CAPACITY, Large, SendQueue, Sent,
 };
@@ -60,6 +61,8 @@ pub(crate) struct FrameStream {
     limits: FrameLimits,
     sent: Sent,
     shares: GroupQuanta,
+    /// The source of the report that each probe carries.
+    reports: Option<Arc<LinkReports>>,
 }
 
 /// The bytes that each group has sent in the current round of the round-robin scheduler.
@@ -111,7 +114,13 @@ impl FrameStream {
             limits,
             sent: Sent::default(),
             shares: GroupQuanta::default(),
+            reports: None,
         }
+    }
+
+    /// Adds this store's report on its links to each probe.
+    pub(crate) fn reporting(self, reports: Option<Arc<LinkReports>>) -> Self {
+        Self { reports, ..self }
     }
 
     /// Builds a frame from `content` and further queued messages. Returns `None` if the frame would be empty:
@@ -187,6 +196,9 @@ impl FrameStream {
         }
         built.rest.disk_full = self.reads.source().is_disk_full();
         built.rest.leads = self.reads.source().leads();
+        if let Some(reports) = self.reports.as_ref().filter(|_| ping.is_some()) {
+            reports.own().write_to(&mut built.rest);
+        }
         if self.sent.reads {
             self.reads.begin(rest.iter().chain(waiting.as_slice()), self.limits.target as u64);
         } else if takes_items && rest.is_none() && waiting.len() == 0 {

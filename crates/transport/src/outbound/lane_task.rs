@@ -244,7 +244,9 @@ impl Driver {
                 single: limits.message_bytes_max.saturating_sub(FRAME_SLACK_BYTES),
             },
         );
-        let address = lock(&self.lane.published).address.clone();
+        let frames =
+            frames.reporting((self.lane.lane == Lane::Control).then(|| Arc::clone(&self.shared.reports)));
+        let address = self.shared.names.get(&lock(&self.lane.published).address);
         let (shared, store) = (Arc::clone(&self.shared), self.lane.store);
         self.attempt = Some(Box::pin(async move {
             let session = dial::open_lane(address, &shared.config, store, frames).await?;
@@ -295,7 +297,9 @@ impl Driver {
     }
 
     fn attempt_failed(&mut self, error: &DialError) {
-        let is_vacant = matches!(error.kind(), LinkErrorKind::Refused | LinkErrorKind::Unreachable);
+        // A peer with a stale registry finds this store only by its calls, so it is dialled as often as a stopped one.
+        let is_vacant = matches!(error.kind(), LinkErrorKind::Refused | LinkErrorKind::Unreachable)
+            || matches!(error, DialError::Unknown { .. });
         if is_vacant
             && self.lane.lane == Lane::Control
             && self.shared.redials_every_second.load(Ordering::Relaxed)
@@ -336,6 +340,9 @@ impl Driver {
             self.lane.round_trips.record(round_trip);
             self.measured_at = Some(Instant::now());
             lock(&self.lane.published).round_trip = Some(round_trip);
+            if self.lane.lane == Lane::Control {
+                self.shared.reports.measured(self.lane.store, round_trip);
+            }
         }
         if self.lane.lane == Lane::Control
             && self.probed.is_none()
@@ -397,6 +404,7 @@ impl Driver {
         // the connection must not see the old one as still up.
         self.report();
         if self.lane.lane == Lane::Control {
+            self.shared.reports.broke(self.lane.store, Instant::now());
             self.reports_refusal = true;
             self.shared.inbound.link_down(self.lane.store, false);
         }

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
-use pontoon_platform::net::TcpStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 #[derive(Debug, Default)]
@@ -35,13 +34,13 @@ impl Drop for KillOnDrop {
 
 /// A TCP stream whose reads and writes fail once its `KillOnDrop` is dropped.
 #[derive(Debug)]
-pub(crate) struct PeerSocket {
-    tcp: TcpStream,
+pub(crate) struct PeerSocket<S> {
+    tcp: S,
     switch: Arc<Switch>,
 }
 
-impl PeerSocket {
-    pub(crate) fn new(tcp: TcpStream) -> (Self, KillOnDrop) {
+impl<S> PeerSocket<S> {
+    pub(crate) fn new(tcp: S) -> (Self, KillOnDrop) {
         let switch = Arc::new(Switch::default());
         (Self { tcp, switch: Arc::clone(&switch) }, KillOnDrop(switch))
     }
@@ -55,7 +54,7 @@ impl PeerSocket {
     }
 }
 
-impl AsyncRead for PeerSocket {
+impl<S: AsyncRead + Unpin> AsyncRead for PeerSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -73,7 +72,7 @@ impl AsyncRead for PeerSocket {
     }
 }
 
-impl AsyncWrite for PeerSocket {
+impl<S: AsyncWrite + Unpin> AsyncWrite for PeerSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.alive()?;
         let poll = Pin::new(&mut self.tcp).poll_write(cx, buf);

@@ -207,7 +207,7 @@ async fn segment(
 ) -> Result<Progress, SendError> {
     let stall = shared.config.limits.snapshot_stall;
     if connection.is_none() {
-        let address = peer.address.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let address = shared.names.get(&peer.address.read().unwrap_or_else(PoisonError::into_inner));
         let dialled = timeout(
             CONNECT_TIMEOUT,
             dial::connect(&address, shared.config.tls.as_ref(), FRAME_BYTES_MAX, stall),

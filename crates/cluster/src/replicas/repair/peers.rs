@@ -14,7 +14,6 @@ use tonic::Code;
 
 use super::Repairer;
 use crate::net::liveness::reached;
-use crate::net::rpc;
 
 /// The most groups in one request. It keeps the request below the peer listener's size limit.
 const GROUPS_PER_REQUEST_MAX: usize = 512;
@@ -58,10 +57,7 @@ impl Repairer {
     }
 
     async fn ask(&self, store: StoreId, groups: &[GroupId]) -> Vec<GroupId> {
-        let address = self.node.transport().peer_address(store);
-        let Some(channel) = address.and_then(|address| rpc::channel(&address, self.links.clone())) else {
-            return Vec::new();
-        };
+        let channel = self.node.transport().channel(store);
         let (mut client, mut intact) = (ReplicasClient::new(channel), Vec::new());
         for groups in groups.chunks(GROUPS_PER_REQUEST_MAX) {
             let compacted =

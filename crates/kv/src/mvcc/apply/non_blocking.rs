@@ -39,7 +39,9 @@ impl NonBlocking for KeyspaceMachine {
 impl KeyspaceMachine {
     /// Executes an entry if it is a small write. The apply worker reports errors, when it meets them again.
     fn try_execute(&mut self, entry: &Entry) -> Option<Bytes> {
-        if entry.index != self.writer.meta.applied.next() || self.shared.is_marked(entry.index) {
+        if (entry.index, entry.term) != (self.writer.meta.applied.next(), self.writer.meta.term)
+            || self.shared.is_marked(entry.index)
+        {
             return None;
         }
         let (None, command) = IdempotencyKey::split(entry.command.as_ref()?) else { return None };

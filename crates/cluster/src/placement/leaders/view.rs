@@ -1,0 +1,140 @@
+//! This store's view of all stores, from which [`choose`] gets its inputs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pontoon_node::Node;
+use pontoon_node::meta::{GroupRecord, Registry};
+use pontoon_raft_core::types::StoreId;
+use pontoon_transport::LinkReport;
+
+use super::choice::{Candidate, Choice, Context, choose, is_uneven};
+use crate::net::liveness::{answers, leads, reached};
+
+/// A peer that reports a disk wait of at least this long counts as slow. It is the log store's threshold for a slow sync.
+const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
+/// The age from which a link has had several probes. The first ones measure a store that is busy starting.
+const LINK_AGE_MIN: Duration = Duration::from_secs(6);
+
+pub(super) fn has_slow_disk(node: &Node) -> bool {
+    node.log().slow_sync_micros() > 0
+}
+
+#[derive(Debug)]
+pub(super) struct View {
+    own: u64,
+    /// The parts of each voting store's [`Candidate`] that are the same for all groups.
+    stores: BTreeMap<u64, Candidate>,
+    reports: BTreeMap<u64, LinkReport>,
+    trusts_latencies: bool,
+}
+
+impl View {
+    pub(super) fn new(node: &Node, registry: &Registry) -> Self {
+        let (own, transport) = (node.store().0, node.transport());
+        let links = transport.links();
+        let (reached, reported, known) = (reached(&links), leads(&links), node.leaders());
+        let voting = || registry.stores.values().filter(|record| !record.learner);
+        let reports: BTreeMap<_, _> = voting().map(|it| (it.store, transport.link_report(it.id()))).collect();
+        let stores = voting().map(|record| {
+            let store = record.store;
+            let waits = links.iter().any(|link| link.store.0 == store && link.disk_waits >= SLOW_DISK_WAIT);
+            let is_reached = store == own || reached.contains(&store);
+            let candidate = Candidate {
+                store,
+                // A store with a full disk would decline.
+                may_take_over: is_reached && record.stays() && registry.sites.accepts(store),
+                is_draining: registry.sites.is_draining(store),
+                has_slow_disk: if store == own { has_slow_disk(node) } else { waits },
+                is_unsteady: reports[&store].is_unsteady,
+                // The report may be stale, and the local count misses the groups without a replica here.
+                leads: reported.get(&store).max(known.get(&record.id())).copied().unwrap_or(0),
+                ..Candidate::default()
+            };
+            (store, candidate)
+        });
+        let trusts_latencies =
+            links.iter().filter(|link| answers(link)).all(|link| link.since >= LINK_AGE_MIN);
+        Self { own, stores: stores.collect(), reports, trusts_latencies }
+    }
+
+    /// Returns the round-trip time between two stores: the lower of their measurements.
+    fn round_trip(&self, a: u64, b: u64) -> Option<Duration> {
+        let measured = |from, to| self.reports.get(&from)?.round_trips.get(&StoreId(to)).copied();
+        measured(a, b).into_iter().chain(measured(b, a)).min()
+    }
+
+    /// Returns the round-trip time from `store` to the nearest majority of the group's voters. Stores that are down count with
+    /// their last distance, so that a short failure does not make a distant store look as good as the others.
+    pub(super) fn quorum_latency(&self, group: &GroupRecord, store: u64) -> Option<Duration> {
+        let others = group.voters().filter(|voter| voter.store != store);
+        let mut times: Vec<_> =
+            others.map(|voter| self.round_trip(store, voter.store)).collect::<Option<_>>()?;
+        times.sort_unstable();
+        times.get(times.len().div_ceil(2).checked_sub(1)?).copied()
+    }
+
+    /// Decides about a group that this store leads.
+    pub(super) fn choose(&self, registry: &Registry, group: &GroupRecord, clients_at: Option<u64>) -> Choice {
+        let candidate = |store: u64| {
+            Some(Candidate {
+                is_outside_leader_zone: group
+                    .leader_zone()
+                    .is_some_and(|it| it != registry.sites.zone(store)),
+                quorum_latency: self.quorum_latency(group, store),
+                ..*self.stores.get(&store)?
+            })
+        };
+        let Some(leader) = candidate(self.own) else { return Choice::Stay(None) };
+        let others = group.voters().filter(|voter| voter.store != self.own);
+        let others: Vec<_> = others.filter_map(|voter| candidate(voter.store)).collect();
+        let healthy =
+            self.stores.values().filter(|it| it.may_take_over && !it.has_slow_disk && !it.is_unsteady);
+        let least_leads = healthy.map(|it| it.leads).min().unwrap_or(0);
+        choose(&leader, &others, Context { trusts_latencies: self.trusts_latencies, clients_at, least_leads })
+    }
+
+    /// Returns whether any store leads so few groups that the balance might move one there.
+    pub(super) fn is_uneven(&self) -> bool {
+        self.stores.values().any(|other| other.may_take_over && is_uneven(self.leads(), other.leads))
+    }
+
+    /// Returns the number of groups that this store leads.
+    pub(super) fn leads(&self) -> usize {
+        self.stores.get(&self.own).map_or(0, |own| own.leads)
+    }
+
+    /// Counts a leadership as transferred to `to`.
+    pub(super) fn count_transfer(&mut self, to: u64) {
+        self.stores.entry(self.own).and_modify(|own| own.leads = own.leads.saturating_sub(1));
+        self.stores.entry(to).and_modify(|other| other.leads += 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_node::meta::{DEFAULT_GROUP, StoreRecord};
+
+    use super::*;
+
+    #[test]
+    fn the_latency_to_a_quorum_is_that_of_the_last_follower_that_it_needs() {
+        // The stores lie on a line, at these distances from the first.
+        let places = [0_u64, 1, 20, 21, 150];
+        let registry =
+            Registry::bootstrap((1..=5).map(|store| StoreRecord { store, ..StoreRecord::default() }));
+        let report = |from: u64| {
+            let mut report = LinkReport::default();
+            let times = places.map(|to| Duration::from_millis(to.abs_diff(from)));
+            report.round_trips = (1..).map(StoreId).zip(times).collect();
+            report
+        };
+        let reports = (1..).zip(places.map(report)).collect();
+        let mut view = View { own: 1, stores: BTreeMap::new(), reports, trusts_latencies: true };
+        let group = &registry.groups[&DEFAULT_GROUP.0];
+        let millis = |view: &View, store| view.quorum_latency(group, store).map(|time| time.as_millis());
+        assert_eq!([1, 2, 3, 4, 5].map(|store| millis(&view, store)), [20, 19, 19, 20, 130].map(Some));
+        view.reports.retain(|store, _| *store < 4);
+        assert_eq!([3, 4].map(|store| millis(&view, store)), [Some(19), None]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Calls of the admin API and the console to other stores.
+
+use std::sync::Arc;
+
+use pontoon_node::meta::{OperatorRole, Registry};
+use pontoon_proto::metadata::FORWARDED;
+use pontoon_raft_core::types::StoreId;
+use tokio::sync::watch;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
+
+use crate::access::callers::{Caller, hops};
+use crate::access::forwarded_identity::ForwardedIdentity;
+use crate::forward::channels::{Channels, StoreChannel, Traffic};
+use crate::tls::StoreDialer;
+
+/// Sends admin API calls to other stores, on behalf of a caller or of this store. Clones share their connections.
+#[derive(Clone, Debug)]
+pub struct Relay(Channels);
+
+fn attach<T>(caller: Option<&Caller>, request: &mut Request<T>) {
+    let identity = ForwardedIdentity { operator: caller.map(Into::into), ..ForwardedIdentity::default() };
+    request.extensions_mut().insert(identity);
+}
+
+impl From<Channels> for Relay {
+    fn from(channels: Channels) -> Self {
+        Self(channels)
+    }
+}
+
+impl Relay {
+    /// Creates a relay for the stores in the registry.
+    #[must_use]
+    pub fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
+        Self(Channels::new(registry, StoreDialer::default()))
+    }
+
+    /// Returns a channel to `store`, which carries the identity from [`Self::pass_on`] or [`Self::own`].
+    ///
+    /// # Errors
+    /// The store is unknown.
+    pub fn channel(&self, dialer: &StoreDialer, store: StoreId) -> Result<StoreChannel, Status> {
+        self.0.dialling(dialer).to(store)
+    }
+
+    /// Like [`Self::channel`], for a large transfer. It uses another connection, so that it delays no status query.
+    ///
+    /// # Errors
+    /// The store is unknown.
+    pub fn bulk_channel(&self, dialer: &StoreDialer, store: StoreId) -> Result<StoreChannel, Status> {
+        self.0.dialling(dialer).reserve(store, Traffic::Forwarded).map(|(channel, _)| channel)
+    }
+
+    /// Returns the number of times that a call was forwarded.
+    pub fn hops<T>(request: &Request<T>) -> u8 {
+        hops(request.metadata().as_ref())
+    }
+
+    /// Increments the hop count of a call that is being forwarded, and attaches its caller's identity.
+    #[expect(clippy::unused_async, reason = "a released signature")]
+    pub async fn pass_on<T>(&self, request: &mut Request<T>) {
+        let hops = Self::hops(request).saturating_add(1);
+        request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(hops)));
+        attach(request.extensions().get::<Caller>().cloned().as_ref(), request);
+    }
+
+    /// Creates a request that this store sends on its own behalf, with the role of a viewer.
+    #[expect(clippy::unused_async, reason = "a released signature")]
+    pub async fn own<T>(&self, message: T) -> Request<T> {
+        let (mut request, mut store) = (Request::new(message), Caller::anonymous_admin());
+        store.role = OperatorRole::Viewer;
+        attach(Some(&store), &mut request);
+        request.extensions_mut().insert(store);
+        request
+    }
+}
