@@ -93,6 +93,11 @@ class Api:
 
 def api(source: Path) -> set[str]:
     crate = Api(source)
+    # A type that has moved to another crate of the workspace, and is re-exported, has its members there.
+    for other, name in re.findall(r"\bpub use pontoon_(\w+)::([A-Z]\w*);", "".join(crate.code.values())):
+        home = source.parents[1] / other.replace("_", "-") / "src"
+        if home.is_dir() and name not in crate.members:
+            crate.members[name] = Api(home).members.get(name, set())
     found = set()
     for path, item in crate.public().items():
         found.add(path)

@@ -1,4 +1,5 @@
-# Each cluster is a job of its own, with a name that begins with `pontoon`.
+# Each cluster is a job of its own, with a name that begins with `pontoon`. Alerts with the label `scope: tenant` concern one
+# keyspace: route them to its owner. The others concern the cluster.
 groups:
   - name: pontoon
     rules:
@@ -76,21 +77,34 @@ groups:
       - alert: PontoonKeyspaceFilling
         expr: max by (keyspace) (pontoon_keyspace_quota_used_ratio) > 0.8
         for: 1m
-        labels: { severity: warning }
+        labels: { severity: info, scope: tenant }
         annotations:
           summary: "The keyspace {{ $labels.keyspace }} uses {{ $value | humanizePercentage }} of its quota. Compact it, delete keys, or raise the quota."
       - alert: PontoonKeyspaceFull
         expr: max by (keyspace) (pontoon_keyspace_alarm{alarm="NOSPACE"}) == 1
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: info, scope: tenant }
         annotations:
           summary: "The keyspace {{ $labels.keyspace }} rejects puts. Delete and compact, or give it a larger quota; `pontoon explain {{ $labels.keyspace }}` says more."
       - alert: PontoonRequestsFail
         expr: max by (keyspace, cause) (pontoon_keyspace_failure_ratio) > 0.05
         for: 2m
-        labels: { severity: warning }
+        labels: { severity: info, scope: tenant }
         annotations:
           summary: "More than 5 % of the requests to the keyspace {{ $labels.keyspace }} fail on one store ({{ $labels.cause }}); `pontoon explain {{ $labels.keyspace }}` says what to do."
+      - alert: PontoonClientLockedOut
+        expr: max by (keyspace) (pontoon_keyspace_locked_out_clients) > 0
+        for: 2m
+        labels: { severity: info, scope: tenant }
+        annotations:
+          summary: "A client of the keyspace {{ $labels.keyspace }} is locked out; `pontoon explain {{ $labels.keyspace }}` says since when, and from where."
+      - alert: PontoonCallersRefused
+        # Anyone who reaches the port can cause this, so it must not page.
+        expr: sum by (job, cause) (increase(pontoon_unauthenticated_failures_total[5m])) > 0
+        for: 5m
+        labels: { severity: info }
+        annotations:
+          summary: "Unauthenticated callers keep being refused ({{ $labels.cause }}). If they are your clients, `pontoon status --problems` has their addresses and the fix."
       - alert: PontoonBackupBehind
         expr: max by (instance) (pontoon_backup_behind_seconds) > 30
         for: 2m

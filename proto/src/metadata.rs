@@ -16,6 +16,9 @@ pub const POSITION: &str = "pontoon-position";
 /// In an error: the outcome of the attempt, by which a client decides whether a retry is safe.
 pub const OUTCOME: &str = "pontoon-outcome";
 
+/// In an error: the cause of the failure, such as `rate-limit`. The manual's page on problems lists all causes.
+pub const CAUSE: &str = "pontoon-cause";
+
 /// In a response of the admin API: the store reached no quorum of the registry, so the response may lack recent changes.
 pub const STALE: &str = "pontoon-stale";
 

@@ -237,6 +237,7 @@ impl AdminService {
             Some(group) => self.whole_replica(group).await,
             None => None,
         };
+        let round_trips = node.transport().link_report(node.store()).round_trips;
         let debug = if request.debug { Some(self.debug(&registry).await) } else { None };
         api::StoreHealth {
             name: self.header.name.clone(),
@@ -266,6 +267,12 @@ impl AdminService {
                 as u64,
             exposed: self.exposure.warning().unwrap_or_default(),
             traffic: lately.traffic(&registry, named),
+            clients: lately.clients(&registry, named),
+            cpu: lately.cpu(),
+            round_trips_us: round_trips
+                .into_iter()
+                .map(|(peer, time)| (peer.0, time.as_micros() as u64))
+                .collect(),
             settings: self.health.settings.clone(),
             debug,
             unready,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use pontoon_cluster::{KeyspaceDirectory, NodeConsensus, UsageError, change_registry, is_id, observed};
 use pontoon_gateway::files::Files;
 use pontoon_gateway::{Caller, Exposure, Relay, StoreDialer};
+use pontoon_kv::outcome;
 use pontoon_kv::{Engine, EtcdServices, Keyspace as KvKeyspace};
 use pontoon_node::meta::{
     ClusterVersion, GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry,
@@ -357,8 +358,8 @@ impl Admin for AdminService {
         if let Some(keyspace) = self.directory.keyspace(record.id()) {
             answer = tokio::task::spawn_blocking(move || with_figures(answer, &keyspace))
                 .await
-                .map_err(|error| Status::internal(error.to_string()))?
-                .map_err(|error| Status::internal(error.to_string()))?;
+                .map_err(|error| outcome::internal(error.to_string()))?
+                .map_err(|error| outcome::internal(error.to_string()))?;
         }
         Ok(Response::new(answer))
     }

@@ -8,6 +8,7 @@ use futures_util::{Stream, StreamExt as _};
 use pontoon_cluster::random_entry_id;
 use pontoon_gateway::Caller;
 use pontoon_kv::log::{Append, AppendRefused, ENTRY_BYTES_MAX, LogEntry, LogState, decode_reply};
+use pontoon_kv::outcome;
 use pontoon_node::meta::{GroupKind, GroupRecord};
 use pontoon_node::{ProposeError, ReadError};
 use pontoon_proto::metadata::LAST_ENTRY_ID;
@@ -141,7 +142,7 @@ impl AdminService {
             )));
         }
         let id = if asked.id.is_empty() {
-            random_entry_id().map_err(|e| Status::internal(e.to_string()))?
+            random_entry_id().map_err(|e| outcome::internal(e.to_string()))?
         } else {
             parse_id(&asked.id, "the id")?
         };
@@ -161,7 +162,8 @@ impl AdminService {
         };
         let command = Append { id, prerequisite, data: asked.data }.encode();
         let reply = self.node.propose(log.group(), command).await.map_err(|e| not_proposed(&e))?;
-        let appended = decode_reply(&reply).map_err(|e| Status::internal(e.to_string()))?.map_err(refused)?;
+        let appended =
+            decode_reply(&reply).map_err(|e| outcome::internal(e.to_string()))?.map_err(refused)?;
         Ok(Response::new(api::AppendLogResponse {
             id: id_bytes(id),
             index: appended.index.0,
@@ -238,7 +240,7 @@ impl Follower {
         let log = Arc::clone(&self.log);
         let entries = blocking(move || log.read(next, PAGE_ENTRIES, PAGE_BYTES)).await?;
         let last =
-            entries.last().ok_or_else(|| Status::internal("the last entry of a log cannot be read"))?;
+            entries.last().ok_or_else(|| outcome::internal("the last entry of a log cannot be read"))?;
         self.next = last.index.next();
         let entries = entries.into_iter().map(entry).collect();
         Ok(Some((api::TailLogResponse { entries, next: self.next.0 }, self)))
@@ -250,6 +252,6 @@ async fn blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, pontoon_kv::StoreError> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(read).await;
-    done.map_err(|error| Status::internal(error.to_string()))?
-        .map_err(|error| Status::internal(error.to_string()))
+    done.map_err(|error| outcome::internal(error.to_string()))?
+        .map_err(|error| outcome::internal(error.to_string()))
 }

@@ -22,9 +22,13 @@ pub(crate) fn whole_cluster() -> Status {
 fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::StoreHealth {
     let mut latencies = report.latencies;
     let own_queue = pontoon_cluster::diagnosis::Explanation::queue_latency_name(group_id);
-    latencies.retain(|latency| latency.what == "sync" || latency.what == own_queue);
+    latencies.retain(|latency| ["sync", "apply", &own_queue].contains(&latency.what.as_str()));
     let mut traffic = report.traffic;
     traffic.retain(|traffic| traffic.keyspace_id == group_id);
+    let mut clients = report.clients;
+    clients.retain(|client| client.keyspace_id == group_id && !client.keyspace.is_empty());
+    let mut round_trips_us = report.round_trips_us;
+    round_trips_us.retain(|store, _| stores.contains(store));
     let mut unreached = report.unreached;
     unreached.retain(|store| stores.contains(store));
     api::StoreHealth {
@@ -37,6 +41,9 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::Store
         unreached,
         latencies,
         traffic,
+        clients,
+        round_trips_us,
+        cpu: report.cpu,
         ..Default::default()
     }
 }
@@ -46,12 +53,14 @@ fn report(report: api::StoreHealth, stores: &[u64], group_id: u64) -> api::Store
 pub(crate) fn health(answer: api::HealthResponse) -> api::HealthResponse {
     let group = answer.group.unwrap_or_default();
     let holds = |store: u64| group.stores.contains(&store);
-    let reports = answer.reports.into_iter().filter(|report| holds(report.store));
+    let reports = answer.reports.into_iter().map(|reported| report(reported, &group.stores, group.group_id));
+    // A store without a replica has seen the requests that it has forwarded or refused.
+    let reports = reports.filter(|it| holds(it.store) || !it.traffic.is_empty() || !it.clients.is_empty());
     api::HealthResponse {
         cluster: answer.cluster,
         store: answer.store,
         stores: answer.stores.into_iter().filter(|store| holds(store.store)).map(store).collect(),
-        reports: reports.map(|reported| report(reported, &group.stores, group.group_id)).collect(),
+        reports: reports.collect(),
         silent: answer.silent.into_iter().filter(|silent| holds(silent.store)).collect(),
         group: Some(group),
         ..Default::default()
@@ -69,6 +78,11 @@ mod tests {
             name: format!("n{store}"),
             busiest: vec![api::GroupRate { group: "theirs".into(), ..Default::default() }],
             traffic: vec![api::KeyspaceTraffic {
+                keyspace: "theirs".into(),
+                keyspace_id: 8,
+                ..Default::default()
+            }],
+            clients: vec![api::ClientRecord {
                 keyspace: "theirs".into(),
                 keyspace_id: 8,
                 ..Default::default()

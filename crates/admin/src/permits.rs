@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use pontoon_cluster::maintenance::{PermitRequest, Stop, acquire_permit, release_permit};
 use pontoon_cluster::upgrade::{NotFinalized, finalize};
 use pontoon_cluster::{escape_unprintable, random_u64};
+use pontoon_kv::outcome;
 use pontoon_node::ProposeError;
 use pontoon_proto::v1::store_maintenance_server::StoreMaintenance;
 use pontoon_proto::v1::{self as api};
@@ -41,7 +42,7 @@ impl StoreMaintenance for AdminService {
         let store = self.resolve_store(&store)?;
         let request = PermitRequest {
             stop: Stop { store: store.store, ignores_unreplicated: ignore_unreplicated },
-            id: random_u64().map_err(|error| Status::internal(error.to_string()))?,
+            id: random_u64().map_err(|error| outcome::internal(error.to_string()))?,
             holder,
             ttl: Duration::from_millis(ttl_ms),
         };

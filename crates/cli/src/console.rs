@@ -19,20 +19,22 @@ use clap::Args;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::server::conn::http1;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use pontoon_cluster::{Endpoint, OperatorToken};
-use pontoon_proto::v1::IdentityRequest;
+use pontoon_proto::v1::admin_client::AdminClient;
+use pontoon_proto::v1::{IdentityRequest, ListStoresRequest};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, watch};
+use tonic::Code;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use crate::connect::{Attempt, Dialer, Retry, StoreChannel, ask, failover};
+use crate::connect::{Attempt, Dialer, Retry, StoreChannel, ask, endpoint, failover};
 use crate::output::note;
 use crate::{Global, units};
 
@@ -42,6 +44,10 @@ const PROXY_HEADER: &str = "pontoon-console-proxy";
 /// The browser's headers that are passed on. Its other headers could be taken for gRPC metadata or for credentials.
 const PASSED_HEADERS: [&str; 6] =
     ["accept", "accept-encoding", "content-type", "if-none-match", "x-pontoon-console", "x-pontoon-user"];
+
+/// While a request is pending, the store is probed at this interval. It counts as hanging if a probe times out.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of `console`.
 #[derive(Args, Debug)]
@@ -59,9 +65,10 @@ pub(crate) struct ConsoleArgs {
 
 struct Proxy {
     dialer: Dialer,
+    /// The given endpoints, and then the client addresses of the other stores.
     endpoints: Vec<Endpoint>,
     /// The connection to the store in use; `None` after a failure, until the next request connects again.
-    channel: Mutex<Option<StoreChannel>>,
+    channel: Mutex<Option<Arc<StoreChannel>>>,
     login_path: String,
     is_login_used: watch::Sender<bool>,
     secret: String,
@@ -75,10 +82,15 @@ pub(crate) async fn run(args: ConsoleArgs, global: &Global) -> anyhow::Result<()
     }
     // Fail here, with the usual advice, if the credentials are not accepted.
     ask(global, Retry::Always, async |client| client.identity(IdentityRequest {}).await).await?;
+    let listed =
+        ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await).await;
+    let others =
+        listed.into_iter().flat_map(|listed| listed.stores).filter_map(|store| endpoint(&store.client).ok());
+    let others = others.filter(|other| !global.endpoints.contains(other));
     let random = || anyhow::Ok(hex::encode(OperatorToken::draw()?.sha256()));
     let proxy = Arc::new(Proxy {
         dialer: Dialer::new(global)?,
-        endpoints: global.endpoints.clone(),
+        endpoints: global.endpoints.iter().cloned().chain(others).collect(),
         channel: Mutex::default(),
         login_path: format!("/login/{}", random()?),
         is_login_used: watch::Sender::new(false),
@@ -197,26 +209,60 @@ impl Proxy {
         Ok(response.unwrap_or_else(|error| refusal(StatusCode::BAD_GATEWAY, &format!("{error:#}"))))
     }
 
-    /// Sends a request to the store in use, or to the first one that accepts a connection.
+    /// Sends a request to the store in use. If that fails or hangs, a request that changes nothing is repeated at another store.
     async fn pass_on(&self, mut request: Request<Body>) -> anyhow::Result<Response<Body>> {
         request.headers_mut().insert(PROXY_HEADER, HeaderValue::from_static("1"));
+        let (head, body) = request.into_parts();
+        match self.send(Request::from_parts(head.clone(), body)).await {
+            Err(_) if head.method == Method::GET => self.send(Request::from_parts(head, Body::empty())).await,
+            sent => sent,
+        }
+    }
+
+    async fn send(&self, request: Request<Body>) -> anyhow::Result<Response<Body>> {
         let channel = {
             let mut known = self.channel.lock().await;
             match &*known {
-                Some(channel) => channel.clone(),
-                None => known.insert(connect(&self.dialer, &self.endpoints).await?).clone(),
+                Some(channel) => Arc::clone(channel),
+                None => Arc::clone(known.insert(Arc::new(connect(&self.dialer, &self.endpoints).await?))),
             }
         };
-        match channel.oneshot(request).await {
-            Ok(response) => Ok(response.map(Body::new)),
-            Err(error) => {
-                *self.channel.lock().await = None;
-                Err(error).context("the store does not respond; the next request tries all --endpoints")
+        // A request may take long, so probe the store meanwhile.
+        let hangs = async {
+            loop {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                if !responds(&channel).await {
+                    return anyhow::anyhow!("no response within {PROBE_TIMEOUT:?}");
+                }
             }
-        }
+        };
+        let error = tokio::select! {
+            response = StoreChannel::clone(&channel).oneshot(request) => match response {
+                Ok(response) => return Ok(response.map(Body::new)),
+                Err(error) => error.into(),
+            },
+            error = hangs => error,
+        };
+        self.channel.lock().await.take_if(|known| Arc::ptr_eq(known, &channel));
+        Err(error.context("the store does not respond; the next request goes to another store"))
     }
 }
 
+async fn responds(channel: &StoreChannel) -> bool {
+    let mut client = AdminClient::new(channel.clone());
+    let response = tokio::time::timeout(PROBE_TIMEOUT, client.identity(IdentityRequest {})).await;
+    response.is_ok_and(|response| {
+        !response.is_err_and(|status| matches!(status.code(), Code::Unavailable | Code::Unknown))
+    })
+}
+
 async fn connect(dialer: &Dialer, endpoints: &[Endpoint]) -> anyhow::Result<StoreChannel> {
-    failover(dialer, endpoints, async |_, channel| Ok(Attempt::Done(channel))).await
+    let attempt = async |_: &Endpoint, channel| {
+        Ok(if responds(&channel).await {
+            Attempt::Done(channel)
+        } else {
+            Attempt::TryNext("no response".to_owned())
+        })
+    };
+    failover(dialer, endpoints, attempt).await
 }

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use pontoon_cluster::diagnosis::problems;
+use pontoon_cluster::diagnosis::Verdict;
 use pontoon_proto::v1::{HealthRequest, HealthResponse, StatusRequest, StoreDebug, StoreHealth};
 use serde::Serialize;
 
@@ -55,8 +55,9 @@ pub(crate) async fn run(DebugCommand::Bundle { file }: DebugCommand, global: &Gl
     let (now, names) = (SystemTime::now(), Names::of(&health.stores));
     let mut archive =
         Tar { bytes: Vec::new(), modified_s: now.duration_since(SystemTime::UNIX_EPOCH)?.as_secs() };
-    let found = problems(&health);
-    archive.add("", "status.txt", &overview::page(&health, &found, Paint { colours: false, columns: 120 }));
+    let verdict = Verdict::of(&health);
+    let found = verdict.all();
+    archive.add("", "status.txt", &overview::page(&health, &verdict, Paint { colours: false, columns: 120 }));
     archive.add("", "problems.json", &serde_json::to_string_pretty(&found)?);
     archive.add("", "groups-and-links.txt", &format!("{status:#?}"));
     let mut incomplete: Vec<_> = health.silent.iter().map(|silent| names.name(Hex(silent.store))).collect();

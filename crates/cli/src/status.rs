@@ -6,9 +6,9 @@ use std::fmt;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use pontoon_cluster::BuildInfo;
-use pontoon_cluster::diagnosis::{Problem, Severity, is_healthy, problems};
+use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
 use pontoon_proto::v1::status_response::View;
 use pontoon_proto::v1::{
     ClusterStatus, GroupKind, GroupStatus, GroupSummary, ScrubPass, StateSize, StatusRequest, StoreState,
@@ -37,7 +37,7 @@ pub(crate) mod overview;
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
     /// Show one replica's view of this group, if possible the contacted store's: a keyspace, or `meta` [default: the whole cluster]
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["problems", "wide", "check", "find", "on", "led_by", "leaderless"])]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["problems", "wide", "check", "scope", "find", "on", "led_by", "leaderless"])]
     group: Option<String>,
 
     /// Show every problem, with its evidence and the next step
@@ -48,12 +48,23 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     wide: bool,
 
-    /// Exit with 0 if the cluster is healthy, 3 if it is at risk, and 4 if part of it is down
+    /// Exit with 0 if all is healthy, 3 if something is at risk, and 4 if something is down
     #[arg(long)]
     check: bool,
 
+    /// Report and check only the problems of the cluster, or only those of its tenants
+    #[arg(long, value_enum, default_value_t = Scope::All)]
+    scope: Scope,
+
     #[command(flatten)]
     wanted: groups::GroupFilter,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Scope {
+    All,
+    Cluster,
+    Tenants,
 }
 
 /// Exit codes of `--check`. Codes 1 and 2 are reserved for the failure of any command.
@@ -188,21 +199,49 @@ struct ClusterDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     standby: Option<backup::StandbyStatus>,
     #[serde(flatten)]
-    verdict: Verdict,
+    verdict: VerdictDocument,
 }
 
 /// Whether the cluster is healthy, and its problems. It is part of the JSON output of `status`, with or
 /// without `--problems`.
 #[derive(Serialize)]
-struct Verdict {
+struct VerdictDocument {
+    /// Whether neither the cluster nor a tenant has a problem other than a note.
     healthy: bool,
-    problems: Vec<Problem>,
+    cluster_healthy: bool,
+    troubled_keyspaces: Vec<String>,
+    problems: Vec<ProblemDocument>,
+}
+
+#[derive(Serialize)]
+struct ProblemDocument {
+    #[serde(flatten)]
+    problem: Problem,
+    /// `cluster` or `tenant`.
+    scope: &'static str,
+}
+
+impl VerdictDocument {
+    /// Describes the problems in `shown`, which is the part of `whole` that the user has asked for.
+    fn new(whole: &Verdict, shown: &Verdict) -> Self {
+        let problems = shown.all();
+        let document = |problem| {
+            let scope = if shown.tenants.contains(&problem) { "tenant" } else { "cluster" };
+            ProblemDocument { problem, scope }
+        };
+        Self {
+            healthy: is_healthy(&problems),
+            cluster_healthy: is_healthy(&whole.cluster),
+            troubled_keyspaces: whole.troubled_keyspaces().into_keys().map(str::to_owned).collect(),
+            problems: problems.into_iter().map(document).collect(),
+        }
+    }
 }
 
 impl ClusterDocument {
-    fn new(status: ClusterStatus, problems: Vec<Problem>) -> Self {
+    fn new(status: ClusterStatus, verdict: VerdictDocument) -> Self {
         Self {
-            verdict: Verdict { healthy: is_healthy(&problems), problems },
+            verdict,
             cluster: Hex(status.cluster),
             cluster_version: String::new(),
             stores: status.stores.into_iter().map(StoreRow::from).collect(),
@@ -249,15 +288,23 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         return Ok(ExitCode::SUCCESS);
     }
     let health = health(global, "").await?;
-    let found = problems(&health);
-    let paint = Paint::of_stdout();
-    if args.problems {
-        let verdict = Verdict { healthy: is_healthy(&found), problems: found.clone() };
-        global.output.print(&verdict, |verdict| overview::all(&verdict.problems, paint))?;
+    let whole = Verdict::of(&health);
+    let mut shown = whole.clone();
+    match args.scope {
+        Scope::All => {}
+        Scope::Cluster => shown.tenants.clear(),
+        Scope::Tenants => shown.cluster.clear(),
+    }
+    let (found, verdict, paint) = (shown.all(), VerdictDocument::new(&whole, &shown), Paint::of_stdout());
+    if args.problems || args.scope == Scope::Tenants {
+        global.output.print(&verdict, |_| match args.scope {
+            Scope::Tenants => overview::tenants(&shown, paint),
+            _ => overview::all(&found, paint),
+        })?;
     } else if args.wide || args.wanted.is_some() || global.output == OutputFormat::Json {
         let mut status = cluster_status(global).await?;
         args.wanted.keep(&mut status)?;
-        let mut document = ClusterDocument::new(status, found.clone());
+        let mut document = ClusterDocument::new(status, verdict);
         document.cluster_version.clone_from(&health.cluster_version);
         document.backup = backup::BackupStatus::new(&health);
         document.standby = backup::StandbyStatus::new(&health);
@@ -273,10 +320,10 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> anyhow::Result<Exi
         }
         global.output.print(&document, |document| match args.wanted.is_some() {
             true => groups::table_of(document),
-            false => format!("{}\n\n{}", overview::verdict(&found, paint), cluster_table(document)),
+            false => format!("{}\n\n{}", overview::verdict(&shown, paint), cluster_table(document)),
         })?;
     } else {
-        print_text(&overview::page(&health, &found, paint))?;
+        print_text(&overview::page(&health, &shown, paint))?;
     }
     let worst = found.iter().map(|problem| problem.severity).min().filter(|_| args.check);
     Ok(ExitCode::from(match worst {
@@ -417,7 +464,9 @@ mod tests {
             stores: vec!["n2".into()],
             groups: Vec::new(),
         };
-        let document = ClusterDocument::new(status, vec![problem]);
+        let mut verdict = Verdict::default();
+        verdict.cluster.push(problem);
+        let document = ClusterDocument::new(status, VerdictDocument::new(&verdict, &verdict));
         let text = cluster_table(&document);
         assert!(
             text.contains("connection refused by h:2")
@@ -440,9 +489,11 @@ mod tests {
             "leftovers": 7,
             "troubles": ["the replica of a differs"],
             "healthy": false,
+            "cluster_healthy": false,
+            "troubled_keyspaces": [],
             "problems": [{
                 "name": "store-down", "severity": "risk", "what": "n2 does not answer", "evidence": ["refused"],
-                "next": "start n2", "stores": ["n2"], "groups": []
+                "next": "start n2", "stores": ["n2"], "groups": [], "scope": "cluster"
             }]
         });
         assert_eq!(json, expected);

@@ -14,15 +14,21 @@
 //! | `diagnosis/maintenance.rs` | permits, and an upgrade that is not finalized |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
 //! | `diagnosis/damage.rs` | damaged states and files |
-//! | `diagnosis/traffic.rs` | requests that fail, by cause |
+//! | `diagnosis/traffic.rs`, `diagnosis/causes.rs` | requests that fail, by cause |
+//! | `diagnosis/clients.rs` | clients that are locked out, and unauthenticated callers |
+//! | `diagnosis/slowness.rs` | where the time of slow requests goes |
 //! | `diagnosis/settings.rs` | settings that differ among the stores |
 //! | `diagnosis/explain.rs` | why one keyspace takes no writes, or is slow |
+
+use std::collections::BTreeMap;
 
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 
 use self::facts::Facts;
 
+mod causes;
+mod clients;
 mod damage;
 mod explain;
 mod facts;
@@ -32,13 +38,17 @@ mod quorum;
 mod replication;
 pub mod security;
 mod settings;
+mod slowness;
 mod stores;
 mod traffic;
 pub(crate) mod trust;
 
+pub use clients::{hints, locked_out_clients};
 pub use explain::{Explanation, explain};
 pub use groups::{FENCED_ALARM, is_nearly_full};
-pub use traffic::{FailureCause, Traffic, is_about_requests};
+pub use pontoon_kv::FailureCause;
+pub use slowness::LatencySplit;
+pub use traffic::{Traffic, is_about_requests};
 
 /// The severity of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -100,33 +110,61 @@ impl Problem {
     }
 }
 
-/// The names of the problems that a tenant causes in its own keyspace.
-const TENANT_PROBLEMS: [&str; 4] =
-    ["alarm-raised", "keyspace-full", "keyspace-nearly-full", "restore-unfinished"];
-
-/// Returns all problems: the cluster's, then the tenants', then notes, each by severity. The first is not always the most severe.
-#[must_use]
-pub fn problems(health: &HealthResponse) -> Vec<Problem> {
-    let facts = Facts::new(health);
-    let mut problems = Vec::new();
-    quorum::diagnose(&facts, &mut problems);
-    replication::diagnose(&facts, &mut problems);
-    groups::diagnose(&facts, &mut problems);
-    stores::diagnose(&facts, &mut problems);
-    settings::diagnose(&facts, &mut problems);
-    trust::diagnose(&facts, &mut problems);
-    traffic::diagnose(&facts, &mut problems);
-    maintenance::diagnose(&facts, &mut problems);
-    // The sort is stable: a problem found earlier is more often the cause of a later one than its effect.
-    problems.sort_by_key(|problem| {
-        let is_tenants =
-            TENANT_PROBLEMS.contains(&problem.name) || traffic::is_caused_by_tenant(problem.name);
-        (problem.severity == Severity::Note, is_tenants, problem.severity)
-    });
-    problems
+/// The answers to two questions: is the cluster healthy, and which tenants have trouble? Each list is ordered by severity.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Verdict {
+    /// The problems of the stores and of replication, which are the operator's to fix.
+    pub cluster: Vec<Problem>,
+    /// The problems that a tenant can cause in its own keyspace, which include all failed requests.
+    pub tenants: Vec<Problem>,
 }
 
-/// Returns whether the cluster is healthy, that is, has no problems other than [notes](Severity::Note).
+impl Verdict {
+    /// Diagnoses a cluster.
+    #[must_use]
+    pub fn of(health: &HealthResponse) -> Self {
+        let (facts, mut verdict) = (Facts::new(health), Self::default());
+        quorum::diagnose(&facts, &mut verdict.cluster);
+        replication::diagnose(&facts, &mut verdict.cluster);
+        groups::diagnose(&facts, &mut verdict);
+        stores::diagnose(&facts, &mut verdict.cluster);
+        slowness::diagnose(&facts, &mut verdict.cluster);
+        security::diagnose(&facts, &mut verdict);
+        settings::diagnose(&facts, &mut verdict.cluster);
+        trust::diagnose(&facts, &mut verdict.cluster);
+        verdict.tenants.extend(traffic::diagnose(&facts, &verdict.all()));
+        maintenance::diagnose(&facts, &mut verdict.cluster);
+        clients::diagnose(health, &mut verdict.cluster);
+        // The sort is stable: a problem found earlier is more often the cause of a later one than its effect.
+        verdict.cluster.sort_by_key(|problem| problem.severity);
+        verdict.tenants.sort_by_key(|problem| problem.severity);
+        verdict
+    }
+
+    /// Returns all problems: the cluster's, then the tenants', then notes. The first is not always the most severe.
+    #[must_use]
+    pub fn all(&self) -> Vec<Problem> {
+        let mut all = [&self.cluster[..], &self.tenants].concat();
+        all.sort_by_key(|problem| problem.severity == Severity::Note);
+        all
+    }
+
+    /// Returns the keyspaces that have a problem other than a note, each with the most severe one.
+    #[must_use]
+    pub fn troubled_keyspaces(&self) -> BTreeMap<&str, &Problem> {
+        let problems = self.tenants.iter().rev().filter(|problem| problem.severity != Severity::Note);
+        problems.flat_map(|problem| problem.groups.iter().map(move |name| (name.as_str(), problem))).collect()
+    }
+}
+
+/// Returns all problems, as [`Verdict::all`] does.
+#[must_use]
+pub fn problems(health: &HealthResponse) -> Vec<Problem> {
+    Verdict::of(health).all()
+}
+
+/// Returns whether there are no problems other than [notes](Severity::Note).
 #[must_use]
 pub fn is_healthy(problems: &[Problem]) -> bool {
     problems.iter().all(|problem| problem.severity == Severity::Note)

@@ -29,6 +29,8 @@ pub(crate) struct Row {
     /// Committed entries per second; `None` until there are two samples.
     pub(crate) rate: Option<f64>,
     pub(crate) condition: KeyspaceCondition,
+    /// The name of the tenant's most severe problem, if it has one.
+    pub(crate) trouble: Option<&'static str>,
     commit: u64,
 }
 
@@ -80,6 +82,7 @@ impl Table {
                 size: None,
                 rate: None,
                 condition: KeyspaceCondition::Unspecified,
+                trouble: None,
                 commit: 0,
             };
             if let Some((leader, reports, at, condition)) = figures.get(&id) {

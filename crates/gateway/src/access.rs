@@ -14,7 +14,7 @@
 //! | `access/private_keyspaces.rs` | hides private keyspaces from unauthorized callers |
 //! | `access/hosts.rs` | resolves host names to keyspaces |
 //! | `access/recheck.rs` | signals open streams to check their credentials again |
-//! | `access/forwarded_identity.rs` | signs and verifies the caller's identity in forwarded requests |
+//! | `access/forwarded_identity.rs` | the caller's identity in forwarded requests |
 //! | `access/authors.rs` | the client identity that a keyspace records with each write |
 //! | `access/audit.rs`, `access/audit_log.rs` | audit records, and the keyspace that stores them |
 //! | `access/exposure.rs`, `access/expiry.rs` | warnings about unauthenticated ports and expiring credentials |

@@ -29,6 +29,7 @@ use tokio::task::futures::TaskLocalFuture;
 pub(crate) use connections::connection_pool;
 pub(crate) use pool::{Charge, Pool};
 
+use crate::sender::Sender;
 use connections::Slot;
 
 /// The initial capacity of each of the two memory pools, for requests and for responses. It is four times the
@@ -89,8 +90,7 @@ impl From<GroupId> for Tenant {
 pub(crate) struct Account {
     connection: u64,
     tenant: AtomicU64,
-    /// The keyspace for which a refused request counts as a failure, although it is not billed to that keyspace.
-    subject: OnceLock<GroupId>,
+    sender: OnceLock<Sender>,
     /// The account of the connection, if this is the account of a request.
     parent: Option<Arc<Self>>,
     /// The connection's eviction state, if its listener may evict it to make room for a new one.
@@ -99,7 +99,7 @@ pub(crate) struct Account {
 
 impl Account {
     fn new(connection: u64, tenant: Tenant) -> Self {
-        Self { connection, tenant: tenant.0.into(), subject: OnceLock::new(), parent: None, slot: None }
+        Self { connection, tenant: tenant.0.into(), sender: OnceLock::new(), parent: None, slot: None }
     }
 
     /// Creates the account of a new connection. Its tenant is that of the connection's latest request.
@@ -146,16 +146,20 @@ impl Account {
         (id < Tenant::PROBES.0).then_some(GroupId(id))
     }
 
-    /// Counts the request's outcome for `keyspace`, without billing the keyspace.
-    pub(crate) fn set_subject(&self, keyspace: GroupId) {
-        let _ = self.subject.set(keyspace);
+    pub(crate) fn set_sender(&self, sender: Sender) {
+        let _ = self.sender.set(sender);
+    }
+
+    /// Returns the request's sender, which is anonymous until the guard has identified it.
+    pub(crate) fn sender(&self) -> Sender {
+        self.sender.get().copied().unwrap_or_default()
     }
 
     /// Returns the keyspace for which the request's outcome counts. For a request that was rejected before it was routed, that is
     /// the keyspace of the connection's previous request.
     pub(crate) fn subject(&self) -> Option<GroupId> {
         let routed = if self.is_assigned() { Some(self) } else { self.parent.as_deref() };
-        self.subject.get().copied().or_else(|| routed?.keyspace())
+        self.sender().subject.or_else(|| routed?.keyspace())
     }
 
     /// Records that this connection has sent a request.

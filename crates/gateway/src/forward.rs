@@ -203,7 +203,7 @@ impl Shared {
         let until = Instant::now() + OPEN_TIMEOUT;
         while !self.stages.reached(StartupStage::Serving, STARTUP_POLL_INTERVAL).await {
             if Instant::now() >= until {
-                return Route::Refused(not_executed("etcdserver: no leader"));
+                return Route::Refused(outcome::mark(outcome::no_leader(), outcome::NOT_EXECUTED));
             }
             match self.route(request) {
                 Route::Starting => {}

@@ -24,6 +24,7 @@ mod json;
 pub mod lately;
 mod listener;
 mod protocol;
+mod sender;
 mod telemetry;
 mod tenancy;
 mod tls;

@@ -3,14 +3,16 @@
 //! | file | job |
 //! |---|---|
 //! | `telemetry/calls.rs` | counts calls by status code, and logs failed calls |
-//! | `telemetry/causes.rs` | derives the cause of a failure from its status |
+//! | `telemetry/clients.rs` | remembers refused clients |
+//! | `telemetry/cpu.rs` | measures the wait for a CPU |
 //! | `telemetry/outcomes.rs` | each keyspace's recent requests, latency and failures by cause |
 //! | `telemetry/latency.rs` | latency histograms by method and work class |
 //! | `telemetry/recent.rs` | statistics of the last minute |
 //! | `telemetry/traces.rs` | request ids and trace export |
 
 pub(crate) mod calls;
-pub(crate) mod causes;
+mod clients;
+mod cpu;
 pub(crate) mod latency;
 pub(crate) mod outcomes;
 pub mod recent;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pontoon_cluster::{UsageError, one_line};
+use pontoon_kv::outcome;
 use pontoon_tls::{Certificate, ClientTls, Reloader, ServerTls, TlsError};
 use pontoon_transport::Transport;
 use tonic::Status;
@@ -117,7 +118,7 @@ impl StoreDialer {
     /// The address is malformed.
     pub fn channel(&self, address: &str) -> Result<Channel, Status> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Status::internal(format!("the address {address}: {error}")))?
+            .map_err(|error| outcome::internal(format!("the address {address}: {error}")))?
             .connect_timeout(Duration::from_secs(2))
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)

@@ -13,6 +13,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex, StoreId, Term};
 use tokio::sync::mpsc;
 use tonic::{Request, Status, Streaming};
 
+use crate::cause::FailureCause;
 use crate::error::outcome;
 
 /// The time that a store needs to connect to its peers after it has become ready. If a member removal would
@@ -264,13 +265,13 @@ pub trait LeasesElsewhere: Send + Sync + 'static {
 pub(crate) fn propose_status(e: &ProposeError) -> Status {
     let status = match e {
         ProposeError::Overloaded { .. } => outcome::too_many_requests(),
-        ProposeError::NoSpace { .. } => Status::resource_exhausted(format!("pontoon: {e}")),
-        ProposeError::NoLeader => Status::unavailable("etcdserver: no leader"),
-        ProposeError::TimedOut => Status::unavailable("etcdserver: request timed out"),
-        ProposeError::Stopped { .. } => Status::unavailable("etcdserver: server stopped"),
-        ProposeError::Dropped | ProposeError::NotLeader { .. } => {
-            Status::unavailable("etcdserver: leader changed")
+        ProposeError::NoSpace { .. } => {
+            FailureCause::DiskFull.mark(Status::resource_exhausted(format!("pontoon: {e}")))
         }
+        ProposeError::NoLeader => outcome::no_leader(),
+        ProposeError::TimedOut => outcome::timed_out(),
+        ProposeError::Stopped { .. } => Status::unavailable("etcdserver: server stopped"),
+        ProposeError::Dropped | ProposeError::NotLeader { .. } => outcome::leader_changed(),
         ProposeError::NoReplica { .. } => Status::unavailable(format!("pontoon: {e}; try another store")),
     };
     if e.status().executed() == Some(false) { outcome::mark(status, outcome::NOT_EXECUTED) } else { status }
@@ -280,7 +281,7 @@ pub(crate) fn propose_status(e: &ProposeError) -> Status {
 pub(crate) fn read_status(e: &ReadError) -> Status {
     match e {
         ReadError::Overloaded { .. } => outcome::too_many_requests(),
-        ReadError::TimedOut => Status::unavailable("etcdserver: request timed out"),
+        ReadError::TimedOut => outcome::timed_out(),
         ReadError::Stopped { .. } => Status::unavailable("etcdserver: server stopped"),
         ReadError::NoReplica { .. } => Status::unavailable(format!("pontoon: {e}; try another store")),
     }

@@ -6,11 +6,15 @@ use pontoon_proto::metadata::FENCED;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+use crate::cause::FailureCause;
+
 /// The values of the metadata `pontoon-outcome`, which says what a failed attempt did. Clients use it to decide whether
 /// to retry.
 pub mod outcome {
     use tonic::Status;
     use tonic::metadata::MetadataValue;
+
+    use crate::cause::FailureCause;
 
     pub use pontoon_proto::metadata::{OUTCOME as METADATA, RETRY_AFTER};
 
@@ -40,6 +44,28 @@ pub mod outcome {
         let mut status = Status::resource_exhausted("etcdserver: too many requests");
         status.metadata_mut().insert(RETRY_AFTER, MetadataValue::from_static("500"));
         status
+    }
+
+    /// etcd's error for a keyspace without a leader.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn no_leader() -> Status {
+        FailureCause::NoLeader.mark(Status::unavailable("etcdserver: no leader"))
+    }
+
+    pub(crate) fn leader_changed() -> Status {
+        FailureCause::NoLeader.mark(Status::unavailable("etcdserver: leader changed"))
+    }
+
+    pub(crate) fn timed_out() -> Status {
+        FailureCause::Timeout.mark(Status::unavailable("etcdserver: request timed out"))
+    }
+
+    /// The error for a fault of the store, which the store logs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn internal(message: impl Into<String>) -> Status {
+        FailureCause::Internal.mark(Status::internal(message))
     }
 }
 
@@ -345,10 +371,27 @@ impl EtcdError {
         Self::ALL.into_iter().find(|e| e.number() == number)
     }
 
+    /// Returns the cause under which the error counts as a failure; `None` for an error that clients expect.
+    pub(crate) fn cause(self) -> Option<FailureCause> {
+        Some(match self {
+            Self::NoSpace => FailureCause::Quota,
+            Self::RequestTooLarge | Self::TooManyOps | Self::AnswerTooLarge => FailureCause::TooLarge,
+            Self::TooManyLeases | Self::TooManyAlarms | Self::AuthTooLarge => FailureCause::KeyspaceLimit,
+            Self::AuthFailed | Self::UserEmpty | Self::InvalidAuthToken => FailureCause::Login,
+            Self::PermissionDenied => FailureCause::Denied,
+            Self::Restoring | Self::Fenced => FailureCause::Unavailable,
+            Self::Corrupt => FailureCause::Internal,
+            _ => return None,
+        })
+    }
+
     /// The status that a client gets.
     #[must_use]
     pub fn status(self) -> Status {
-        let status = Status::new(self.code(), self.message());
+        let mut status = Status::new(self.code(), self.message());
+        if let Some(cause) = self.cause() {
+            status = cause.mark(status);
+        }
         if self != Self::Fenced {
             return status;
         }
@@ -556,15 +599,15 @@ pub(crate) enum ResponseError {
 impl ResponseError {
     pub(crate) fn status(self) -> Status {
         match self {
-            Self::TooLarge { bytes_max } => Status::resource_exhausted(format!(
+            Self::TooLarge { bytes_max } => FailureCause::TooLarge.mark(Status::resource_exhausted(format!(
                 "pontoon: the response would exceed this store's response memory of {} MiB \
                  (--answers-bytes-max); paginate with a limit, or use keys_only, count_only or RangeStream",
                 bytes_max >> 20
-            )),
-            Self::OverLimit { bytes_max } => Status::resource_exhausted(format!(
+            ))),
+            Self::OverLimit { bytes_max } => FailureCause::KeyspaceLimit.mark(Status::resource_exhausted(format!(
                 "pontoon: the response would exceed {bytes_max} bytes, the limit of this keyspace; paginate \
                  with a limit, or use keys_only or count_only"
-            )),
+            ))),
             // Use etcd's error message, because clients recognize it.
             Self::Full { .. } => Status::resource_exhausted("etcdserver: too many requests"),
         }
@@ -607,9 +650,9 @@ impl Fault {
             Self::Answer(fault) => fault.status(),
             Self::Store(e) => match e.as_withheld() {
                 Some(reason) => outcome::mark(Status::unavailable(reason.to_string()), outcome::NOT_EXECUTED),
-                None if e.is_damage() => Status::unavailable(format!(
+                None if e.is_damage() => FailureCause::Internal.mark(Status::unavailable(format!(
                     "pontoon: this store's copy of the data is damaged; try another store, and see `pontoon status`: {e}"
-                )),
+                ))),
                 None => Status::unavailable(format!("etcdserver: server stopped: {e}")),
             },
         }

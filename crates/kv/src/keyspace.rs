@@ -21,6 +21,7 @@ pub use pontoon_proto::metadata::{DIALLED as DIALLED_METADATA, KEYSPACE as KEYSP
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
+use crate::cause::FailureCause;
 use crate::mvcc::state::Keyspace;
 
 /// The keyspace of requests that select none.
@@ -210,12 +211,12 @@ pub(crate) fn url_for_client(url: String, dialled: Option<&str>) -> String {
 
 /// The error for a keyspace that does not exist.
 pub(crate) fn unknown(name: &str) -> Status {
-    Status::not_found(format!(
+    FailureCause::Denied.mark(Status::not_found(format!(
         "pontoon: there is no keyspace {name:?}; name one by the first label of the host you dial \
          (tenant.db.example:2379), by the gRPC metadata pontoon-keyspace, or by a listener bound to it; an IP \
          address or localhost means {DEFAULT_KEYSPACE:?}; a closed keyspace is visible only with its own logins \
          and certificates"
-    ))
+    )))
 }
 
 /// A tower layer that records the dialled host in each request's extensions, where gRPC handlers can read it.

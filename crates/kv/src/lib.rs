@@ -63,6 +63,7 @@
 
 pub mod archive;
 mod auth;
+mod cause;
 mod check;
 mod command;
 pub mod consensus;
@@ -92,6 +93,7 @@ pub mod repair {
     pub use crate::salvage::{LostKeys, Salvaged, StoppedEngine, StoppedState};
 }
 
+pub use cause::FailureCause;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};
 pub use db::DiskUsage;

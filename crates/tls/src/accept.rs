@@ -26,8 +26,7 @@ use crate::connection_state::ConnectionState;
 use crate::eviction::EvictionHandle;
 use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
-use crate::summary::Summary;
-use crate::trust::{BoundCredential, Verifier, with_refused_certificate};
+use crate::trust::{BoundCredential, Verifier, report, with_refused_certificate};
 use crate::turns::Turns;
 use crate::verify::describe;
 
@@ -219,7 +218,7 @@ async fn accept_all(
         // Acquiring a handshake permit cannot fail, because the semaphore is never closed.
         let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await else { return };
         let ((acceptor, verifier), ready, refusals) = (tls.acceptor(), ready.clone(), Arc::clone(&refusals));
-        let (is_for_peers, turns) = (tls.is_for_peers(), Arc::clone(&turns));
+        let (is_for_peers, trust, turns) = (tls.is_for_peers(), tls.trust(), Arc::clone(&turns));
         tokio::spawn(async move {
             let release_permit = async {
                 tokio::time::sleep(HANDSHAKE_COUNTED_MAX).await;
@@ -243,8 +242,9 @@ async fn accept_all(
                     if let Some(verifier) = &verifier
                         && let Err(error) = bind(&mut info, &stream, verifier)
                     {
-                        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                        verifier.report(&error, server_name, leaf.and_then(|leaf| Summary::read(leaf)));
+                        let chain = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
+                        let refused = chain.map(|chain| verifier.refusal(chain, error.clone(), true));
+                        report(&trust, &error, (remote, server_name), refused);
                         return refusals.log(Some(remote), &error.to_string());
                     }
                     let is_bound = info.certificate.as_ref().is_some_and(|shown| !shown.keyspaces.is_empty());
@@ -262,8 +262,8 @@ async fn accept_all(
                 }
                 Ok(Err(error)) => {
                     let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref());
-                    if let Some((verifier, error)) = verifier.zip(of_tls) {
-                        verifier.report(error, server_name, refused);
+                    if let Some(error) = of_tls {
+                        report(&trust, error, (remote, server_name), refused);
                     }
                     refusals.log(Some(remote), &of_tls.map_or_else(|| error.to_string(), describe));
                 }

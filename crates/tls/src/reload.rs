@@ -198,6 +198,10 @@ impl ServerTls {
         (TlsAcceptor::from(Arc::clone(&now.config)), now.verifier.clone())
     }
 
+    pub(crate) fn trust(&self) -> SharedTrust {
+        Arc::clone(&self.server.trust)
+    }
+
     /// Returns a reloader that rereads this listener's certificate, key and CA files when they change. Pass
     /// it to [`watch`](crate::watch).
     #[must_use]

@@ -5,8 +5,9 @@
 //! name and expiry, or it trusts the CA that signed it. Either way the certificate is restricted (*bound*) to
 //! that keyspace, whatever names it contains.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
+    AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error, InvalidMessage,
+    RootCertStore, SignatureScheme,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -55,30 +56,88 @@ pub trait KeyspaceTrust: Debug + Send + Sync + 'static {
     /// Returns a channel that is notified whenever a certificate or CA may have been revoked.
     fn changes(&self) -> watch::Receiver<()>;
 
-    /// Reports a handshake that failed because of a certificate.
+    /// Reports a handshake that failed because of a certificate, or because the client does not speak TLS.
     fn refused(&self, _handshake: &RefusedHandshake) {}
 }
 
-/// A handshake that failed because of a certificate. Its fields are the client's unverified claims.
+/// A handshake that failed because of a certificate, or because the client does not speak TLS.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct RefusedHandshake {
     /// The host name that the client dialled (SNI).
     pub server_name: Option<String>,
-    /// The client certificate that the listener refused; `None` if the client presented none.
+    /// The client certificate that the listener refused; `None` if the client presented none. Anyone can present any certificate.
     pub certificate: Option<Summary>,
     /// Whether the client refused the listener's certificate.
     pub by_client: bool,
+    /// Whether the client sent something other than TLS.
+    pub is_plaintext: bool,
+    /// The client's address.
+    pub remote: SocketAddr,
+    /// Whether the client has proved that it has the private key of the certificate.
+    pub has_key: bool,
+    /// The keyspaces for which the certificate was valid until it expired.
+    pub expired_for: Vec<String>,
+}
+
+/// A client certificate that the [`Verifier`] has refused.
+pub(crate) struct RefusedCertificate {
+    summary: Option<Summary>,
+    error: Error,
+    has_key: bool,
+    expired_for: Vec<String>,
 }
 
 tokio::task_local! {
     /// The certificate that the verifier has refused in this task's handshake. rustls returns only the error.
-    static REFUSED: Cell<Option<Summary>>;
+    static REFUSED: RefCell<Option<RefusedCertificate>>;
 }
 
 /// Runs a handshake, and also returns the client certificate that its [`Verifier`] refused.
-pub(crate) async fn with_refused_certificate<T>(handshake: impl Future<Output = T>) -> (T, Option<Summary>) {
-    REFUSED.scope(Cell::new(None), async { (handshake.await, REFUSED.with(Cell::take)) }).await
+pub(crate) async fn with_refused_certificate<T>(
+    handshake: impl Future<Output = T>,
+) -> (T, Option<RefusedCertificate>) {
+    REFUSED.scope(RefCell::new(None), async { (handshake.await, REFUSED.with(RefCell::take)) }).await
+}
+
+/// Reports a failed handshake to `trust`, if a certificate or plaintext is the cause.
+pub(crate) fn report(
+    trust: &SharedTrust,
+    error: &Error,
+    (remote, server_name): (SocketAddr, Option<String>),
+    refused: Option<RefusedCertificate>,
+) {
+    let (by_client, is_plaintext) = match error {
+        Error::NoCertificatesPresented | Error::InvalidCertificate(_) => (false, false),
+        // A client sends `DecryptError` if it trusts another CA of the same name.
+        Error::AlertReceived(
+            AlertDescription::UnknownCA
+            | AlertDescription::BadCertificate
+            | AlertDescription::CertificateExpired
+            | AlertDescription::CertificateUnknown
+            | AlertDescription::UnsupportedCertificate
+            | AlertDescription::DecryptError,
+        ) => (true, false),
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => (false, true),
+        _ => return,
+    };
+    let Some(trust) = trust.get() else { return };
+    let (certificate, has_key, expired_for) =
+        refused.map(|it| (it.summary, it.has_key, it.expired_for)).unwrap_or_default();
+    let handshake =
+        RefusedHandshake { server_name, certificate, by_client, is_plaintext, remote, has_key, expired_for };
+    trust.refused(&handshake);
+}
+
+/// Fails the handshake if its certificate was refused, and records whether the client's signature is valid.
+fn finish(signature: Result<HandshakeSignatureValid, Error>) -> Result<HandshakeSignatureValid, Error> {
+    let refusal = REFUSED.try_with(|refused| {
+        let mut refused = refused.borrow_mut();
+        let refused = refused.as_mut()?;
+        refused.has_key = signature.is_ok();
+        Some(refused.error.clone())
+    });
+    refusal.ok().flatten().map_or(signature, Err)
 }
 
 /// The verified client certificate of a connection, if it is restricted to certain keyspaces.
@@ -103,24 +162,26 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Reports a failed handshake to the [`KeyspaceTrust`], if a certificate is the cause.
-    pub(crate) fn report(&self, error: &Error, server_name: Option<String>, certificate: Option<Summary>) {
-        let by_client = match error {
-            Error::NoCertificatesPresented | Error::InvalidCertificate(_) => false,
-            // A client sends `DecryptError` if it trusts another CA of the same name.
-            Error::AlertReceived(
-                AlertDescription::UnknownCA
-                | AlertDescription::BadCertificate
-                | AlertDescription::CertificateExpired
-                | AlertDescription::CertificateUnknown
-                | AlertDescription::UnsupportedCertificate
-                | AlertDescription::DecryptError,
-            ) => true,
-            _ => return,
-        };
-        if let Some(trust) = self.trust.get() {
-            trust.refused(&RefusedHandshake { server_name, certificate, by_client });
-        }
+    /// Describes a certificate chain that failed with `error`.
+    pub(crate) fn refusal(
+        &self,
+        (leaf, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+        error: Error,
+        has_key: bool,
+    ) -> RefusedCertificate {
+        let summary = Summary::read(leaf);
+        // The expiry is checked before the issuer's signature, so the error does not show that the certificate is genuine.
+        let expired_for = summary.as_ref().and_then(|summary| {
+            let end = UnixTime::since_unix_epoch(Duration::from_millis(summary.ends_ms));
+            let credential =
+                (end < UnixTime::now()).then(|| self.identify(leaf, intermediates, end))?.ok()??;
+            Some(
+                credential
+                    .accepted_by
+                    .map_or_else(|| summary.keyspaces.iter().cloned().collect(), |it| it.keyspaces),
+            )
+        });
+        RefusedCertificate { summary, error, has_key, expired_for: expired_for.unwrap_or_default() }
     }
 
     /// Verifies a client's certificate chain. Returns `None` for a valid certificate that is not restricted
@@ -241,12 +302,19 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let identified = self.identify(leaf, intermediates, now);
-        if identified.is_err() {
-            // The task has no such variable when a store checks its own certificate.
-            let _ = REFUSED.try_with(|refused| refused.set(Summary::read(leaf)));
+        let Err(error) = self.identify(leaf, intermediates, now) else {
+            return Ok(ClientCertVerified::assertion());
+        };
+        // Defer the refusal to the client's signature, which follows and shows whether the client owns the certificate. If
+        // keyspaces have certificates, the listener also verifies the chain again after the handshake. The task has no such
+        // variable when a store checks its own certificate.
+        let defer = |refused: &RefCell<_>| {
+            refused.replace(Some(self.refusal((leaf, intermediates), error.clone(), false)))
+        };
+        if self.trust.get().is_some() && REFUSED.try_with(defer).is_ok() {
+            return Ok(ClientCertVerified::assertion());
         }
-        identified.map(|_| ClientCertVerified::assertion())
+        Err(error)
     }
 
     fn verify_tls12_signature(
@@ -255,7 +323,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.listener.verify_tls12_signature(message, certificate, signed)
+        finish(self.listener.verify_tls12_signature(message, certificate, signed))
     }
 
     fn verify_tls13_signature(
@@ -264,7 +332,7 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.listener.verify_tls13_signature(message, certificate, signed)
+        finish(self.listener.verify_tls13_signature(message, certificate, signed))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,7 +1,7 @@
 //! Short leases while their leader is killed, stopped, or partitioned in one or both directions. The holders renew them as
 //! etcd's clients do and can always reach two stores, so none may expire. An abandoned lease must still expire.
 //!
-//! Peer traffic and forwarded requests pass through proxies; the holders connect directly. Like etcd's clients, a holder
+//! Peer traffic passes through proxies; the holders connect directly. Like etcd's clients, a holder
 //! waits for a response as long as its stream is open, unless the store stops answering pings.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,6 @@ use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
 use super::args::{LeasesArguments, Loss};
-use super::client_proxies::ClientProxies;
 use super::cluster::{Cluster, STORES};
 use super::failover::leader_of;
 use super::random::SplitMix64;
@@ -36,8 +35,8 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(10);
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A sentinel store index, which means that no store is suspended with SIGSTOP.
 const NO_STORE: usize = usize::MAX;
-/// The longest time that an abandoned lease may outlive its TTL. It lives longer because a new leader
-/// restarts the TTL.
+/// The longest time that an abandoned lease may outlive its TTL. It lives longer because clients get time to
+/// reconnect after an outage.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The observations of the lease holders during one leader failure.
@@ -51,12 +50,7 @@ struct Seen {
 
 /// Fails the leader repeatedly, and returns whether all renewed leases survived.
 pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
-    let mut cluster = Cluster::prepare(&arguments.cluster)?;
-    let doors = ClientProxies::to(&cluster.clients()).await.context("a proxy")?;
-    for (store, address) in cluster.stores.iter_mut().zip(&doors.addresses) {
-        store.flags = vec!["--advertise-client".to_owned(), address.to_string()];
-    }
-    let mut field = ProxiedCluster::start(cluster).await?;
+    let mut field = ProxiedCluster::start(Cluster::prepare(&arguments.cluster)?).await?;
     let (seen, stop) = (Arc::new(Mutex::new(Seen::default())), Arc::new(AtomicBool::new(false)));
     let stopped = Arc::new(AtomicUsize::new(NO_STORE));
     let ttl = Duration::from_secs(u64::try_from(arguments.ttl).context("a TTL is positive")?);
@@ -91,9 +85,9 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
                 .await?;
             *seen.lock().unwrap_or_else(PoisonError::into_inner) = Seen::default();
             stopped.store(if loss == Loss::Stopped { leader } else { NO_STORE }, Ordering::Relaxed);
-            lose(&mut field, &doors, leader, loss, true).await?;
+            lose(&mut field, leader, loss, true).await?;
             tokio::time::sleep(ttl + Duration::from_secs(2)).await;
-            lose(&mut field, &doors, leader, loss, false).await?;
+            lose(&mut field, leader, loss, false).await?;
             stopped.store(NO_STORE, Ordering::Relaxed);
             field.cluster.all_up().await?;
             let mut now = std::mem::take(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner));
@@ -131,13 +125,7 @@ pub(crate) async fn run(arguments: &LeasesArguments) -> anyhow::Result<bool> {
 }
 
 /// Starts or ends a leader failure.
-async fn lose(
-    field: &mut ProxiedCluster,
-    doors: &ClientProxies,
-    leader: usize,
-    loss: Loss,
-    begins: bool,
-) -> anyhow::Result<()> {
+async fn lose(field: &mut ProxiedCluster, leader: usize, loss: Loss, begins: bool) -> anyhow::Result<()> {
     let others = (0..STORES).filter(|other| *other != leader);
     match loss {
         Loss::Killed if begins => field.cluster.kill(leader).await?,
@@ -148,11 +136,9 @@ async fn lose(
             for other in others {
                 if loss != Loss::Deaf {
                     field.set_lost(leader, other, begins);
-                    doors.set_lost(leader, other, begins);
                 }
                 if loss != Loss::Unheard {
                     field.set_lost(other, leader, begins);
-                    doors.set_lost(other, leader, begins);
                 }
             }
         }

@@ -15,7 +15,7 @@
 //! | `containers`, `engine` | stores in containers: partitioned, paused, killed, replaced, added and removed |
 //! | `rolling`, `upgrade` | rolling restarts; two builds in one cluster |
 //! | `failover` | write unavailability after the leader is killed |
-//! | `leases`, `client_proxies` | short leases under leader failures; proxies for forwarded requests |
+//! | `leases` | short leases under leader failures |
 //! | `grow`, `scale` | rebalancing of many groups; the cost of thousands of keyspaces |
 //! | `zones` | recovery from the loss of a zone or a store |
 //! | `memory` | the stores' memory while one follower is stopped |
@@ -25,7 +25,6 @@
 
 mod args;
 mod client;
-mod client_proxies;
 mod cluster;
 mod containers;
 mod engine;
@@ -58,7 +57,7 @@ use args::{
     MemoryArguments, PowerArguments, RollingArguments, RunArguments, ScaleArguments, UpgradeArguments,
 };
 use cluster::become_child;
-use soak::{DiagnosisArguments, DrillArguments, SoakArguments};
+use soak::{DiagnosisArguments, DistancesArguments, DrillArguments, SoakArguments};
 use weather::WeatherArguments;
 use zones::ZonesArguments;
 
@@ -104,6 +103,8 @@ enum Command {
     Soak(SoakArguments),
     /// Injects causes of failed requests into a secure cluster, and checks that `explain` and `status` name them.
     Diagnosis(DiagnosisArguments),
+    /// Five secure stores at three sites: the placement of leaders, latencies, renewals and forwarding. Prints tables.
+    Distances(DistancesArguments),
     /// Disaster recovery under load: a switchover, a forced promotion and a restore. Prints a table.
     Drill(DrillArguments),
     /// Checks a history file again.
@@ -157,6 +158,7 @@ async fn torture(arguments: Arguments) -> anyhow::Result<bool> {
             Some(Command::Power(power)) => power::run(&power).await,
             Some(Command::Soak(soak)) => soak::run(&soak).await,
             Some(Command::Diagnosis(diagnosis)) => soak::diagnosis(&diagnosis).await,
+            Some(Command::Distances(distances)) => soak::distances(&distances).await,
             Some(Command::Drill(drill)) => soak::drill(&drill).await,
             Some(Command::Check(check)) => record::check_file(&check.file),
             Some(Command::Weather(weather)) => weather::run(&weather).await,

@@ -19,7 +19,7 @@
 //! | `health` | the check that `status` reports failing tenants |
 //! | `history`, `audit`, `resources` | the checks of tenant data, of the audit log and of resource growth |
 //! | `recorder`, `report` | violations and the timeline; the HTML report |
-//! | `diagnosis`, `drill`, `site` | two shorter tests with the same parts: injected causes of failure, and disaster recovery |
+//! | `diagnosis`, `distances`, `drill`, `site` | shorter tests with the same parts: injected causes of failure, distant sites, and disaster recovery |
 
 mod audit;
 mod busy;
@@ -28,6 +28,7 @@ mod context;
 mod credentials;
 mod damage;
 mod diagnosis;
+mod distances;
 mod drill;
 mod failures;
 mod faults;
@@ -48,5 +49,6 @@ mod watch;
 mod workload;
 
 pub(crate) use diagnosis::{DiagnosisArguments, run as diagnosis};
+pub(crate) use distances::{DistancesArguments, run as distances};
 pub(crate) use drill::{DrillArguments, run as drill};
 pub(crate) use run::{SoakArguments, run};

@@ -30,6 +30,48 @@ pub struct KeyspaceTraffic {
     /// The time that each point of the history covers, in milliseconds.
     #[prost(uint64, tag = "9")]
     pub history_interval_ms: u64,
+    /// The latency that the slowest tenth of the served unary requests reached, and at least three of them, in
+    /// microseconds; 0 if there were fewer.
+    #[prost(uint64, tag = "10")]
+    pub p90_us: u64,
+}
+/// What a store remembers of one credential at one address, or of the unauthenticated callers at one address.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientRecord {
+    /// The credential's keyspace. For unauthenticated callers, the keyspace that they named; empty and 0 if none.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub keyspace_id: u64,
+    /// "certificate ID" or "token ID"; empty for unauthenticated callers.
+    #[prost(string, tag = "3")]
+    pub credential: ::prost::alloc::string::String,
+    /// The client's IP address; empty for a Unix socket.
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// The times since the store first saw the client, and since it last served it, in milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub first_seen_ms_ago: u64,
+    #[prost(uint64, optional, tag = "6")]
+    pub served_ms_ago: ::core::option::Option<u64>,
+    /// The refusals since the client was last served; absent if there was none.
+    #[prost(message, optional, tag = "7")]
+    pub refused: ::core::option::Option<FailureCount>,
+    /// The time since the first of those refusals, in milliseconds.
+    #[prost(uint64, tag = "8")]
+    pub refused_since_ms_ago: u64,
+}
+/// How the threads of a store have spent the last minute, from the kernel's scheduler.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CpuTimes {
+    /// The time on a CPU, and the time that they were ready to run but waited for one, in microseconds.
+    #[prost(uint64, tag = "1")]
+    pub running_us: u64,
+    #[prost(uint64, tag = "2")]
+    pub waiting_us: u64,
+    /// The number of times that they got a CPU.
+    #[prost(uint64, tag = "3")]
+    pub turns: u64,
 }
 /// The requests that failed for one cause.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2154,6 +2196,16 @@ pub struct StoreHealth {
     /// Its readiness probe fails. Set only if the request asks for it.
     #[prost(bool, tag = "52")]
     pub unready: bool,
+    /// Refused clients, the credentials that it has first seen in the last minutes, and all credentials of the named
+    /// keyspace. Each kind is limited to the latest 256.
+    #[prost(message, repeated, tag = "53")]
+    pub clients: ::prost::alloc::vec::Vec<ClientRecord>,
+    /// The round-trip time to each peer, in microseconds.
+    #[prost(btree_map = "fixed64, uint64", tag = "54")]
+    pub round_trips_us: ::prost::alloc::collections::BTreeMap<u64, u64>,
+    /// Absent if the kernel does not report it.
+    #[prost(message, optional, tag = "55")]
+    pub cpu: ::core::option::Option<CpuTimes>,
 }
 /// The damage that a store has found in its files, and its scrub.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2290,8 +2342,8 @@ pub struct Usage {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Latency {
     /// "write" and "read": client requests that write or read keys. "sync": syncs of the log's disk.
-    /// "queue": waits in the fair queue. "queue/GROUP_ID": the same for each of the 20 keyspaces that
-    /// waited longest.
+    /// "apply": batches of committed entries. "queue": waits in the fair queue. "queue/GROUP_ID": the same for
+    /// each of the 20 keyspaces that waited longest.
     #[prost(string, tag = "1")]
     pub what: ::prost::alloc::string::String,
     /// The number of operations since the store started.

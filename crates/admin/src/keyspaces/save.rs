@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use pontoon_gateway::Caller;
 use pontoon_kv::Keyspace;
+use pontoon_kv::outcome;
 use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole};
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
@@ -69,7 +70,7 @@ impl AdminService {
             return Ok(client.save(request).await?.into_inner().boxed());
         }
         let keyspace = self.up_to_date(&record).await?;
-        let permit = STREAMS.acquire().await.map_err(|error| Status::internal(error.to_string()))?;
+        let permit = STREAMS.acquire().await.map_err(|error| outcome::internal(error.to_string()))?;
         let check = || {
             if keyspace.is_auth_enabled() && !is_admin {
                 return Err(Status::permission_denied(format!(

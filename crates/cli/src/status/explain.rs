@@ -5,11 +5,15 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
-use pontoon_cluster::diagnosis::{Explanation, Severity, Traffic, explain, is_about_requests};
+use pontoon_cluster::diagnosis::{
+    Explanation, LatencySplit, Problem, Severity, Traffic, explain, hints, is_about_requests,
+};
+use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 
 use crate::Global;
-use crate::health::health;
+use crate::health::{Names, health};
+use crate::output::Hex;
 use crate::paint::{Paint, Tone};
 use crate::status::overview::{micros, problem_text};
 
@@ -29,6 +33,28 @@ struct Document {
     #[serde(flatten)]
     explanation: Explanation,
     requests: Traffic,
+    /// Where the time of the requests goes; `null` if they are fast.
+    latency: Option<LatencySplit>,
+    /// Refused callers that may be its clients.
+    hints: Vec<Problem>,
+    leader: Option<Leader>,
+}
+
+#[derive(Serialize)]
+struct Leader {
+    store: String,
+    /// Why the store leads. The text continues a sentence that begins with the store's name.
+    reason: String,
+}
+
+fn leader(health: &HealthResponse) -> Option<Leader> {
+    let group = health.group.as_ref()?;
+    let replica =
+        group.replicas.iter().find(|it| Some(it.store) == group.leader && !it.leader_reason.is_empty())?;
+    Some(Leader {
+        store: Names::of(&health.stores).name(Hex(replica.store)),
+        reason: replica.leader_reason.clone(),
+    })
 }
 
 /// Prints the diagnosis.
@@ -39,7 +65,10 @@ pub(crate) async fn run(args: ExplainArgs, global: &Global) -> anyhow::Result<Ex
     )?;
     let paint = Paint::of_stdout();
     let requests = Traffic::of(&health, health.group.as_ref().map_or(0, |group| group.group_id));
-    global.output.print(&Document { explanation, requests }, |document| text(document, paint))?;
+    let (latency, hints, leader) = (LatencySplit::of(&health), hints(&health), leader(&health));
+    global.output.print(&Document { explanation, requests, latency, hints, leader }, |document| {
+        text(document, paint)
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -52,7 +81,7 @@ fn requests_text(Traffic { window_ms, requests, p99_us, failures, .. }: &Traffic
     format!("Requests in the last {} s: {requests}{p99}; {failed}", window_ms.div_ceil(1000))
 }
 
-fn text(Document { explanation, requests }: &Document, paint: Paint) -> String {
+fn text(Document { explanation, requests, latency, hints, leader }: &Document, paint: Paint) -> String {
     let (name, cause) = (&explanation.group, explanation.cause.as_ref());
     let (tone, state) = match explanation.state {
         Some(Severity::Down) if cause.is_some_and(is_about_requests) => (Tone::Bad, "fails its requests"),
@@ -60,6 +89,7 @@ fn text(Document { explanation, requests }: &Document, paint: Paint) -> String {
         _ if cause.is_some_and(|cause| cause.name == "keyspace-nearly-full") => {
             (Tone::Warning, "takes writes, but is nearly full")
         }
+        _ if cause.is_some_and(|cause| cause.name == "slow") => (Tone::Warning, "takes writes, but is slow"),
         Some(Severity::Down) => (Tone::Bad, "takes no writes"),
         Some(Severity::Risk) => (Tone::Warning, "takes writes, and may be slow"),
         Some(Severity::Note) | None => (Tone::Good, "takes writes; nothing is wrong with it"),
@@ -70,6 +100,18 @@ fn text(Document { explanation, requests }: &Document, paint: Paint) -> String {
     }
     if requests.requests > 0 {
         let _ = write!(out, "\n\n{}", paint.wrapped("", &requests_text(requests), 2));
+    }
+    if let Some(split) = latency.as_ref().filter(|_| cause.is_none_or(|cause| cause.name != "slow")) {
+        let _ = write!(out, "\n{}", paint.wrapped("Time: ", &split.to_string(), 2));
+    }
+    if let Some(Leader { store, reason }) = leader {
+        let _ = write!(out, "\n\n{}", paint.wrapped("", &format!("{store} {reason}"), 2));
+    }
+    if !hints.is_empty() {
+        out.push_str("\n\nThese callers are refused, and may be its clients:");
+    }
+    for hint in hints {
+        let _ = write!(out, "\n{}", problem_text(hint, usize::MAX, paint));
     }
     if !explanation.also.is_empty() {
         out.push_str("\n\nIts stores have other problems, which do not explain this:");

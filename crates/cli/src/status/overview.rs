@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use pontoon_cluster::BuildInfo;
-use pontoon_cluster::diagnosis::{Problem, Severity};
+use pontoon_cluster::diagnosis::{Problem, Severity, Verdict, is_healthy};
 use pontoon_proto::v1::{GroupRate, HealthResponse, Latency, StoreHealth, StoreState, StoreSummary};
 
 use super::Size;
@@ -24,8 +24,8 @@ const OTHERS_MAX: usize = 4;
 const BUSIEST_MAX: usize = 3;
 
 /// Formats the overview.
-pub(crate) fn page(health: &HealthResponse, problems: &[Problem], paint: Paint) -> String {
-    let (verdict, groups) = (verdict(problems, paint), groups(health, paint));
+pub(crate) fn page(health: &HealthResponse, found: &Verdict, paint: Paint) -> String {
+    let (verdict, groups) = (verdict(found, paint), groups(health, paint));
     // Count the screen lines that are not available for stores: the summary, the groups and five more (two
     // blank lines, the store table's header and last line, and the shell prompt).
     let others = verdict.lines().count() + groups.lines().count() + 5;
@@ -41,15 +41,49 @@ pub(super) fn tone(severity: Severity) -> Tone {
     }
 }
 
-/// Formats the summary: `healthy` or the worst problem on the first line, followed by the next step.
-pub(super) fn verdict(problems: &[Problem], paint: Paint) -> String {
-    let healthy = pontoon_cluster::diagnosis::is_healthy(problems);
-    let mut out = String::new();
-    let others = if healthy {
+/// Says how many tenants have trouble.
+fn troubled(verdict: &Verdict) -> String {
+    match verdict.troubled_keyspaces().len() {
+        0 | 1 => "a tenant has trouble".to_owned(),
+        count => format!("{count} tenants have trouble"),
+    }
+}
+
+/// Formats the problems of the tenants, after a line for each of their keyspaces.
+pub(super) fn tenants(verdict: &Verdict, paint: Paint) -> String {
+    if is_healthy(&verdict.tenants) {
+        return paint.text(Tone::Good, "no tenant has trouble");
+    }
+    let rows = verdict
+        .troubled_keyspaces()
+        .into_iter()
+        .map(|(name, problem)| [name, problem.name].map(str::to_owned));
+    let keyspaces =
+        if rows.len() > 0 { table(&["keyspace", "problem"], rows) + "\n\n" } else { String::new() };
+    format!(
+        "{}\n\n{keyspaces}{}",
+        paint.text(Tone::Warning, &troubled(verdict)),
+        all(&verdict.tenants, paint)
+    )
+}
+
+/// Formats the summary. Its first line is `healthy`, or the cluster's worst problem, or says that only tenants have trouble.
+pub(super) fn verdict(verdict: &Verdict, paint: Paint) -> String {
+    let (problems, mut out) = (verdict.all(), String::new());
+    let others = if is_healthy(&problems) {
         out.push_str(&paint.text(Tone::Good, "healthy"));
-        problems
+        &problems[..]
     } else {
-        out.push_str(&problem_text(&problems[0], EVIDENCE_MAX, paint));
+        let is_fine = is_healthy(&verdict.cluster);
+        if is_fine {
+            let _ = write!(
+                out,
+                "{}, but {}\n\n",
+                paint.text(Tone::Good, "the cluster is fine"),
+                troubled(verdict)
+            );
+        }
+        out.push_str(&problem_text(&problems[0], if is_fine { 0 } else { EVIDENCE_MAX }, paint));
         &problems[1..]
     };
     if !others.is_empty() {
@@ -268,7 +302,6 @@ fn groups(health: &HealthResponse, paint: Paint) -> String {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_cluster::diagnosis::problems;
     use pontoon_proto::v1::{SilentStore, Volume};
 
     use super::*;
@@ -326,7 +359,7 @@ mod tests {
     fn the_overview_always_fits_a_small_terminal() {
         for (stores, dead) in [(1, 0), (3, 0), (3, 1), (3, 2), (9, 4), (30, 20)] {
             let health = health(stores, dead);
-            let page = page(&health, &problems(&health), PAINT);
+            let page = page(&health, &Verdict::of(&health), PAINT);
             assert!(page.lines().count() <= 23, "with the prompt that is too much:\n{page}");
             assert!(page.lines().all(|line| line.chars().count() <= 80), "too wide:\n{page}");
             assert_eq!(page.starts_with("healthy\n"), dead == 0, "{page}");
@@ -336,7 +369,7 @@ mod tests {
     #[test]
     fn the_first_lines_say_what_is_wrong_and_what_to_do() {
         let health = health(3, 2);
-        let page = page(&health, &problems(&health), PAINT);
+        let page = page(&health, &Verdict::of(&health), PAINT);
         let mut lines = page.lines();
         assert!(
             lines.next().is_some_and(|line| line.starts_with("no quorum: 2 of 3 stores do not answer")),
@@ -348,10 +381,11 @@ mod tests {
     #[test]
     fn the_overview_shows_the_progress_of_an_upgrade() {
         let mut health = health(3, 0);
-        assert!(page(&health, &[], PAINT).contains("\nversion 0.2.0 (1f0c3a9be412)"));
+        assert!(page(&health, &Verdict::default(), PAINT).contains("\nversion 0.2.0 (1f0c3a9be412)"));
         health.reports[0].version = "0.1.0".into();
         assert!(
-            page(&health, &[], PAINT).contains("\nversions: 0.1.0 on 1 of 3, 0.2.0 (1f0c3a9be412) on 2 of 3")
+            page(&health, &Verdict::default(), PAINT)
+                .contains("\nversions: 0.1.0 on 1 of 3, 0.2.0 (1f0c3a9be412) on 2 of 3")
         );
     }
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::facts::{Facts, counted, entries, listed, time, titled, voters};
 use super::quorum::{hung_disks_advice, lost_stores, silence, stuck_stores};
 use super::stores::{hangs, latency, pending};
-use super::{Problem, Severity, groups, problems, traffic};
+use super::{Problem, Severity, groups, problems, slowness, traffic};
 
 /// A follower that has not responded for this long counts as unresponsive rather than slow.
 const UNRESPONSIVE_MS: u64 = 2000;
@@ -46,7 +46,7 @@ impl Explanation {
     /// Returns the name of the [`Latency`] that holds the waits of one keyspace in a store's fair queue.
     #[must_use]
     pub fn queue_latency_name(group_id: u64) -> String {
-        format!("{}/{group_id}", Self::QUEUE_LATENCY)
+        slowness::queue_latency_name(group_id)
     }
 }
 
@@ -66,13 +66,14 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
     let cause = cause(&facts, &group);
     // An outage explains all failed requests. Slowness explains those that the stores fail, but not those that a limit, a wrong
     // credential or the outage of one store causes.
-    let is_explained = |traffic::Failures { problem, local_outage }: &traffic::Failures<'_>| {
-        cause.as_ref().is_some_and(|cause| {
-            cause.severity == Severity::Down
-                || problem.severity == Severity::Note
-                || (local_outage.is_none() && !traffic::is_caused_by_tenant(problem.name))
-        })
-    };
+    let is_explained =
+        |traffic::Failures { problem, local_outage, follows_from_slowness }: &traffic::Failures<'_>| {
+            cause.as_ref().is_some_and(|cause| {
+                cause.severity == Severity::Down
+                    || problem.severity == Severity::Note
+                    || (local_outage.is_none() && *follows_from_slowness)
+            })
+        };
     let (cause, local_outage) = match failures.iter().position(|failure| !is_explained(failure)) {
         Some(at) => {
             let failure = failures.remove(at);
@@ -93,6 +94,7 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
     let stores = facts.names(group.stores.iter().copied());
     let concerns = |problem: &&Problem| {
         problem.groups.is_empty()
+            && !traffic::is_about_requests(problem)
             && Some(*problem) != local_outage
             && problem.stores.iter().any(|store| stores.contains(store))
             && cause.as_ref().is_none_or(|cause| cause.name != problem.name)
@@ -103,7 +105,7 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
 }
 
 fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 19] = [
+    let checks: [fn(&Facts<'_>, &GroupHealth) -> Option<Problem>; 21] = [
         groups::fenced,
         no_majority,
         |facts, group| {
@@ -122,8 +124,10 @@ fn cause(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         unacknowledged,
         waits_for_room,
         unapplied,
+        slowness::starved,
         slow_disks,
         queued,
+        slowness::of_group,
         super::damage::of_group,
     ];
     checks.into_iter().find_map(|look| look(facts, group))

@@ -4,28 +4,30 @@ use pontoon_proto::v1::{GroupHealth, MemberStatus, ReplicaHealth};
 
 use super::facts::{Facts, counted, size, time, titled};
 use super::quorum::some_of;
-use super::{Problem, Severity, damage};
+use super::{Problem, Severity, Verdict, damage};
 
 /// A keyspace is reported as nearly full from this percentage of its quota.
 const NEARLY_FULL_PERCENT: u128 = 80;
 /// The entry of `ReplicaHealth.alarms` for a keyspace that a standby has taken over.
 pub const FENCED_ALARM: &str = "FENCED";
 
-pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, Verdict { cluster, tenants }: &mut Verdict) {
     let groups = &facts.health.unwell;
     let of = |diagnose: fn(&Facts<'_>, &GroupHealth) -> Option<Problem>| -> Vec<Problem> {
         groups.iter().filter_map(|group| diagnose(facts, group)).collect()
     };
     // The health response lists a limited number of unhealthy groups, so there may be more.
     let more = facts.health.unwell_total > groups.len() as u64;
-    let mut add = |problems_of, many| problems.extend(merge(problems_of, many, more));
-    add(of(full), "keyspaces are full, and reject puts");
-    add(of(nearly_full), "keyspaces are nearly full");
-    add(of(alarmed), "keyspaces reject puts, because a client has raised an alarm");
-    add(of(differs), "groups have replicas that differ");
-    add(of(damage::of_group), "groups have damaged data");
-    add(of(failed), "groups have replicas that do not work");
-    add(of(restored), "keyspaces are being restored, and serve no requests yet");
+    tenants.extend(merge(of(full), "keyspaces are full, and reject puts", more));
+    tenants.extend(merge(of(nearly_full), "keyspaces are nearly full", more));
+    tenants.extend(merge(of(alarmed), "keyspaces reject puts, because a client has raised an alarm", more));
+    // A client can raise the alarm CORRUPT, so it is the cluster's problem only with a store's evidence.
+    let (unconfirmed, confirmed) = of(differs).into_iter().partition(|problem| problem.evidence.is_empty());
+    tenants.extend(merge(unconfirmed, "keyspaces have the alarm CORRUPT", more));
+    cluster.extend(merge(confirmed, "groups have replicas that differ", more));
+    cluster.extend(merge(of(damage::of_group), "groups have damaged data", more));
+    cluster.extend(merge(of(failed), "groups have replicas that do not work", more));
+    tenants.extend(merge(of(restored), "keyspaces are being restored, and serve no requests yet", more));
 }
 
 /// Merges problems of the same kind into one, so that they do not fill the screen.

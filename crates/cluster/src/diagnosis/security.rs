@@ -1,7 +1,7 @@
 //! Security problems. A store reports each as one line of `StoreHealth.exposed`; the phrases here identify the kind of a line.
 
 use super::facts::{Facts, listed};
-use super::{Problem, Severity};
+use super::{Problem, Severity, Verdict};
 
 /// The prefix of a health report's warning that anyone, not only stores, can connect to the peer port.
 pub const PEER_PORT_OPEN: &str = "the peer port is open";
@@ -18,7 +18,7 @@ pub const CLUSTER_CA: &str = "the cluster's CA";
 /// The prefix of a health report's warning about the expiry of a keyspace's client certificate or CA.
 pub const KEYSPACE_CERTIFICATE: &str = "keyspace certificate";
 
-pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
+pub(super) fn diagnose(facts: &Facts<'_>, Verdict { cluster: problems, tenants }: &mut Verdict) {
     let (mut admin_api, mut peer_port, mut token) = (Vec::new(), Vec::new(), Vec::new());
     let (mut cas, mut certificates, mut default) = (Vec::new(), Vec::new(), Vec::new());
     for report in &facts.health.reports {
@@ -79,8 +79,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         let what = "a certificate that a keyspace accepts expires soon or has expired";
         let next = "renew it (`pontoon keyspace credentials NAME --renew`, or `certificates add-ca` for a CA), deploy the new one, \
                     then run `pontoon keyspace certificates revoke NAME ID`";
-        problems
-            .push(Problem::new("keyspace-certificate-expires", Severity::Risk, what, next).because(lines));
+        tenants.push(Problem::new("keyspace-certificate-expires", Severity::Risk, what, next).because(lines));
     }
     if let Some((_, line)) = token.first() {
         let (what, next) = line.split_once("; ").unwrap_or((line, ""));

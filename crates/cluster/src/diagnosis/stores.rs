@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_proto::v1::{CertificateHealth, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage};
 
 use super::facts::{Facts, counted, entries, listed, size, time};
-use super::{Problem, Severity, damage, security};
+use super::{Problem, Severity, damage};
 use crate::build_info::BuildInfo;
 use crate::placement::nearly_full_below;
 
@@ -58,7 +58,6 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     lags(facts, problems);
     clocks(facts, problems);
     versions(facts, problems);
-    security::diagnose(facts, problems);
 }
 
 /// Returns whether a store's disk hangs: a sync has been pending for longer than a leader may be

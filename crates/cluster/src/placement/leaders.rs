@@ -193,7 +193,7 @@ async fn offer(node: &Node, group: GroupId, reason: Reason, successors: &[u64]) 
     let Some(to) = successor.filter(|_| status.transferring_to.is_none()) else { return };
     match node.try_offer_leadership(group, *to).await {
         Ok(()) if TRANSFERS.should_log() => {
-            tracing::info!(%group, %to, ?reason, "transferring the leadership")
+            tracing::info!(%group, %to, ?reason, "transferring the leadership");
         }
         Ok(()) => {}
         Err(error) => tracing::debug!(%group, %error, "cannot transfer the leadership yet"),

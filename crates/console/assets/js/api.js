@@ -1,20 +1,20 @@
-// Requests to the store that served this page. Each carries the operator's token, which is kept for this tab only.
+// Requests to the store that served this page. Each carries a login. An operator's token is kept for this tab only. The secret of
+// `pontoon console` is shared by all tabs, because its link works once and it is worthless when that command ends.
 
 const STORAGE_KEY = "pontoon-login";
 
-let login = sessionStorage.getItem(STORAGE_KEY) ?? "";
+let login = sessionStorage.getItem(STORAGE_KEY) ?? localStorage.getItem(STORAGE_KEY) ?? "";
 /** The login of an etcd user for each keyspace. A reload of the page discards them. */
 const users = new Map();
 
 export const hasLogin = () => login !== "";
 
-export function setLogin(token) {
+export function setLogin(token, storage = sessionStorage) {
   login = token;
-  if (token) sessionStorage.setItem(STORAGE_KEY, token);
-  else {
-    sessionStorage.removeItem(STORAGE_KEY);
-    users.clear();
-  }
+  sessionStorage.removeItem(STORAGE_KEY);
+  localStorage.removeItem(STORAGE_KEY);
+  if (token) storage.setItem(STORAGE_KEY, token);
+  else users.clear();
 }
 
 export const setUser = (keyspace, user) => (user ? users.set(keyspace, user) : users.delete(keyspace));

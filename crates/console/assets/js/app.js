@@ -211,7 +211,7 @@ document.querySelector(".skip").addEventListener("click", (event) => {
 });
 // `pontoon console` passes its session secret in the fragment, which must not stay in the address bar or the history.
 if (location.hash.startsWith("#login=")) {
-  setLogin(location.hash.slice("#login=".length));
+  setLogin(location.hash.slice("#login=".length), localStorage);
   history.replaceState(null, "", location.pathname);
 }
 window.addEventListener("hashchange", go);

@@ -214,7 +214,7 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
     let (caller, name) = (&req.caller, req.query.text("keyspace"));
     let request = api::HealthRequest { group: name.to_owned(), ..Default::default() };
     let mut health = rpc::admin(site.service()).health(caller.admin(request)).await?.into_inner();
-    let explained = diagnosis::explain(&health);
+    let (explained, hints) = (diagnosis::explain(&health), diagnosis::hints(&health));
     let group = health.group.take().unwrap_or_default();
     // Query the leader's store, or without a leader any store that reported a replica.
     let knows = group.leader.or_else(|| group.replicas.first().map(|replica| replica.store));
@@ -250,7 +250,9 @@ pub(super) async fn keyspace(State(site): State<Site>, req: ApiRequest) -> ApiRe
         name: group.group.clone(),
         id: id(group.group_id),
         severity: explained.as_ref().and_then(|explained| explained.state),
-        problems: explained.map(|e| e.cause.into_iter().chain(e.also).collect()).unwrap_or_default(),
+        problems: explained
+            .map(|e| e.cause.into_iter().chain(hints).chain(e.also).collect())
+            .unwrap_or_default(),
         leader: group.leader.map(|leader| name_of(&health.stores, leader)),
         replicas_wanted: described
             .as_ref()

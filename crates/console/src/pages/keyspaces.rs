@@ -1,15 +1,18 @@
 //! The table of all keyspaces, a page at a time.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::State;
 use futures_util::future::join_all;
+use pontoon_cluster::diagnosis::Verdict;
 use pontoon_proto::v1::{
-    FiguresRequest, FiguresResponse, KeyspaceCondition, ListKeyspacesRequest, StoreState, StoreSummary,
+    FiguresRequest, FiguresResponse, HealthRequest, Keyspace, KeyspaceCondition, ListKeyspacesRequest,
+    StoreState, StoreSummary,
 };
 use serde::Serialize;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{ApiRequest, ApiResult, Json, Site, name_of};
 use crate::error::ApiError;
@@ -18,6 +21,8 @@ use crate::table::{self, Filter, Row, SortColumn, Table};
 
 /// The maximum number of keyspaces on one page of the table.
 const ROWS_MAX: usize = 500;
+/// The most keyspaces of an owner whose failed requests show in the table.
+const OWNED_DIAGNOSED_MAX: usize = 20;
 
 #[derive(Serialize)]
 pub(super) struct Page {
@@ -83,6 +88,7 @@ fn state(row: &Row, stores: &[StoreSummary]) -> (&'static str, u8) {
         KeyspaceCondition::Failed => ("failed", 4),
         KeyspaceCondition::Restoring => ("restoring", 3),
         KeyspaceCondition::Unspecified => ("unknown", 2),
+        _ if row.trouble.is_some() => (row.trouble.unwrap_or_default(), 2),
         _ if availability == Availability::UnderReplicated => ("degraded", 1),
         KeyspaceCondition::Serves => ("well", 0),
         KeyspaceCondition::Dormant => ("dormant", 0),
@@ -125,6 +131,24 @@ async fn figures(site: &Site, caller: &Caller, store: &StoreSummary) -> Result<F
     reports.await.map(tonic::Response::into_inner)
 }
 
+/// Returns the name of each troubled keyspace's most severe problem. An owner may diagnose only one keyspace at a time.
+async fn troubles(site: &Site, caller: &Caller, keyspaces: &[Keyspace]) -> BTreeMap<String, &'static str> {
+    let of = async |group: &str| {
+        let request = caller.admin(HealthRequest { group: group.to_owned(), ..HealthRequest::default() });
+        let verdict = Verdict::of(rpc::admin(site.service()).health(request).await?.get_ref());
+        let troubled =
+            verdict.troubled_keyspaces().into_iter().map(|(name, problem)| (name.to_owned(), problem.name));
+        Ok::<BTreeMap<_, _>, Status>(troubled.collect())
+    };
+    match of("").await {
+        Err(status) if status.code() == Code::PermissionDenied => {
+            let each = keyspaces.iter().take(OWNED_DIAGNOSED_MAX).map(|keyspace| of(&keyspace.name));
+            join_all(each).await.into_iter().flatten().flatten().collect()
+        }
+        all => all.unwrap_or_default(),
+    }
+}
+
 /// The keyspaces that the caller may see, cached for one polling interval.
 pub(super) async fn table(
     site: &Site,
@@ -137,16 +161,25 @@ pub(super) async fn table(
         return Ok(Arc::clone(table));
     }
     let mut client = rpc::admin(site.service());
-    let list = client.list_keyspaces(caller.admin(ListKeyspacesRequest {}));
+    let list = async {
+        let list = client.list_keyspaces(caller.admin(ListKeyspacesRequest {})).await?.into_inner().keyspaces;
+        let troubles = troubles(site, caller, &list).await;
+        Ok::<_, Status>((list, troubles))
+    };
     let alive: Vec<_> = stores.iter().filter(|store| store.alive).collect();
     let reports = join_all(alive.iter().map(|store| figures(site, caller, store)));
     let (list, reports) = tokio::join!(list, reports);
-    let list = list?.into_inner().keyspaces;
+    let (list, troubles) = list?;
     let reports: Vec<_> =
         alive.iter().zip(reports).filter_map(|(store, reports)| Some((store.store, reports.ok()?))).collect();
     let before = last.take();
-    let made =
-        tokio::task::spawn_blocking(move || Table::new(list, &reports, before.as_deref(), Instant::now()));
+    let made = tokio::task::spawn_blocking(move || {
+        let mut table = Table::new(list, &reports, before.as_deref(), Instant::now());
+        for row in &mut table.rows {
+            row.trouble = troubles.get(&row.name).copied();
+        }
+        table
+    });
     let table = Arc::new(made.await.map_err(|error| Status::internal(error.to_string()))?);
     *last = Some(Arc::clone(&table));
     Ok(table)
@@ -184,8 +217,6 @@ pub(super) async fn keyspaces(State(site): State<Site>, req: ApiRequest) -> ApiR
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::v1::Keyspace;
-
     use super::*;
 
     #[test]

@@ -1,7 +1,7 @@
 //! The cluster's problems and the state of each store.
 
 use axum::extract::State;
-use pontoon_cluster::diagnosis::{self, Explanation, Problem, Severity};
+use pontoon_cluster::diagnosis::{Explanation, Problem, Severity, Verdict};
 use pontoon_proto::v1::{self as api, HealthRequest};
 use serde::Serialize;
 
@@ -12,7 +12,11 @@ use crate::rpc;
 pub(super) struct Overview {
     /// The worst severity; `None` if there is no problem.
     severity: Option<Severity>,
+    /// All problems, and then the same ones divided into the cluster's and the tenants'.
     problems: Vec<Problem>,
+    cluster_problems: Vec<Problem>,
+    tenant_problems: Vec<Problem>,
+    troubled_keyspaces: usize,
     stores: Vec<Store>,
     keyspaces: u64,
     without_leader: u64,
@@ -49,6 +53,8 @@ struct Report {
     sync_p99: u64,
     /// The p99 wait of the requests that waited in the fair queue during the last minute.
     queue_p99: u64,
+    /// The share of the last minute's runnable time that the store's threads waited for a CPU.
+    cpu_wait: Option<f64>,
     restarts: u64,
     restart_reason: String,
     backups: Vec<Backup>,
@@ -86,6 +92,9 @@ fn report(reported: &api::StoreHealth) -> Report {
         read_p99: p99("read"),
         sync_p99: p99("sync"),
         queue_p99: p99(Explanation::QUEUE_LATENCY),
+        cpu_wait: reported
+            .cpu
+            .map(|cpu| cpu.waiting_us as f64 / (cpu.waiting_us + cpu.running_us).max(1) as f64),
         restarts: reported.restarts,
         restart_reason: reported.restart_reason.clone(),
         backups: reported
@@ -103,7 +112,8 @@ fn report(reported: &api::StoreHealth) -> Report {
 pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiResult<Overview> {
     let request = req.caller.admin(HealthRequest::default());
     let health = rpc::admin(site.service()).health(request).await?.into_inner();
-    let problems = diagnosis::problems(&health);
+    let verdict = Verdict::of(&health);
+    let problems = verdict.all();
     let store = |store: &api::StoreSummary| {
         let reported = health.reports.iter().find(|reported| reported.store == store.store);
         let silent = health.silent.iter().find(|silent| silent.store == store.store);
@@ -128,5 +138,8 @@ pub(super) async fn overview(State(site): State<Site>, req: ApiRequest) -> ApiRe
         // The count of leaderless groups may include the cluster's metadata group, which is not a keyspace.
         without_leader: health.groups_without_leader.min(health.keyspaces),
         problems,
+        troubled_keyspaces: verdict.troubled_keyspaces().len(),
+        cluster_problems: verdict.cluster,
+        tenant_problems: verdict.tenants,
     }))
 }

@@ -435,6 +435,13 @@ def real_secure_cluster_opens_with_one_command_and_explains_itself(browser, shot
                     expect(page.locator("main")).to_contain_text(text)
                 if shots:
                     page.screenshot(path=shots / f"secure-{route.split('?')[0]}.png", full_page=True)
+            second = page.context.new_page()
+            for _ in range(30):
+                with contextlib.suppress(urllib.error.HTTPError):
+                    urllib.request.urlopen(put, timeout=10, context=tls).close()
+            second.goto(f"{url}#/keyspaces?state=unwell")
+            expect(second.locator("tr", has_text="ks-1")).to_contain_text("rate limited")
+            second.close()
             expect(page.locator(".matrix td", has_text=re.compile(r"\d\s[µm]?s"))).to_have_count(6)
             cluster.kill(2)
             expect(page.locator(".matrix .critical")).to_have_text(["down", "down", "no response"])

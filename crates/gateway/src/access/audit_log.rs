@@ -153,7 +153,7 @@ impl JoinAudit for AuditLog {
             audit::finish(&*self, record).await;
             reply
         });
-        Box::pin(async { task.await.unwrap_or_else(|error| Err(Status::internal(error.to_string()))) })
+        Box::pin(async { task.await.unwrap_or_else(|error| Err(outcome::internal(error.to_string()))) })
     }
 }
 

@@ -1,6 +1,7 @@
 //! Checks a connection's certificate again for each request, because a connection outlives its handshake.
 
 use http::Request;
+use pontoon_kv::FailureCause;
 use pontoon_kv::keyspace::with_name;
 use pontoon_node::meta::Registry;
 use pontoon_tls::ConnectionInfo;
@@ -13,9 +14,9 @@ pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), 
     let credentials = &registry.credentials;
     let anchor = credential.accepted_by.as_ref().map(|accepted| &accepted.key);
     if credentials.is_revoked(&credential.key) || anchor.is_some_and(|key| credentials.is_revoked(key)) {
-        return Err(Status::unauthenticated(
+        return Err(FailureCause::Certificate.mark(Status::unauthenticated(
             "pontoon: the client certificate or its CA is revoked; `pontoon keyspace credentials NAME` issues a new one",
-        ));
+        )));
     }
     let Some(anchor) = anchor.filter(|_| !request.uri().path().starts_with("/grpc.")) else { return Ok(()) };
     // Check the keyspace's id, because the name may have been reused for another tenant's keyspace.
@@ -25,5 +26,6 @@ pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), 
     if with_name(request.headers(), request.extensions(), accepts)? {
         return Ok(());
     }
-    Err(Status::unauthenticated("pontoon: the keyspace of the client certificate was deleted"))
+    Err(FailureCause::Certificate
+        .mark(Status::unauthenticated("pontoon: the keyspace of the client certificate was deleted")))
 }

@@ -157,7 +157,8 @@ impl Changes {
             let _permit = permit;
             self.execute(inner, head, right, message).await
         });
-        task.await.unwrap_or_else(|error| Err(Status::internal(format!("pontoon: the call failed: {error}"))))
+        task.await
+            .unwrap_or_else(|error| Err(outcome::internal(format!("pontoon: the call failed: {error}"))))
     }
 
     /// Executes and audits one request message, and returns the response message with its gRPC prefix.

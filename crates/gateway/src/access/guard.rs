@@ -434,11 +434,8 @@ impl GuardLayer {
                     Ok(()) => shared.enter(&mut head).await,
                     Err(status) => Err(status),
                 };
-                if (entered.is_err() || head.extensions().get::<HiddenKeyspace>().is_some())
-                    && let Some(keyspace) = policy.subject(&head)
-                {
-                    Account::current().set_subject(keyspace);
-                }
+                let is_refused = entered.is_err() || head.extensions().get::<HiddenKeyspace>().is_some();
+                Account::current().set_sender(policy.sender(&head, is_refused));
                 entered?;
                 authors::identify(&mut head, policy);
                 let by_role = head.extensions_mut().remove().map(|EnteredByRole(caller)| caller);

@@ -8,7 +8,8 @@ use std::sync::{Arc, OnceLock};
 
 use http::{Extensions, HeaderMap, Request};
 use pontoon_cluster::OperatorToken;
-use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, with_name};
+use pontoon_kv::FailureCause;
+use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, names_one, with_name};
 use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::{ConnectionInfo, PeerCertificate};
@@ -17,13 +18,14 @@ use tonic::Status;
 
 use super::{certificates, scope};
 use crate::access::callers::{
-    Authentication, Caller, bad_token, forwarded_operator, identify, login_needed, operator_of,
+    Authentication, Caller, bad_token, forwarded_operator, identify, login_needed, operator_of, token,
 };
 use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
 use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
 use crate::admission::layer::Origin;
 use crate::forward::client_port::IdentitySigner;
+use crate::sender::{Credential, Sender, Standing, first_bytes};
 use crate::telemetry::outcomes::Outcomes;
 
 /// The permission needed to read the metrics while any keyspace is private.
@@ -157,12 +159,37 @@ impl Policy {
         with_name(head.headers(), head.extensions(), id).ok().flatten()
     }
 
-    /// Returns the keyspace for which a refused request counts as a failure. A tenant's certificate counts against its own
-    /// keyspace, so that it cannot make another one appear unhealthy.
-    pub(crate) fn subject(&self, head: &Request<()>) -> Option<GroupId> {
-        match bound_certificate(head.extensions()) {
-            Some(_) => self.keyspace_of_certificate(head.extensions()),
-            None => self.keyspace(head),
+    /// Identifies the sender of a call to a keyspace. A tenant's refused request counts against its own keyspace, so that it cannot
+    /// make another one appear unhealthy.
+    pub(crate) fn sender(&self, head: &Request<()>, is_refused: bool) -> Sender {
+        let (mut sender, shown) = (Sender::of(head.extensions()), token(head.headers()));
+        if shown.is_none() && !is_refused {
+            return sender;
+        }
+        let (registry, parsed) = (self.registry(), shown.and_then(OperatorToken::parse));
+        let digest = parsed.map(|token| (token.id(), token.sha256()));
+        // Time 0 also finds an expired token.
+        let holder = digest.as_ref().and_then(|(id, sha256)| registry.operators.of_token(*id, sha256, 0));
+        let credential = digest.map(|(id, sha256)| Credential::Token(id, first_bytes(&sha256)));
+        if !is_refused {
+            if holder.is_some() {
+                (sender.standing, sender.credential) = (Standing::Verified, sender.credential.or(credential));
+            }
+            return sender;
+        }
+        let named = self.keyspace(head).filter(|_| names_one(head.headers(), head.extensions()));
+        let own = match (bound_certificate(head.extensions()), holder.map(|holder| &holder.owns[..]), named) {
+            (Some(_), ..) => self.keyspace_of_certificate(head.extensions()),
+            (None, Some(owns), Some(named)) => owns.contains(&named.0).then_some(named),
+            (None, Some([only]), None) => Some(GroupId(*only)),
+            _ => None,
+        };
+        Sender {
+            standing: if own.is_some() { Standing::Verified } else { Standing::Stranger },
+            credential: sender.credential.or(credential),
+            subject: own.or(named),
+            cause: shown.filter(|token| operator_of(&registry, token).is_none()).map(|_| FailureCause::Login),
+            ..sender
         }
     }
 

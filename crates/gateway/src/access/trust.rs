@@ -12,6 +12,7 @@ use pontoon_tls::{Accepted, KeyspaceTrust, RefusedHandshake, Sha256, Summary};
 use tokio::sync::watch;
 
 use super::policy::Policy;
+use crate::sender::{Credential, Sender, Standing};
 use crate::telemetry::outcomes::Outcome;
 
 /// Returns what a TLS handshake needs to accept a certificate's public key, including the keyspaces that
@@ -57,15 +58,33 @@ impl KeyspaceTrust for RegistryTrust {
         self.0.changes()
     }
 
-    /// Counts a failure for the keyspace of the client's certificate, or else for the one whose host name the client dialled.
+    /// Counts a failure for the keyspace whose certificate the client owns. For any other client, the keyspace that it names gets
+    /// only a hint.
     fn refused(&self, handshake: &RefusedHandshake) {
         let Some(outcomes) = self.0.outcomes.get() else { return };
-        let registry = self.0.registry();
-        let keyspace = (handshake.certificate.as_ref().and_then(|it| keyspace_of_certificate(&registry, it)))
+        let (registry, certificate) = (self.0.registry(), handshake.certificate.as_ref());
+        let owned = certificate.filter(|_| handshake.has_key);
+        let own = owned.and_then(|certificate| {
+            let listed = registry.credentials.of_key(&certificate.key).first().map(|it| GroupId(it.group));
+            listed.or_else(|| {
+                handshake.expired_for.iter().find_map(|name| Some(registry.group_named(name)?.id()))
+            })
+        });
+        let keyspace = own
+            .or_else(|| keyspace_of_certificate(&registry, certificate?))
             .or_else(|| dialled_keyspace(&registry, handshake.server_name.as_deref()?));
-        let cause =
-            if handshake.by_client { FailureCause::StoreCertificate } else { FailureCause::Certificate };
-        outcomes.record(keyspace, Outcome::Failed(cause), Instant::now());
+        let sender = Sender {
+            standing: if own.is_some() { Standing::Verified } else { Standing::Stranger },
+            credential: owned.map(|certificate| Credential::of_key(&certificate.key)),
+            address: Some(handshake.remote.ip().to_canonical()),
+            ..Sender::default()
+        };
+        let cause = match handshake {
+            RefusedHandshake { is_plaintext: true, .. } => FailureCause::Plaintext,
+            RefusedHandshake { by_client: true, .. } => FailureCause::StoreCertificate,
+            _ => FailureCause::Certificate,
+        };
+        outcomes.record(keyspace, &sender, Outcome::Failed(cause), Instant::now());
     }
 }
 

@@ -19,6 +19,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes};
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
+use pontoon_kv::FailureCause;
 use pontoon_kv::outcome;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
@@ -90,7 +91,9 @@ impl ReceivingLayer {
 
 /// Returns the error for an oversized message, with the same text as grpc-go.
 pub(crate) fn too_long(bytes: usize, bytes_max: usize) -> Status {
-    Status::resource_exhausted(format!("grpc: received message larger than max ({bytes} vs. {bytes_max})"))
+    FailureCause::TooLarge.mark(Status::resource_exhausted(format!(
+        "grpc: received message larger than max ({bytes} vs. {bytes_max})"
+    )))
 }
 
 impl<S> Layer<S> for ReceivingLayer {

@@ -157,7 +157,8 @@ impl Channels {
             // Calls in flight keep their connections. Those to stores that have left are dropped here too.
             open.retain(|key, _| *key != (store, traffic) && registry.stores.contains_key(&key.0.0));
         }
-        let (route, connections) = open.entry((store, traffic)).or_insert((route, Connections::default()));
+        let (route, connections) =
+            open.entry((store, traffic)).or_insert_with(|| (route, Connections::default()));
         connections.reserve(|| match (route, self.dialer.transport()) {
             (Route::ClientPort { address }, _) => {
                 Ok(through_client_port(self.dialer.channel(address)?, self.signer.clone()))

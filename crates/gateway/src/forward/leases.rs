@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::StreamExt as _;
 use pontoon_kv::CertificateUser;
 use pontoon_kv::consensus::LeasesElsewhere;
+use pontoon_kv::outcome;
 use pontoon_node::meta::Registry;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
@@ -37,7 +38,7 @@ impl LeaderLeases {
             name.ok_or_else(|| Status::unavailable("pontoon: the keyspace is gone from the registry"))?;
         let value = MetadataValue::try_from(name.as_str());
         let value = value
-            .map_err(|_| Status::internal("pontoon: the keyspace's name is not a valid header value"))?;
+            .map_err(|_| outcome::internal("pontoon: the keyspace's name is not a valid header value"))?;
         request.metadata_mut().insert(KEYSPACE, value);
         let user = request.extensions_mut().remove().map(|CertificateUser(user)| user.to_string());
         // This store has already authorized the request for a private keyspace.

@@ -3,7 +3,9 @@
 use std::fmt::Error;
 use std::sync::Arc;
 
+use pontoon_cluster::diagnosis::locked_out_clients;
 use pontoon_node::meta::Registry;
+use pontoon_proto::v1::{HealthResponse, StoreHealth};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
@@ -11,7 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
 
-use crate::telemetry::outcomes::Outcomes;
+use crate::telemetry::outcomes::{Outcomes, is_about_access};
 
 /// Only this many keyspaces, those with the most failures, get series of their own.
 const KEYSPACES_MAX: usize = 20;
@@ -27,10 +29,29 @@ impl Collector for FailureMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let help = "Requests and TLS handshakes of this store's clients that failed";
         let mut family = encoder.encode_descriptor("request_failures", help, None, MetricType::Counter)?;
-        for (cause, count) in self.outcomes.failures() {
+        for (cause, count, _) in self.outcomes.failures() {
+            ConstCounter::new(count).encode(family.encode_family(&[("cause", cause.name())])?)?;
+        }
+        let help =
+            "Requests and TLS handshakes that were refused because their callers were not authenticated";
+        let mut family =
+            encoder.encode_descriptor("unauthenticated_failures", help, None, MetricType::Counter)?;
+        for (cause, _, count) in self.outcomes.failures().filter(|(cause, ..)| is_about_access(*cause)) {
             ConstCounter::new(count).encode(family.encode_family(&[("cause", cause.name())])?)?;
         }
         let registry = Arc::clone(&self.registry.borrow());
+        let name_of =
+            |group| Some(registry.group(group).filter(|record| record.retired.is_none())?.name.clone());
+        let reports =
+            vec![StoreHealth { clients: self.outcomes.clients(None, name_of), ..StoreHealth::default() }];
+        let locked_out = locked_out_clients(&HealthResponse { reports, ..HealthResponse::default() });
+        let help =
+            "The clients of a keyspace whose credentials this store keeps refusing, for up to 20 keyspaces";
+        let mut family =
+            encoder.encode_descriptor("keyspace_locked_out_clients", help, None, MetricType::Gauge)?;
+        for (keyspace, clients) in locked_out.iter().take(KEYSPACES_MAX) {
+            ConstGauge::new(*clients).encode(family.encode_family(&[("keyspace", keyspace.as_str())])?)?;
+        }
         let help = "The share of a keyspace's requests that failed in the last 20 s, for the 20 keyspaces with the most failures";
         let mut family =
             encoder.encode_descriptor("keyspace_failure_ratio", help, None, MetricType::Gauge)?;

@@ -11,6 +11,7 @@ use axum::body::Body as FullBody;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response};
 use pontoon_kv::keyspace::FoundKeyspace;
+use pontoon_kv::outcome;
 use pontoon_kv::{ETCD_VERSION, Keyspace, Limits};
 use pontoon_node::Node;
 use prometheus_client::collector::Collector;
@@ -67,7 +68,7 @@ impl KeyspaceEndpoint {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(page));
         text::encode(&mut text, &registry)
-            .map_err(|_| Status::internal("pontoon: cannot encode the metrics"))?;
+            .map_err(|_| outcome::internal("pontoon: cannot encode the metrics"))?;
         let mut response = Response::new(Body::new(FullBody::from(text)));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENMETRICS));
         response.headers_mut().insert("grpc-status", HeaderValue::from_static("0"));

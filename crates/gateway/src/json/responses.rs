@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::Extensions;
 use http_body::{Body, Frame, SizeHint};
+use pontoon_kv::outcome;
 use tonic::Status;
 
 use super::schema::{Call, SCHEMA};
@@ -100,7 +101,7 @@ pub(super) fn text(call: &Call, message: &[u8]) -> Result<Vec<u8>, Status> {
     let mut out = Vec::with_capacity(json_size_hint(message));
     match print::message(&SCHEMA, call.answer, message, &mut out) {
         Ok(()) => Ok(out),
-        Err(error) => Err(Status::internal(error.to_string())),
+        Err(error) => Err(outcome::internal(error.to_string())),
     }
 }
 
@@ -134,7 +135,7 @@ where
             let mut out = Vec::with_capacity(json_size_hint(&message));
             out.extend_from_slice(b"{\"result\":");
             print::message(&SCHEMA, self.call.answer, &message, &mut out)
-                .map_err(|error| Status::internal(error.to_string()))?;
+                .map_err(|error| outcome::internal(error.to_string()))?;
             out.extend_from_slice(b"}\n");
             Ok(out.into())
         });

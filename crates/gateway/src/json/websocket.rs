@@ -25,6 +25,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use pontoon_kv::outcome;
 use pontoon_kv::{ChargedStream, ResponseCharge};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
@@ -105,7 +106,7 @@ where
         let Ok((request, refused)) = layer.translate(call, request) else { return };
         let answer = async {
             let response =
-                inner.call(request).await.map_err(|_| Status::internal("the service has failed"))?;
+                inner.call(request).await.map_err(|_| outcome::internal("the service has failed"))?;
             let (parts, body) = response.into_parts();
             errors::check(&parts.headers)?;
             Ok(Lines::new(call, body, parts.extensions))

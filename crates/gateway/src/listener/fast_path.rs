@@ -30,6 +30,7 @@ use crate::listener::dismissal::Dismissal;
 use crate::protocol::deadline::{deadline_exceeded, time_left};
 use crate::protocol::is_grpc;
 use crate::protocol::methods::GrpcMethod;
+use crate::sender::Sender;
 use crate::telemetry::calls::{Call, observe};
 use crate::telemetry::latency::TimesLayer;
 use crate::tenancy::Permit;
@@ -142,6 +143,7 @@ impl FastPath {
             let mut counted =
                 self.times.times.calls.begin(method, head.request.headers().contains_key(FORWARDED));
             counted.assign(keyspace.group());
+            (counted.sender, counted.time_limit) = (Sender::of(decision.request.extensions()), limit);
             let answered = {
                 let _running = self.times.begin(&decision.request);
                 let answered = pin!(async {

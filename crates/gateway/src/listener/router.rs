@@ -20,7 +20,6 @@ use tower::{Service, ServiceExt as _};
 use crate::admission::{Account, Pool};
 use crate::health::KeyspaceEndpoint;
 use crate::protocol::is_scrape;
-use crate::telemetry::causes;
 use crate::telemetry::outcomes::Outcome;
 use crate::tenancy::{Call, FairQueue};
 
@@ -50,14 +49,13 @@ impl InnerRouter {
     fn watcher_share(&self) -> WatcherShare {
         let (pool, account) = (Arc::clone(&self.watchers), Account::current());
         let (outcomes, keyspace) = (Arc::clone(&self.metrics.calls.outcomes), account.keyspace());
+        let sender = account.sender();
         let share = WatcherShare::new(move |weight| {
             let mut charge = pool.charge(Arc::clone(&account));
             charge.resize(weight).then_some(charge)
         });
-        share.reporting_to(move |reason| {
-            if let Some(cause) = causes::of_message(reason) {
-                outcomes.record(keyspace, Outcome::Failed(cause), Instant::now());
-            }
+        share.reporting_causes_to(move |cause| {
+            outcomes.record(keyspace, &sender, Outcome::Failed(cause), Instant::now());
         })
     }
 

@@ -32,7 +32,7 @@ impl Tunnels {
                 };
                 match connection {
                     Some(Ok(it)) => {
-                        _ = tokio::spawn(sort(it, transport.clone(), tunnels.clone(), others.clone()))
+                        _ = tokio::spawn(sort(it, transport.clone(), tunnels.clone(), others.clone()));
                     }
                     Some(Err(_)) => {}
                     None => return,

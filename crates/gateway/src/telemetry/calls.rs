@@ -18,8 +18,9 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::admission::Account;
+use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods::{self, GrpcMethod};
-use crate::telemetry::causes::{self, is_fault_of_store};
+use crate::sender::Sender;
 use crate::telemetry::outcomes::{Outcome, Outcomes};
 
 /// The number of gRPC status codes.
@@ -28,14 +29,16 @@ pub(crate) const CODES: usize = 17;
 /// The call counters of a keyspace are dropped when its metrics have not been scraped for this long.
 const UNSCRAPED_MAX: Duration = Duration::from_secs(3600);
 
-/// A unary call that its client cancels after this long counts as timed out. Clients cancel at their own deadline.
-const CANCELLED_AS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A unary call that its client cancels after this long counts as timed out, because clients cancel at their own deadline. A
+/// deadline that expires sooner is the client's mistake.
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The way in which a method counts in its keyspace's [`Outcomes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Read,
     Write,
+    Login,
     Other,
     /// A stream, or a call that waits for another client. Its deadline and its cancellation are not failures.
     Unbounded,
@@ -51,6 +54,7 @@ static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
         (_, "Lock" | "Campaign") => Kind::Unbounded,
         (_, "Range") => Kind::Read,
         (_, "Put" | "Txn" | "DeleteRange") => Kind::Write,
+        (_, "Authenticate") => Kind::Login,
         _ => Kind::Other,
     };
     methods::all().iter().map(kind).collect()
@@ -164,6 +168,8 @@ impl Calls {
             keyspace: None,
             counters: None,
             subject: None,
+            sender: Sender::default(),
+            time_limit: None,
             code: Code::Cancelled,
             cause: None,
         }
@@ -183,6 +189,9 @@ pub(crate) struct Call {
     counters: Option<Arc<Counters>>,
     /// The keyspace for which the outcome counts. Unlike `keyspace`, it is also known for most refused calls.
     subject: Option<GroupId>,
+    pub(crate) sender: Sender,
+    /// The time that the client's deadline allows.
+    pub(crate) time_limit: Option<Duration>,
     code: Code,
     cause: Option<FailureCause>,
 }
@@ -205,26 +214,34 @@ impl Call {
         if let Some(keyspace) = account.keyspace() {
             self.assign(keyspace);
         }
-        self.subject = account.subject();
+        (self.subject, self.sender) = (account.subject(), account.sender());
     }
 
     /// Counts an outcome of the call, unless the store that has forwarded the call counts it.
     fn record(&self, outcome: Outcome, at: Instant) {
         if !self.is_forwarded && KINDS[self.method.index] != Kind::Uncounted {
-            self.calls.outcomes.record(self.subject, outcome, at);
+            self.calls.outcomes.record(self.subject, &self.sender, outcome, at);
         }
     }
 
     /// Returns the outcome of a call that has ended; `None` if the end says nothing about the keyspace's health.
     fn outcome(&self, took: Duration) -> Option<Outcome> {
-        match (self.cause, KINDS[self.method.index]) {
+        match (self.cause.map(|cause| self.sender.cause.unwrap_or(cause)), KINDS[self.method.index]) {
             (None | Some(FailureCause::Timeout), Kind::Unbounded) => None,
-            (Some(cause), _) => Some(Outcome::Failed(cause)),
-            (None, _) if self.code == Code::Cancelled => {
-                (took >= CANCELLED_AS_TIMEOUT).then_some(Outcome::Failed(FailureCause::Timeout))
+            (Some(FailureCause::Timeout), _) if took < TIMEOUT_MIN && self.code == Code::DeadlineExceeded => {
+                Some(Outcome::Failed(FailureCause::Deadline))
             }
+            (Some(cause), _) => Some(Outcome::Failed(cause)),
+            (None, _) if self.code == Code::Cancelled && took >= TIMEOUT_MIN => {
+                Some(Outcome::Failed(FailureCause::Timeout))
+            }
+            (None, _) if self.code == Code::Cancelled => self
+                .time_limit
+                .filter(|limit| took >= *limit)
+                .map(|_| Outcome::Failed(FailureCause::Deadline)),
             (None, Kind::Read) => Some(Outcome::Read(took)),
             (None, Kind::Write) => Some(Outcome::Write(took)),
+            (None, Kind::Login) => Some(Outcome::Login),
             (None, _) => Some(Outcome::Other),
         }
     }
@@ -234,8 +251,13 @@ impl Call {
     }
 
     fn end(mut self, status: &Status) {
-        (self.code, self.cause) = (status.code(), causes::of_status(status));
-        if is_fault_of_store(status) {
+        (self.code, self.cause) = (status.code(), FailureCause::of(status));
+        // Log no status that a client can cause, or it could fill the log. The cause of UNAVAILABLE is logged where it occurs.
+        let is_fault_of_store = match self.code {
+            Code::Internal => self.cause.is_some(),
+            code => matches!(code, Code::Unknown | Code::Aborted | Code::DataLoss),
+        };
+        if is_fault_of_store {
             let GrpcMethod { service, name, .. } = self.method;
             tracing::error!(code = ?self.code, latency = ?self.began.elapsed(), "{service}/{name} failed: {}", status.message());
         }
@@ -306,7 +328,7 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Observed<B> {
             // logged the cause.
             Some(Err(status)) => {
                 if let Some(mut call) = call.take() {
-                    (call.code, call.cause) = (status.code(), causes::of_status(status));
+                    (call.code, call.cause) = (status.code(), FailureCause::of(status));
                 }
             }
             Some(Ok(None)) | None => {}
@@ -358,6 +380,7 @@ where
         let call = methods::at(request.uri().path()).map(|method| {
             let mut call = self.calls.begin(method, request.headers().contains_key(FORWARDED));
             call.account = Some(Account::current());
+            call.time_limit = request.headers().get(TIMEOUT).and_then(time_left);
             call
         });
         CountedFuture { inner: self.inner.call(request), call }

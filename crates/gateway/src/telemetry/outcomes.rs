@@ -2,7 +2,7 @@
 //! read these counts.
 //!
 //! A keyspace has counters only while it is in use. They have a fixed size below 2 kB: a sliding window of four slots, and a
-//! history with one point per window.
+//! history with one point per window. The failures of unauthenticated callers count only for the store and their address.
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
@@ -10,9 +10,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use pontoon_cluster::diagnosis::FailureCause;
-use pontoon_proto::v1::{FailureCount, KeyspaceTraffic, TrafficPoint};
+use pontoon_proto::v1::{ClientRecord, FailureCount, KeyspaceTraffic, TrafficPoint};
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::GroupId;
+
+use crate::sender::{Sender, Standing};
+use crate::telemetry::clients::{Client, Clients};
 
 /// The time that one slot of the window covers. [`Outcomes::advance`] must be called at this interval.
 pub(crate) const SLOT_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,6 +29,10 @@ const BUCKETS: usize = 40;
 const FIRST_DOUBLING: u32 = 5;
 /// The number of locks over which the keyspaces are spread.
 const SHARDS: usize = 64;
+/// A health report lists a credential for this long after it first appears, because it may replace one that is locked out.
+const NEW_CREDENTIAL: Duration = Duration::from_secs(300);
+/// The most records of each kind in a health report.
+const CLIENTS_MAX: usize = 256;
 
 /// The result of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +41,8 @@ pub(crate) enum Outcome {
     Read(Duration),
     /// A write was served, with this latency.
     Write(Duration),
+    /// A login succeeded.
+    Login,
     /// Another call was served, or a stream was opened.
     Other,
     Failed(FailureCause),
@@ -71,17 +80,32 @@ impl Slot {
         u64::from(self.reads) + u64::from(self.writes) + u64::from(self.others) + self.failed()
     }
 
+    fn served(&self) -> u64 {
+        self.latencies.iter().copied().map(u64::from).sum()
+    }
+
+    /// Returns the bucket of the slowest request after the `above` slowest ones.
+    fn bucket_below(&self, mut above: u64) -> Option<usize> {
+        self.latencies.iter().rposition(|count| {
+            let left = above.checked_sub(u64::from(*count));
+            above = left.unwrap_or(0);
+            left.is_none()
+        })
+    }
+
     /// Returns the upper bound of the bucket that holds the p99 latency, in microseconds; 0 without samples.
     fn p99_us(&self) -> u32 {
-        let mut above = self.latencies.iter().copied().map(u64::from).sum::<u64>() / 100;
-        for (bucket, count) in self.latencies.iter().enumerate().rev() {
-            let Some(left) = above.checked_sub(u64::from(*count)) else {
-                return (3 + bucket as u32 % 2) << (bucket as u32 / 2 + FIRST_DOUBLING - 1);
-            };
-            above = left;
-        }
-        0
+        self.bucket_below(self.served() / 100).map_or(0, |bucket| lower_bound_us(bucket + 1))
     }
+
+    /// Returns a latency that a tenth of the requests have reached, and at least three, so that one stall does not count.
+    fn p90_us(&self) -> u32 {
+        self.bucket_below((self.served() / 10).max(2)).map_or(0, lower_bound_us)
+    }
+}
+
+fn lower_bound_us(bucket: usize) -> u32 {
+    (2 + bucket as u32 % 2) << (bucket as u32 / 2 + FIRST_DOUBLING - 1)
 }
 
 fn bucket_of(latency: Duration) -> usize {
@@ -164,13 +188,22 @@ impl Counters {
     }
 }
 
+#[derive(Debug, Default)]
+struct Shard {
+    counters: GroupMap<Box<Counters>>,
+    clients: GroupMap<Clients>,
+}
+
 /// The outcomes of the requests of one store's clients.
 #[derive(Debug)]
 pub(crate) struct Outcomes {
     started: Instant,
-    shards: [Mutex<GroupMap<Box<Counters>>>; SHARDS],
+    shards: [Mutex<Shard>; SHARDS],
+    strangers: Mutex<Clients>,
     /// The number of failed requests for each cause since the store started, including those without a known keyspace.
     failures: [AtomicU64; CAUSES],
+    /// Those of them whose callers were not authenticated.
+    unauthenticated: [AtomicU64; CAUSES],
     /// The number of calls of [`Self::advance`], and the time of the last one.
     advances: AtomicU32,
     advanced_ms: AtomicU32,
@@ -181,11 +214,19 @@ impl Default for Outcomes {
         Self {
             started: Instant::now(),
             shards: std::array::from_fn(|_| Mutex::default()),
+            strangers: Mutex::default(),
             failures: Default::default(),
+            unauthenticated: Default::default(),
             advances: AtomicU32::new(0),
             advanced_ms: AtomicU32::new(0),
         }
     }
+}
+
+/// Returns whether a cause is recorded for unauthenticated callers too.
+pub(crate) fn is_about_access(cause: FailureCause) -> bool {
+    use FailureCause::{Certificate, Denied, Login, Plaintext, StoreCertificate};
+    matches!(cause, Certificate | Denied | Login | Plaintext | StoreCertificate)
 }
 
 fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -198,23 +239,49 @@ impl Outcomes {
         at.saturating_duration_since(self.started).as_millis() as u32
     }
 
-    fn shard(&self, keyspace: GroupId) -> MutexGuard<'_, GroupMap<Box<Counters>>> {
+    fn shard(&self, keyspace: GroupId) -> MutexGuard<'_, Shard> {
         lock(&self.shards[keyspace.0 as usize % SHARDS])
     }
 
+    /// Returns whether a request counts for `keyspace`, and not only for the store.
+    fn is_of_tenant(&self, keyspace: GroupId, sender: &Sender, outcome: Outcome) -> bool {
+        match sender.standing {
+            Standing::Verified => true,
+            Standing::Anonymous => outcome != Outcome::Failed(FailureCause::Login),
+            Standing::Stranger => sender.credential.is_some_and(|credential| {
+                self.shard(keyspace).clients.get(&keyspace).is_some_and(|clients| clients.knows(credential))
+            }),
+        }
+    }
+
     /// Counts a request that ended at `at`.
-    pub(crate) fn record(&self, keyspace: Option<GroupId>, outcome: Outcome, at: Instant) {
+    pub(crate) fn record(&self, named: Option<GroupId>, sender: &Sender, outcome: Outcome, at: Instant) {
+        let keyspace = named.filter(|keyspace| self.is_of_tenant(*keyspace, sender, outcome));
         if let Outcome::Failed(cause) = outcome {
             self.failures[cause as usize].fetch_add(1, Relaxed);
+            if keyspace.is_none() && is_about_access(cause) {
+                self.unauthenticated[cause as usize].fetch_add(1, Relaxed);
+                lock(&self.strangers).refused_stranger(named, sender.address, cause, at);
+            }
         }
         let Some(keyspace) = keyspace else { return };
         let (now_ms, mut shard) = (self.clock_ms(at), self.shard(keyspace));
-        let counters = shard.entry(keyspace).or_insert_with(|| Counters::new(now_ms));
+        if sender.credential.is_some() {
+            let clients = shard.clients.entry(keyspace).or_default();
+            match outcome {
+                Outcome::Failed(cause @ (FailureCause::Certificate | FailureCause::Login)) => {
+                    clients.refused(keyspace, sender, cause, at);
+                }
+                Outcome::Failed(_) => {}
+                served => clients.served(keyspace, sender, served != Outcome::Other, at),
+            }
+        }
+        let counters = shard.counters.entry(keyspace).or_insert_with(|| Counters::new(now_ms));
         let slot = &mut counters.slots[0];
         let (count, latency) = match outcome {
             Outcome::Read(latency) => (&mut slot.reads, Some(latency)),
             Outcome::Write(latency) => (&mut slot.writes, Some(latency)),
-            Outcome::Other => (&mut slot.others, None),
+            Outcome::Login | Outcome::Other => (&mut slot.others, None),
             Outcome::Failed(cause) => (&mut slot.failures[cause as usize], None),
         };
         *count = count.saturating_add(1);
@@ -231,18 +298,24 @@ impl Outcomes {
     /// from `gauges`, and drops the counters of idle keyspaces.
     pub(crate) fn advance(&self, gauges: impl Fn(GroupId) -> (usize, u64)) {
         let ends_window = self.advances.fetch_add(1, Relaxed) as usize % SLOTS == SLOTS - 1;
-        self.advanced_ms.store(self.clock_ms(Instant::now()), Relaxed);
+        let now = Instant::now();
+        self.advanced_ms.store(self.clock_ms(now), Relaxed);
+        lock(&self.strangers).forget_idle(now);
         for shard in &self.shards {
             // Read the gauges without the lock, which requests need.
             let keyspaces: Vec<_> =
-                if ends_window { lock(shard).keys().copied().collect() } else { Vec::new() };
+                if ends_window { lock(shard).counters.keys().copied().collect() } else { Vec::new() };
             let readings: Vec<_> =
                 keyspaces.into_iter().map(|keyspace| (keyspace, gauges(keyspace))).collect();
             let mut shard = lock(shard);
             for (keyspace, reading) in readings {
-                shard.entry(keyspace).and_modify(|counters| counters.add_point(reading));
+                shard.counters.entry(keyspace).and_modify(|counters| counters.add_point(reading));
             }
-            shard.retain(|_, counters| {
+            shard.clients.retain(|_, clients| {
+                clients.forget_idle(now);
+                !clients.0.is_empty()
+            });
+            shard.counters.retain(|_, counters| {
                 counters.slots.rotate_right(1);
                 counters.slots[0] = Slot::EMPTY;
                 usize::from(counters.idle_points) < POINTS
@@ -250,9 +323,41 @@ impl Outcomes {
         }
     }
 
-    /// Returns the number of failed requests for each cause since the store started.
-    pub(crate) fn failures(&self) -> impl Iterator<Item = (FailureCause, u64)> {
-        FailureCause::ALL.iter().zip(&self.failures).map(|(cause, count)| (*cause, count.load(Relaxed)))
+    /// Returns for each cause the number of failed requests since the store started: all, and those of unauthenticated callers.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (FailureCause, u64, u64)> {
+        let counts = FailureCause::ALL.iter().zip(&self.failures).zip(&self.unauthenticated);
+        counts
+            .map(|((cause, all), unauthenticated)| (*cause, all.load(Relaxed), unauthenticated.load(Relaxed)))
+    }
+
+    /// Reports the refused clients, the new credentials, and the credentials of the keyspace `named`. `name_of` returns `None` for
+    /// a deleted keyspace.
+    pub(crate) fn clients(
+        &self,
+        named: Option<GroupId>,
+        name_of: impl Fn(GroupId) -> Option<String>,
+    ) -> Vec<ClientRecord> {
+        let now = Instant::now();
+        let mut kinds = [lock(&self.strangers).0.clone(), Vec::new(), Vec::new(), Vec::new()];
+        for shard in &self.shards {
+            for client in lock(shard).clients.values().flat_map(|clients| &clients.0) {
+                match client {
+                    _ if client.keyspace == named => kinds[1].push(*client),
+                    _ if client.is_refused() => kinds[2].push(*client),
+                    _ if now < client.first_seen + NEW_CREDENTIAL => kinds[3].push(*client),
+                    _ => {}
+                }
+            }
+        }
+        let report = |client: Client| {
+            let name = client.keyspace.map_or_else(|| Some(String::new()), &name_of)?;
+            Some(client.report(name, now))
+        };
+        let latest = |mut clients: Vec<Client>| {
+            clients.sort_by_key(|client| Reverse(client.last_seen()));
+            clients.into_iter().filter_map(report).take(CLIENTS_MAX)
+        };
+        kinds.into_iter().flat_map(latest).collect()
     }
 
     /// Returns up to `most` keyspaces with the most failures in their windows.
@@ -261,7 +366,8 @@ impl Outcomes {
         for shard in &self.shards {
             let failed = |counters: &Counters| counters.slots.iter().map(Slot::failed).sum::<u64>();
             let shard = lock(shard);
-            let all = shard.iter().map(|(keyspace, counters)| (Reverse(failed(counters)), *keyspace));
+            let all =
+                shard.counters.iter().map(|(keyspace, counters)| (Reverse(failed(counters)), *keyspace));
             failing.extend(all.filter(|(Reverse(failed), _)| *failed > 0));
         }
         failing.sort_unstable();
@@ -276,7 +382,7 @@ impl Outcomes {
         with_history: bool,
     ) -> Option<KeyspaceTraffic> {
         let shard = self.shard(keyspace);
-        let (counters, now_ms) = (shard.get(&keyspace)?, self.clock_ms(Instant::now()));
+        let (counters, now_ms) = (shard.counters.get(&keyspace)?, self.clock_ms(Instant::now()));
         let (window, ago) = (counters.window(), |then_ms: u32| u64::from(now_ms.wrapping_sub(then_ms)));
         let mut failures: Vec<_> = FailureCause::ALL
             .iter()
@@ -295,6 +401,7 @@ impl Outcomes {
             window_ms: whole_window_ms.min(ago(counters.created_ms)),
             requests: window.requests(),
             p99_us: window.p99_us().into(),
+            p90_us: window.p90_us().into(),
             failures,
             served_ms_ago: counters.served_ms.map(ago),
             history: if with_history { counters.history() } else { Vec::new() },
@@ -319,13 +426,14 @@ mod tests {
     fn counts_move_from_the_window_to_the_history_and_are_then_dropped() {
         let outcomes = Outcomes::default();
         let record = |outcome, times| {
-            (0..times).for_each(|_| outcomes.record(Some(KEYSPACE), outcome, Instant::now()));
+            (0..times)
+                .for_each(|_| outcomes.record(Some(KEYSPACE), &Sender::default(), outcome, Instant::now()));
         };
         record(Outcome::Read(Duration::from_micros(100)), 97);
         record(Outcome::Write(Duration::from_millis(20)), 3);
         record(Outcome::Failed(FailureCause::RateLimit), 5);
         let traffic = outcomes.traffic(KEYSPACE, "a", false).unwrap();
-        assert_eq!((traffic.requests, traffic.p99_us), (105, 24_576));
+        assert_eq!((traffic.requests, traffic.p99_us, traffic.p90_us), (105, 24_576, 96));
         assert_eq!((&*traffic.failures[0].cause, traffic.failures[0].count), ("rate-limit", 5));
         assert_eq!(outcomes.failing(9), [KEYSPACE]);
 
@@ -340,6 +448,6 @@ mod tests {
 
         (0..SLOTS * POINTS).for_each(|_| outcomes.advance(|_| (0, 4096)));
         assert_eq!(outcomes.traffic(KEYSPACE, "a", true), None);
-        assert_eq!(outcomes.failures().map(|(_, count)| count).sum::<u64>(), 5);
+        assert_eq!(outcomes.failures().map(|(_, count, _)| count).sum::<u64>(), 5);
     }
 }

@@ -15,6 +15,7 @@ use pontoon_proto::v1 as api;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
+use crate::telemetry::cpu::{CpuClock, Totals};
 use crate::telemetry::latency::{Effect, RequestTimes};
 use crate::telemetry::outcomes::SLOT_INTERVAL;
 use crate::tenancy::Snapshot;
@@ -37,12 +38,13 @@ const FAILING_KEYSPACES_MAX: usize = 100;
 #[derive(Clone, Debug)]
 struct Sample {
     at: Instant,
-    times: [Times; 3],
+    times: [Times; 4],
+    cpu: Totals,
     waits: Snapshot,
 }
 
 /// The admin API's names for the entries of `Sample::times`.
-const NAMES: [&str; 3] = ["write", "read", "sync"];
+const NAMES: [&str; 4] = ["write", "read", "sync", "apply"];
 
 /// The groups that changed in the last completed sampling interval, with their commit indexes before the
 /// change.
@@ -59,6 +61,7 @@ pub struct RecentStats {
     node: Node,
     requests: RequestTimes,
     samples: Mutex<VecDeque<Sample>>,
+    cpu: Mutex<CpuClock>,
     /// The groups whose commit index advanced between the last two samples of the commit indexes. A report adds
     /// them to the groups that have changed since, so that it covers at least half a minute.
     groups: Mutex<Progress>,
@@ -71,7 +74,8 @@ impl RecentStats {
     pub fn new(node: Node, requests: RequestTimes) -> Arc<Self> {
         let (now, changed) = (Instant::now(), node.changed_groups());
         let groups = Mutex::new(Progress { began: now, ended: now, commits: GroupMap::default() });
-        let recent = Self { node, requests, samples: Mutex::default(), groups, changed };
+        let recent =
+            Self { node, requests, samples: Mutex::default(), cpu: Mutex::default(), groups, changed };
         recent.sample();
         Arc::new(recent)
     }
@@ -98,9 +102,18 @@ impl RecentStats {
     }
 
     fn now(&self) -> Sample {
-        let times =
-            [self.requests.of(Effect::Write), self.requests.of(Effect::Read), self.node.log().sync_times()];
-        Sample { at: Instant::now(), times, waits: self.requests.fair_queue().waits().snapshot() }
+        let (requests, node) = (&self.requests, &self.node);
+        Sample {
+            at: Instant::now(),
+            times: [
+                requests.of(Effect::Write),
+                requests.of(Effect::Read),
+                node.log().sync_times(),
+                node.apply_times(),
+            ],
+            cpu: self.cpu.lock().unwrap_or_else(PoisonError::into_inner).read(),
+            waits: requests.fair_queue().waits().snapshot(),
+        }
     }
 
     fn sample(&self) {
@@ -139,7 +152,7 @@ impl RecentStats {
         *groups = Progress { began: groups.ended, ended: Instant::now(), commits: self.changed.take() };
     }
 
-    /// Returns the latencies of writes, reads and syncs, and the time spent in the fair queue: in total, and for the keyspaces that
+    /// Returns the latencies of writes, reads, syncs and applies, and the time spent in the fair queue: in total, and for the keyspaces that
     /// queued longest.
     pub fn latencies(&self) -> Vec<api::Latency> {
         let (now, before) = self.now_and_before();
@@ -175,6 +188,22 @@ impl RecentStats {
             outcomes.traffic(group, &record.name, Some(group) == named)
         };
         named.into_iter().chain(failing).filter_map(traffic).collect()
+    }
+
+    /// Returns what the store remembers of refused clients, of new credentials, and of those of the keyspace `named`.
+    #[doc(hidden)]
+    pub fn clients(&self, registry: &Registry, named: Option<GroupId>) -> Vec<api::ClientRecord> {
+        let name_of =
+            |group| Some(registry.group(group).filter(|record| record.retired.is_none())?.name.clone());
+        self.requests.calls.outcomes.clients(named, name_of)
+    }
+
+    /// Returns how long the store's threads have run and waited for a CPU; `None` if the kernel does not report that.
+    #[doc(hidden)]
+    pub fn cpu(&self) -> Option<api::CpuTimes> {
+        let (now, before) = self.now_and_before();
+        let [running, waiting, turns] = std::array::from_fn(|at| now.cpu[at] - before.cpu[at]);
+        (turns > 0).then_some(api::CpuTimes { running_us: running / 1000, waiting_us: waiting / 1000, turns })
     }
 
     /// Returns the `most` groups with the most recent writes among those led by this store, busiest first.

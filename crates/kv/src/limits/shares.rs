@@ -11,6 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::futures::TaskLocalFuture;
 
 use super::stats::{InUse, PoolStats};
+use crate::cause::FailureCause;
 
 /// The store's memory pool is 1/N larger than the share of one keyspace, so that one keyspace cannot exhaust
 /// it.
@@ -35,7 +36,7 @@ pub struct WatcherShare {
     refused: Option<Arc<ReportRefusal>>,
 }
 
-type ReportRefusal = dyn Fn(&str) + Send + Sync;
+type ReportRefusal = dyn Fn(&str, Option<FailureCause>) + Send + Sync;
 
 type TakeWatchers = dyn Fn(usize) -> Option<WatcherPermit> + Send + Sync;
 
@@ -53,12 +54,19 @@ impl WatcherShare {
     /// does not show that.
     #[must_use]
     pub fn reporting_to(self, refused: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self { refused: Some(Arc::new(refused)), ..self }
+        Self { refused: Some(Arc::new(move |reason, _| refused(reason))), ..self }
     }
 
-    pub(crate) fn report_refusal(&self, reason: &str) {
+    /// Like [`Self::reporting_to`], with the cause of each refusal that counts as a failure.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reporting_causes_to(self, refused: impl Fn(FailureCause) + Send + Sync + 'static) -> Self {
+        Self { refused: Some(Arc::new(move |_, cause| cause.into_iter().for_each(&refused))), ..self }
+    }
+
+    pub(crate) fn report_refusal(&self, reason: &str, cause: Option<FailureCause>) {
         if let Some(refused) = &self.refused {
-            refused(reason);
+            refused(reason, cause);
         }
     }
 

@@ -24,6 +24,7 @@ use crate::auth::{AuthChange, Caller, SECRET_BYTES, password};
 use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::error::outcome;
 use crate::keyspace::OtherLogins;
 use crate::limits::shares::Holder;
 use crate::mvcc::state::Keyspace;
@@ -31,7 +32,7 @@ use crate::mvcc::state::Keyspace;
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Status> {
     let mut bytes = [0; N];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).map_err(|e| {
-        Status::internal(format!("pontoon: the system's random number generator failed: {e}"))
+        outcome::internal(format!("pontoon: the system's random number generator failed: {e}"))
     })?;
     Ok(bytes)
 }

@@ -17,6 +17,7 @@ use super::EtcdServices;
 use super::renewals::{IN_FLIGHT_MAX, Renewals};
 use super::session::{Credentials, Session};
 use crate::consensus::Consensus;
+use crate::error::outcome;
 
 /// The longest time that an authorized request waits while later ones are authorized. Each check may read the lease's keys
 /// from the disk, so a full batch could outlast a lease or the timeout of the store that forwarded it.
@@ -86,7 +87,7 @@ impl<C: Consensus> KeepAlives<C> {
             pontoon_platform::select! {
                 () = inbox.fill(1) => {}
                 () = services.leader_lost(session), if *needs_leader => {
-                    return Err(Status::unavailable("etcdserver: no leader"));
+                    return Err(outcome::no_leader());
                 }
             }
         }

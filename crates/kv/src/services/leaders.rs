@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 
 use super::EtcdServices;
 use crate::consensus::Consensus;
+use crate::error::outcome;
 use crate::mvcc::state::Keyspace;
 
 /// The polling interval while waiting for a leader. An election takes longer, and a poll is very cheap.
@@ -30,7 +31,7 @@ pub(super) fn leaderless_max(election_timeout: Duration) -> Duration {
 }
 
 fn no_leader() -> Status {
-    Status::unavailable("etcdserver: no leader")
+    outcome::no_leader()
 }
 
 /// Whether an error may go away on a retry: the store is not the leader, or the connection to it broke.
@@ -119,7 +120,7 @@ impl<C: Consensus> EtcdServices<C> {
         if leader_call.relays || leader == self.consensus().store_id() {
             Ok(leader)
         } else {
-            Err(Status::unavailable("etcdserver: leader changed"))
+            Err(outcome::leader_changed())
         }
     }
 
@@ -142,7 +143,7 @@ impl<C: Consensus> EtcdServices<C> {
             answer = answer => answer,
             () = changed => return None,
             () = tokio::time::sleep_until(leader_call.until) => {
-                return Some(Err(Status::unavailable("etcdserver: request timed out")));
+                return Some(Err(outcome::timed_out()));
             }
         };
         match answer {

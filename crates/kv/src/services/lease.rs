@@ -31,6 +31,7 @@ use crate::auth::Access;
 use crate::command::Command;
 use crate::consensus::{Consensus, LeasesElsewhere, propose_status, read_status};
 use crate::error::EtcdError;
+use crate::error::outcome;
 use crate::leases::{LeaseNote, Renewal};
 use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
@@ -64,7 +65,7 @@ fn renewal_max(ttl_seconds: i64, election_timeout: Duration) -> Duration {
 
 pub(super) fn random_id() -> Result<i64, Status> {
     let bytes = pontoon_platform::random::bytes().map_err(|e| {
-        Status::internal(format!("pontoon: the system's random number generator failed: {e}"))
+        outcome::internal(format!("pontoon: the system's random number generator failed: {e}"))
     })?;
     Ok((i64::from_le_bytes(bytes) & i64::MAX).max(1))
 }
@@ -75,8 +76,8 @@ impl<C: Consensus> EtcdServices<C> {
         let status = self.consensus().status(keyspace.group());
         match status.map(|status| (status.leader, status.term)) {
             Some((Some(leader), term)) if leader == self.consensus().store_id() => Ok(term),
-            Some((Some(_), _)) => Err(Status::unavailable("etcdserver: leader changed")),
-            _ => Err(Status::unavailable("etcdserver: no leader")),
+            Some((Some(_), _)) => Err(outcome::leader_changed()),
+            _ => Err(outcome::no_leader()),
         }
     }
 
@@ -86,7 +87,7 @@ impl<C: Consensus> EtcdServices<C> {
         let barrier = self.consensus().read_barrier(keyspace.group()).await;
         barrier.map_err(|e| read_status(&e))?;
         if self.leading(keyspace)? != term || !keyspace.leases().lead(term, Instant::now()) {
-            return Err(Status::unavailable("etcdserver: leader changed"));
+            return Err(outcome::leader_changed());
         }
         Ok(())
     }

@@ -24,6 +24,7 @@ use super::{EtcdServices, gather, success};
 use crate::auth::Access;
 use crate::check;
 use crate::consensus::Consensus;
+use crate::error::outcome;
 use crate::error::{EtcdError, Fault};
 use crate::limits::responses::{Meter, ResponseAborted, Rest};
 use crate::mvcc::list::{self, Sink};
@@ -237,7 +238,7 @@ fn beginning(header: Option<ResponseHeader>, len: usize) -> Result<Bytes, Status
     let mut bytes = BytesMut::with_capacity(5 + begin.encoded_len());
     bytes.put_u8(0);
     bytes.put_u32(length);
-    begin.encode(&mut bytes).map_err(|e| Status::internal(e.to_string()))?;
+    begin.encode(&mut bytes).map_err(|e| outcome::internal(e.to_string()))?;
     Ok(bytes.freeze())
 }
 

@@ -16,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{ETCD_VERSION, EtcdServices, blocking, put_position, snapshot};
+use crate::cause::FailureCause;
 use crate::command::Command;
 use crate::consensus::{Consensus, MoveLeaderError};
 use crate::error::{EtcdError, Fault};
@@ -165,9 +166,8 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
                 Ok(Response::new(MoveLeaderResponse { header }))
             }
             Err(MoveLeaderError::BadTarget) => Err(EtcdError::BadLeaderTransferee.status()),
-            Err(MoveLeaderError::TimedOut) => {
-                Err(Status::unavailable("etcdserver: request timed out, leader transfer took too long"))
-            }
+            Err(MoveLeaderError::TimedOut) => Err(FailureCause::Timeout
+                .mark(Status::unavailable("etcdserver: request timed out, leader transfer took too long"))),
         }
     }
 

@@ -334,7 +334,7 @@ impl<C: Consensus> EtcdServices<C> {
     ) -> Result<Result<M, EtcdError>, Status> {
         let reply = self.consensus().propose(keyspace.group(), command).await;
         let reply = reply.map_err(|e| propose_status(&e))?;
-        decode_reply(reply).map_err(|e| Status::internal(e.to_string()))
+        decode_reply(reply).map_err(|e| outcome::internal(e.to_string()))
     }
 
     /// Builds the response to a command. For an idempotent write it includes the current log position, from
@@ -403,7 +403,7 @@ async fn blocking<T: Send + 'static>(
             let _ = sender.send(work(&reader));
         }
     });
-    let done = receiver.await.map_err(|_| Status::internal("pontoon: the read was aborted"))?;
+    let done = receiver.await.map_err(|_| outcome::internal("pontoon: the read was aborted"))?;
     done.map_err(|fault| fault.status())
 }
 

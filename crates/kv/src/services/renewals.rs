@@ -12,6 +12,7 @@ use tonic::{Status, Streaming};
 
 use super::session::Credentials;
 use crate::consensus::LeasesElsewhere;
+use crate::error::outcome;
 
 /// The most keep-alives of one stream that are read and have no response yet. Further ones wait in HTTP/2's flow control.
 /// It allows 10,000 renewals a second as long as a response takes at most 200 ms.
@@ -65,7 +66,7 @@ impl Renewals {
             let _ = open.requests.try_send(LeaseKeepAliveRequest { id });
         }
         let first = open.answers.message().await?;
-        let mut ttls = vec![first.ok_or_else(|| Status::unavailable("etcdserver: leader changed"))?.ttl];
+        let mut ttls = vec![first.ok_or_else(outcome::leader_changed)?.ttl];
         while ttls.len() < ids.len() {
             match open.answers.message().now_or_never() {
                 Some(Ok(Some(answer))) => ttls.push(answer.ttl),

@@ -23,6 +23,7 @@ use crate::auth::Access;
 use crate::command::Command;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::error::outcome;
 use crate::mvcc::state::Keyspace;
 
 /// The TTL of the lease that is granted to a caller without one. etcd's default.
@@ -164,7 +165,7 @@ impl<C: Consensus> EtcdServices<C> {
                 _ => None,
             };
             let kv = found.ok_or_else(|| {
-                Status::internal("pontoon: the caller's key in the wait queue was neither created nor found")
+                outcome::internal("pontoon: the caller's key in the wait queue was neither created nor found")
             })?;
             (place.since, place.has_value) = (kv.create_revision, kv.value == value);
         }

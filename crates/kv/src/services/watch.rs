@@ -28,16 +28,18 @@ use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchRespons
 use pontoon_proto::mvccpb::{Event, KeyValue};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::leaders::leaderless_max;
 use super::session::{Credentials, needs_leader};
 use super::streams::{self, Part};
 use super::{EtcdServices, blocking};
 use crate::auth::Access;
+use crate::cause::FailureCause;
 use crate::check::check_key_len;
 use crate::consensus::Consensus;
 use crate::error::EtcdError;
+use crate::error::outcome;
 use crate::limits::responses::{ChargedStream, ResponseCharge};
 use crate::limits::shares::{WatcherPermit, WatcherShare};
 use crate::limits::slow_watcher::{PageCharge, StreamAbort};
@@ -69,6 +71,9 @@ const NO_WATCHER: i64 = -1;
 
 const OVER_SHARE: &str = "pontoon: the connection or its keyspace has used up its share of this store's \
                           watchers; cancel some, or watch at another store";
+
+/// The cancel reason of a refused watcher, and its cause if it counts as a failure.
+type Refusal = (String, Option<FailureCause>);
 
 const REPLICA_ENDED: &str = "pontoon: this store no longer serves the keyspace; watch at another store";
 
@@ -241,9 +246,9 @@ impl<C: Consensus> Stream<C> {
         let range_end = Bytes::copy_from_slice(&r.range_end);
         let place = match self.admit(&r, &key, &range_end) {
             Ok(place) => place,
-            Err(cancel_reason) => {
+            Err((cancel_reason, cause)) => {
                 if let Some(share) = &self.share {
-                    share.report_refusal(&cancel_reason);
+                    share.report_refusal(&cancel_reason, cause);
                 }
                 let response = WatchResponse {
                     watch_id: NO_WATCHER,
@@ -290,46 +295,51 @@ impl<C: Consensus> Stream<C> {
         Ok(())
     }
 
-    /// Validates and authorizes a new watcher. Returns its permits, or the cancel reason.
+    /// Validates and authorizes a new watcher. Returns its permits, or the cancel reason and its cause.
     fn admit(
         &self,
         r: &WatchCreateRequest,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<(OwnedSemaphorePermit, Option<WatcherPermit>, QuotaPermit), String> {
+    ) -> Result<(OwnedSemaphorePermit, Option<WatcherPermit>, QuotaPermit), Refusal> {
         if r.start_revision < 0 {
-            return Err(EtcdError::Compacted.message().to_owned());
+            return Err((EtcdError::Compacted.message().to_owned(), None));
         }
         if let Err(e) = check_key_len(key).and_then(|()| check_key_len(range_end)) {
-            return Err(e.message().to_owned());
+            return Err((e.message().to_owned(), e.cause()));
         }
         // Formats an error as grpc-go does.
-        let in_go = |code: Code, message: &str| format!("rpc error: code = {code:?} desc = {message}");
-        if let Err(e) = self.permit(key, range_end) {
-            return Err(in_go(e.code(), e.message()));
-        }
+        let in_go = |status: Status| {
+            (
+                format!("rpc error: code = {:?} desc = {}", status.code(), status.message()),
+                FailureCause::of(&status),
+            )
+        };
+        self.permit(key, range_end).map_err(|e| in_go(e.status()))?;
         if KeyRange::new(key, range_end).is_empty() {
-            return Err("mvcc: watcher range is empty".to_owned());
+            return Err(("mvcc: watcher range is empty".to_owned(), None));
         }
         if r.watch_id != 0 && self.watchers.contains_key(&r.watch_id) {
-            return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+            return Err(("mvcc: duplicate watch ID provided on the WatchStream".to_owned(), None));
         }
         let limits = self.services.limits();
         if self.watchers.len() >= limits.stream_watchers_max {
-            return Err(format!(
-                "pontoon: the stream has {} watchers, which is the limit; open another stream",
-                limits.stream_watchers_max
-            ));
+            let max = limits.stream_watchers_max;
+            let reason =
+                format!("pontoon: the stream has {max} watchers, which is the limit; open another stream");
+            return Err((reason, Some(FailureCause::KeyspaceLimit)));
         }
-        let taken = self.keyspace.take_watch().map_err(|refused| in_go(refused.code(), refused.message()))?;
+        let taken = self.keyspace.take_watch().map_err(in_go)?;
+        let overloaded = |reason: String| (reason, Some(FailureCause::Overload));
         let places = 1 + (key.len() + range_end.len()) / WATCHER_KEY_BYTES;
-        let permit = self.share.as_ref().map(|share| share.take(places).ok_or(OVER_SHARE)).transpose()?;
+        let take = |share: &WatcherShare| share.take(places).ok_or_else(|| overloaded(OVER_SHARE.to_owned()));
+        let permit = self.share.as_ref().map(take).transpose()?;
         let places = u32::try_from(places).unwrap_or(u32::MAX);
         let place = Arc::clone(&self.services.0.watchers).try_acquire_many_owned(places).map_err(|_| {
-            format!(
-                "pontoon: this store has reached its limit of {} watchers; watch at another store",
-                limits.watchers_max
-            )
+            let max = limits.watchers_max;
+            overloaded(format!(
+                "pontoon: this store has reached its limit of {max} watchers; watch at another store"
+            ))
         })?;
         Ok((place, permit, taken))
     }
@@ -565,7 +575,7 @@ impl<C: Consensus> Stream<C> {
         if !self.services.knows_no_leader(&self.keyspace) {
             self.leader_seen = Instant::now();
         } else if self.leader_seen.elapsed() >= leaderless_max(self.services.consensus().election_timeout()) {
-            return self.end(Status::unavailable("etcdserver: no leader")).await;
+            return self.end(outcome::no_leader()).await;
         }
         Ok(())
     }

@@ -62,6 +62,7 @@ mod moves;
 mod offline;
 mod operators;
 mod pages;
+mod peer_calls;
 mod permits;
 mod pings;
 mod placement;

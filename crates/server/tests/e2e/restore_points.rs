@@ -15,7 +15,7 @@ mod definitions;
 mod disaster;
 mod formats;
 mod migration;
-mod model;
+pub(crate) mod model;
 mod one_off;
 mod real_etcd;
 mod rewind;

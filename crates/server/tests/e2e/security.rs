@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::cluster::{Cluster, Open, retry};
 
 mod audit_log;
+mod blame;
 mod certificates;
 mod diagnosis;
 pub(crate) mod init;

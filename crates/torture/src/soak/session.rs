@@ -112,6 +112,11 @@ impl Session {
         (self.store, self.channel) = (store % self.addresses.len(), None);
     }
 
+    /// Returns the host and port of the store in use.
+    pub(super) fn address(&self) -> &str {
+        &self.addresses[self.store]
+    }
+
     pub(super) fn credentials(&self) -> Credentials {
         lock(&self.identity).clone()
     }
@@ -125,7 +130,7 @@ impl Session {
     }
 
     /// Connects and logs in if necessary. Returns the channel and the token.
-    async fn connect(&mut self) -> anyhow::Result<(Channel, Option<String>)> {
+    pub(super) async fn connect(&mut self) -> anyhow::Result<(Channel, Option<String>)> {
         let credentials = self.credentials();
         let channel = match self.channel.take() {
             Some(channel) => channel,

@@ -328,6 +328,13 @@ impl Stores {
         }
     }
 
+    /// Sets the round-trip time of each peer link to `between(from, to)`.
+    pub(super) fn delay(&self, between: impl Fn(usize, usize) -> std::time::Duration) {
+        for (from, to, proxy) in &self.links {
+            proxy.set_round_trip(between(*from, *to));
+        }
+    }
+
     /// The total size of the files in a subdirectory of a store's data directory.
     pub(super) fn disk_bytes(&self, store: usize, part: &str) -> u64 {
         let path = Path::new("data").join(part);

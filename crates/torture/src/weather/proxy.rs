@@ -1,16 +1,20 @@
-//! A TCP proxy that a test can block in each direction.
+//! A TCP proxy that a test can block in each direction, and delay.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 const BUFFER_BYTES: usize = 16 << 10;
+/// The most chunks that a delayed link carries at a time.
+const CHUNKS_MAX: usize = 4096;
 /// The polling interval while a link is blocked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -20,6 +24,8 @@ pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     /// Whether the proxy is blocked in each direction: `[towards the target, from the target]`.
     cut: Arc<[AtomicBool; 2]>,
+    /// The delay in each direction.
+    delay_us: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -35,11 +41,12 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let cut = Arc::new([AtomicBool::new(false), AtomicBool::new(false)]);
-        let is_cut = Arc::clone(&cut);
+        let delay_us = Arc::<AtomicU64>::default();
+        let (is_cut, delayed) = (Arc::clone(&cut), Arc::clone(&delay_us));
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((near, _)) = listener.accept().await {
-                let cut = Arc::clone(&is_cut);
+                let (cut, delay_us) = (Arc::clone(&is_cut), Arc::clone(&delayed));
                 connections.spawn(async move {
                     let Ok(far) = dial(target).await else { return };
                     if near.set_nodelay(true).is_err() {
@@ -48,14 +55,19 @@ impl Proxy {
                     let (near_read, near_write) = near.into_split();
                     let (far_read, far_write) = far.into_split();
                     tokio::select! {
-                        () = carry(near_read, far_write, &cut[0]) => {}
-                        () = carry(far_read, near_write, &cut[1]) => {}
+                        () = carry(near_read, far_write, &cut[0], &delay_us) => {}
+                        () = carry(far_read, near_write, &cut[1], &delay_us) => {}
                     }
                 });
                 while connections.try_join_next().is_some() {}
             }
         });
-        Ok(Self { address, cut, task })
+        Ok(Self { address, cut, delay_us, task })
+    }
+
+    /// Delays each direction by half of `round_trip`.
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        self.delay_us.store(round_trip.as_micros() as u64 / 2, Ordering::Relaxed);
     }
 
     /// Blocks or unblocks both directions. Blocked data is held back, as if TCP kept retransmitting it.
@@ -84,15 +96,38 @@ async fn dial(target: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, cut: &AtomicBool) {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    while let Ok(n @ 1..) = from.read(&mut buffer).await {
-        while cut.load(Ordering::Relaxed) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, cut: &AtomicBool, delay_us: &AtomicU64) {
+    let (sender, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
+    let read = async move {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let Ok(n @ 1..) = from.read(&mut buffer).await {
+            let delay = Duration::from_micros(delay_us.load(Ordering::Relaxed));
+            if sender.send((Instant::now() + delay, buffer[..n].to_vec())).await.is_err() {
+                return;
+            }
+            // Without a delay, read on only when nothing is queued, so that backpressure reaches the sender.
+            if delay.is_zero() && sender.reserve_many(CHUNKS_MAX).await.is_err() {
+                return;
+            }
         }
-        if to.write_all(&buffer[..n]).await.is_err() {
-            return;
+    };
+    let write = async move {
+        while let Some((due, chunk)) = in_flight.recv().await {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            while cut.load(Ordering::Relaxed) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            if to.write_all(&chunk).await.is_err() {
+                return;
+            }
         }
+    };
+    let mut write = std::pin::pin!(write);
+    tokio::select! {
+        () = &mut write => {}
+        () = read => write.await,
     }
 }
 

@@ -171,7 +171,9 @@ impl Name {
             }
         }
         let lookup_error = || candidates.borrow().lookup_error.clone();
-        Err(failure.unwrap_or_else(|| io::Error::other(lookup_error().unwrap_or("it has no address".into()))))
+        Err(failure.unwrap_or_else(|| {
+            io::Error::other(lookup_error().unwrap_or_else(|| "it has no address".into()))
+        }))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Checks that each scenario yields one cause, with supporting evidence.
 
 use pontoon_proto::v1::{
-    FailureCount, FollowerHealth, FollowingBackup, KeyspaceTraffic, Latency, UnfinishedRestore,
+    ClientRecord, CpuTimes, FailureCount, FollowerHealth, FollowingBackup, KeyspaceTraffic, Latency,
+    UnfinishedRestore,
 };
 
 use super::*;
@@ -326,4 +327,78 @@ fn the_copy_on_a_standby_is_not_an_interrupted_restore() {
     health.reports[1].standby = Some(FollowingBackup { place: "s3://b/p".into(), ..Default::default() });
     group(&mut health).replicas[0].restore = Some(UnfinishedRestore { follows: true, ..Default::default() });
     caused(&health, "not-promoted", Severity::Down, &["s3://b/p", "standby promote orders"]);
+}
+
+/// Returns a cluster in which the requests to `orders` take 1.3 s at the follower n2.
+fn slow_orders() -> HealthResponse {
+    let mut health = orders(3);
+    health.reports[1].traffic.push(KeyspaceTraffic {
+        keyspace_id: 7,
+        p90_us: 1_300_000,
+        ..Default::default()
+    });
+    health
+}
+
+#[test]
+fn the_largest_part_of_a_slow_request_is_named() {
+    let mut health = slow_orders();
+    for report in &mut health.reports {
+        report.round_trips_us = (1..=3).filter(|id| *id != report.store).map(|id| (id, 600_000)).collect();
+    }
+    caused(&health, "slow", Severity::Risk, &["on the network", "network 1.2 seconds"]);
+    assert_eq!(names(&health), ["network-slow"]);
+    // One distant store is in no quorum.
+    health.reports[0].round_trips_us.insert(2, 1000);
+    health.reports[1].round_trips_us.insert(1, 1000);
+    assert_eq!((LatencySplit::of(&health).expect("slow").network_us, problems(&health)), (2000, Vec::new()));
+
+    let mut health = slow_orders();
+    health.reports[0].cpu = Some(CpuTimes { running_us: 200_000, waiting_us: 19_800_000, turns: 500 });
+    caused(&health, "slow", Severity::Risk, &["most of their time waiting for a CPU"]);
+    assert!(is_healthy(&problems(&health)) && names(&health) == ["cpu-scarce"]);
+
+    let mut health = slow_orders();
+    health.reports[1].latencies.push(Latency { what: "apply".into(), p99_us: 900_000, ..Default::default() });
+    caused(&health, "slow", Severity::Risk, &["applying entries"]);
+}
+
+#[test]
+fn a_lockout_lasts_until_the_client_works_at_any_store() {
+    let client = |credential: &str, first_seen_ms_ago, served_ms_ago| ClientRecord {
+        keyspace: "orders".into(),
+        keyspace_id: 7,
+        credential: credential.into(),
+        address: "10.0.3.7".into(),
+        first_seen_ms_ago,
+        served_ms_ago,
+        ..ClientRecord::default()
+    };
+    let locked_out = |last_ms_ago, elsewhere: Option<ClientRecord>| {
+        let mut health = orders(3);
+        health.reports[0].clock_ms = (14 * 60 + 12) * 60_000;
+        health.reports[0].clients.push(ClientRecord {
+            refused: Some(FailureCount { cause: "certificate".into(), count: 9, last_ms_ago }),
+            refused_since_ms_ago: 600_000,
+            ..client("certificate a", 900_000, Some(600_001))
+        });
+        health.reports[1].clients.extend(elsewhere);
+        health
+    };
+    for elsewhere in [None, Some(client("certificate b", 900_000, Some(0)))] {
+        let health = locked_out(110_000, elsewhere);
+        caused(
+            &health,
+            "certificates-refused",
+            Severity::Risk,
+            &["locked out since 14:02 UTC, from 10.0.3.7"],
+        );
+        let verdict = Verdict::of(&health);
+        assert!(is_healthy(&verdict.cluster) && verdict.troubled_keyspaces().contains_key("orders"));
+    }
+    for works in [client("certificate a", 900_000, Some(0)), client("certificate b", 5000, Some(0))] {
+        assert_eq!(explain(&locked_out(110_000, Some(works))).expect("named").cause, None);
+    }
+    let stopped = locked_out(400_000, None);
+    assert!(is_healthy(&problems(&stopped)) && hints(&stopped)[0].what.contains("stopped trying"));
 }

@@ -108,7 +108,7 @@ pub(super) fn choose(leader: &Candidate, others: &[Candidate], context: Context)
         |it: &Candidate, margin| it.quorum_latency.is_some_and(|latency| latency > nearest + margin);
     let has_distant = best.extract_if(.., |other| exceeds(other, margin / 2)).count() > 0;
     let is_distant = context.trusts_latencies && exceeds(leader, margin);
-    if let Some(reason) = fault.or(is_distant.then_some(Reason::Latency)) {
+    if let Some(reason) = fault.or_else(|| is_distant.then_some(Reason::Latency)) {
         return Choice::Move(reason, best.iter().map(|other| other.store).collect());
     }
 
@@ -124,7 +124,7 @@ pub(super) fn choose(leader: &Candidate, others: &[Candidate], context: Context)
     {
         return Choice::Move(Reason::Clients, vec![clients.store]);
     }
-    Choice::Stay(worst_fault.or(has_distant.then_some(Reason::Latency)))
+    Choice::Stay(worst_fault.or_else(|| has_distant.then_some(Reason::Latency)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 // The audit log, newest records first.
 
-import { get } from "../api.js";
+import { asText, get } from "../api.js";
 import { el, said } from "../dom.js";
 import { timestamp } from "../format.js";
 import { prose, state, table } from "../parts.js";
@@ -14,11 +14,32 @@ function outcome(record) {
 
 const ESCAPES = { n: 10, r: 13, t: 9 };
 
-/** Replaces each digest in a request, which the log has as escaped bytes, with its first 16 hex digits. That is a certificate's id. */
-function shortenDigests(request) {
-  const byte = ([text, octal, escaped]) => (octal ? parseInt(octal, 8) : ESCAPES[escaped] ?? (escaped ?? text).charCodeAt(0));
-  const hex = (escaped) => [...escaped.matchAll(/\\([0-7]{3})|\\(.)|./g)].slice(0, 8).map((match) => byte(match).toString(16).padStart(2, "0")).join("");
-  return request.replace(/sha256:"((?:\\.|[^"\\])*)"/g, (_, escaped) => `sha256:${hex(escaped)}…`);
+/** Decodes a string of protobuf's text format. */
+function unescaped(text) {
+  const bytes = ([plain, octal, escaped]) => (octal ? parseInt(octal, 8) : ESCAPES[escaped] ?? [...new TextEncoder().encode(escaped ?? plain)]);
+  return Uint8Array.from([...text.matchAll(/\\([0-7]{3})|\\(.)|./gsu)].flatMap(bytes));
+}
+
+/**
+ * Returns the `[label, value]` pairs of a request, which the log has in protobuf's text format, and which may be cut off.
+ * Binary values show their first 16 hex digits: of a digest, that is a certificate's id.
+ */
+function fields(request) {
+  const tokens = request.matchAll(/"(?<string>(?:\\.|[^"\\])*)"?|(?<name>\w+)\s*(?::|(?=[{[]))|(?<word>[^\s",:{}[\]]+)/gs);
+  const found = [];
+  for (const { groups: { string, name, word } } of tokens) {
+    if (name) found.push([name.replaceAll("_", " "), []]);
+    else if (!found.length) found.push(["", [string ?? word]]);
+    else if (word) found.at(-1)[1].push(word);
+    else {
+      const bytes = unescaped(string);
+      const text = found.at(-1)[0].endsWith("sha256") ? null : asText(bytes);
+      found.at(-1)[1].push(text ?? `${[...bytes.subarray(0, 8)].map((byte) => byte.toString(16).padStart(2, "0")).join("")}…`);
+    }
+  }
+  const isTime = (label, value) => label.endsWith(" ms") && /^\d{13}$/.test(value);
+  const pairs = found.filter(([, values]) => values.length).map(([label, values]) => [label, values.join(", ")]);
+  return pairs.map(([label, value]) => (isTime(label, value) ? [label.slice(0, -3), timestamp(Number(value))] : [label, value]));
 }
 
 /**
@@ -71,7 +92,7 @@ function describe(record) {
   const isDone = ["Ok", "Allowed", "PartlyFailed"].includes(record.outcome);
   return [
     record.operator ? said(record.operator) : "An unnamed caller", ` ${isDone ? did : `tried to ${to}`} `, said(rest, { name: "span" }), name && [" ", said(name)], ".",
-    el("br"), el("code", { class: "request" }, said(`${method} ${shortenDigests(record.request)}`)),
+    el("br"), el("small", { class: "request" }, method, fields(record.request).map(([label, value]) => [" · ", label && `${label} `, el("b", null, said(value))])),
   ];
 }
 

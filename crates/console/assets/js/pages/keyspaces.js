@@ -20,7 +20,7 @@ const STATES = {
   unknown: ["warning", "unknown"],
 };
 
-export const standing = (name) => state(...(STATES[name] ?? ["warning", name]));
+export const standing = (name) => state(...(STATES[name] ?? ["warning", name.replace(/^keyspace-/, "").replaceAll("-", " ")]));
 
 const SORTS = [["name", "name"], ["size", "size"], ["rate", "writes"], ["leader", "leader"], ["state", "state"]];
 

@@ -18,6 +18,9 @@ export function storeState(store) {
   return state(store.state === "silent" || store.state === "fenced" ? "critical" : "warning", STATES[store.state] ?? store.state);
 }
 
+/** The share of the time in which a store was ready to run, but had no CPU. */
+export const cpuWait = ({ cpu_wait: share }) => (typeof share === "number" ? `${count(Math.round(share * 100))} %` : "–");
+
 function stores(all, trends) {
   return table({
     title: "Stores", hideTitle: true, rows: all, key: (store) => store.id, empty: "No store is known yet.",
@@ -29,13 +32,14 @@ function stores(all, trends) {
       { name: "Writes", number: true, of: (store) => perSecond(latest(trends, store.id, "writes")) },
       { name: "Reads", number: true, of: (store) => perSecond(latest(trends, store.id, "reads")) },
       { name: "Write p99", number: true, of: (store) => latency(store.write_p99) },
+      all.some((store) => store.cpu_wait >= 0.5) && { name: "CPU wait", number: true, of: cpuWait },
       { name: "Memory", number: true, of: (store) => bytes(store.memory) },
       { name: "Disk", wide: true, of: (store) => gauge(store.disk && store.disk.total - store.disk.free, store.disk?.total) },
     ].filter(Boolean),
   });
 }
 
-function totals(health, tenants) {
+function totals(health, tenants, troubled) {
   const up = health.stores.filter((store) => store.state === "member").length;
   const alert = (number, grade) => (number ? link("keyspaces", { state: "unwell", sort: "state" }, state(grade, count(number))) : count(number));
   return el("div", { class: "totals" }, facts([
@@ -43,6 +47,7 @@ function totals(health, tenants) {
     ["Keyspaces", count(health.keyspaces)],
     ["Unavailable", alert(tenants?.unavailable ?? health.without_leader, "critical")],
     ["Under-replicated", alert(tenants?.under_replicated, "warning")],
+    ["With trouble", alert(troubled, "warning")],
   ]));
 }
 
@@ -55,8 +60,8 @@ function rankings({ busiest, fullest, has_rates: hasRates }) {
     ranking("Fullest tenants", fullest, "No keyspace has data yet.", { name: "Size", wide: true, of: (row) => gauge(row.size, row.quota) }, "size"));
 }
 
-/** The charts of the last hour, over all stores that responded. */
-export function lastHour(trends, context) {
+/** The charts of up to an hour, over all stores that responded. */
+function activity(trends, context) {
   const of = (what) => trends.stores.map((store) => store[what]);
   const { interval_ms: interval } = trends;
   const { redraw } = context;
@@ -82,18 +87,21 @@ export const overview = {
     return { health, trends, tenants };
   },
   view({ health, trends, tenants }, query, context) {
-    // The worst problem is the headline. A note is not a problem.
-    const [worst] = health.problems;
+    // The cluster's worst problem is the headline. A note is not a problem.
+    const { cluster_problems: own = health.problems, tenant_problems: theirs = [], troubled_keyspaces: troubled = 0 } = health;
+    const [worst] = own;
     const isWell = !worst || worst.severity === "note";
+    const well = theirs.some((problem) => problem.severity !== "note") ? "The cluster is healthy." : "All is well.";
     const { cluster, cluster_name: name } = context.session.store;
     return [
       el("p", { class: "path note" }, "Cluster ", name && [el("b", null, said(name)), " "], el("code", null, cluster)),
       el("div", { class: `verdict ${worst?.severity ?? "well"}`, role: "status" },
-        el("h1", null, isWell ? "All is well." : prose(sentence(worst.what, worst))),
+        el("h1", null, isWell ? well : prose(sentence(worst.what, worst))),
         !isWell && cause(worst)),
-      totals(health, tenants),
-      problems(isWell ? health.problems : health.problems.slice(1)),
-      section("The last hour", lastHour(trends, context)),
+      totals(health, tenants, troubled),
+      problems(isWell ? own : own.slice(1)),
+      theirs.length > 0 && section("Tenants with trouble", problems(theirs)),
+      section("Recent activity", activity(trends, context)),
       section("Stores", stores(health.stores, trends)),
       tenants && rankings(tenants),
     ];

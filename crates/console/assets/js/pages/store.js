@@ -1,4 +1,4 @@
-// One store: its resources, the last hour, and draining it for maintenance.
+// One store: its resources, its recent activity, and draining it for maintenance.
 
 import { get, post } from "../api.js";
 import { chart } from "../chart.js";
@@ -6,7 +6,7 @@ import { formDialog } from "../dialog.js";
 import { el, said } from "../dom.js";
 import { bytes, count, latency, perSecond, plural, span } from "../format.js";
 import { facts, gauge, heading, link, section } from "../parts.js";
-import { storeState } from "./overview.js";
+import { cpuWait, storeState } from "./overview.js";
 
 function drain({ id, name, leaders, replicas }, context) {
   formDialog({
@@ -74,16 +74,17 @@ export const store = {
         ["Disk", gauge(one.disk && one.disk.total - one.disk.free, one.disk?.total)],
         one.sizes && ["Logical size", bytes(one.sizes.logical)],
         one.sizes && ["Size on disk", bytes(one.sizes.physical), el("small", null, ` (${bytes(one.sizes.reclaimable)} reclaimable)`)],
+        ["Waiting for a CPU", cpuWait(one)],
         ["Log sync p99", latency(one.sync_p99)],
         one.queue_p99 > 0 && ["Fair queue wait p99", latency(one.queue_p99)],
         one.restarts > 0 && ["Automatic restarts", `${count(one.restarts)}; last cause: `, said(one.restart_reason, { name: "span" })],
       ]),
       maintenance && !one.silent && section("Maintenance", one.draining && drainProgress(maintenance), canStop(maintenance)),
-      section("The last hour", line
+      section("Recent activity", line
         ? el("div", { class: "charts" },
           of("Writes", "writes", perSecond, 10), of("Reads", "reads", perSecond, 10),
           chart({ title: "p99", lines: [{ name: "write", values: line.write_p99.map((value) => value || null) }, { name: "read", values: line.read_p99.map((value) => value || null) }], show: latency, interval, least: 10_000, redraw }),
-          of("Leads", "leaders", count, 4), of("CPU", "cpu", (cores) => `${count(Math.round(cores * 100))} %`, 1), of("Memory", "memory", bytes, 1 << 27),
+          of("Leads", "leaders", count, 4), of("CPU used", "cpu", (cores) => `${count(Math.round(cores * 100))} %`, 1), of("Memory", "memory", bytes, 1 << 27),
           of("Disk writes/s", "disk_write", bytes, 1 << 20), of("Free disk space", "disk_free", bytes, 1 << 30),
           chart({ title: "Network/s", lines: [{ name: "in", values: line.network_in }, { name: "out", values: line.network_out }], show: bytes, interval, least: 1 << 20, redraw }))
         : el("p", { class: "empty" }, "No data: the store does not respond, or its version keeps no history.")),

@@ -15,6 +15,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::Keyspace;
+use crate::cause::FailureCause;
 use crate::check::Limits;
 use crate::deprecated::throttle::{Service, ServiceTimeLimit};
 use crate::error::outcome;
@@ -166,9 +167,9 @@ impl Limited {
         }
     }
 
-    fn refuse(&self, message: String, after: Duration) -> Status {
+    fn refuse(&self, cause: FailureCause, message: String, after: Duration) -> Status {
         self.refused.fetch_add(1, Ordering::Relaxed);
-        refusal(message, after)
+        cause.mark(refusal(message, after))
     }
 
     /// Admits a request under the rate limits.
@@ -181,15 +182,18 @@ impl Limited {
             && let Err(after) = lock(bucket).has(0.0, now)
         {
             let rate = self.limits.bytes_per_second();
-            return Err(self
-                .refuse(format!("pontoon: the keyspace is over its limit of {rate} bytes a second"), after));
+            return Err(self.refuse(
+                FailureCause::RateLimit,
+                format!("pontoon: the keyspace is over its limit of {rate} bytes a second"),
+                after,
+            ));
         }
         if let Some(bucket) = &self.requests {
             let mut bucket = lock(bucket);
             if let Err(after) = bucket.has(1.0, now) {
                 let rate = self.limits.requests_per_second();
                 let message = format!("pontoon: the keyspace is over its limit of {rate} requests a second");
-                return Err(self.refuse(message, after));
+                return Err(self.refuse(FailureCause::RateLimit, message, after));
             }
             bucket.take(1.0);
         }
@@ -201,6 +205,7 @@ impl Limited {
     fn admit_one(&self, what: &str, count: u64, limit: Option<u64>) -> Result<(), Status> {
         match limit {
             Some(limit) if count >= limit => Err(self.refuse(
+                FailureCause::KeyspaceLimit,
                 format!("pontoon: the keyspace has {count} {what}, and its limit is {limit}"),
                 RELEASE_RETRY_DELAY,
             )),

@@ -1,7 +1,7 @@
 //! `explain`, `status`, the metrics, the console and the debug bundle report what clients get.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use super::isolation::{Scene, put};
 use super::{Cli, text};
-use crate::cluster::{Cluster, Open, retry};
+use crate::cluster::{Cluster, Open, Process, retry};
 use crate::console::ask;
 
 fn json(cli: &Cli, args: &[&str]) -> Value {
@@ -78,15 +78,21 @@ async fn each_cause_of_failed_requests_is_named() {
     }
     is_diagnosed(admin, "filled", "keyspace-nearly-full", async || ()).await;
 
-    let stranger = KvClient::new(scene.channel(&scene.clients.store));
+    let trespasser = KvClient::new(scene.channel(&scene.certificate("tenant-a")));
     let trespass =
-        async || drop(stranger.clone().put(Cli::at("").request(PutRequest::default(), "tenant-a")).await);
+        async || drop(trespasser.clone().put(Cli::at("").request(PutRequest::default(), "tenant-b")).await);
     is_diagnosed(admin, "tenant-a", "access-denied", trespass).await;
 
-    let untrusted = super::Ca::new("other");
-    let untrusted = untrusted.issue("api", &["pontoon://keyspace/tenant-b"]);
-    is_diagnosed(admin, "tenant-b", "certificates-refused", async || {
-        drop(put(&scene.channel(&untrusted)).await);
+    // Each question has its own answer and exit code.
+    let code = |scope: &str| admin.output(&["status", "--check", scope]).status.code();
+    assert_eq!((code("--scope=all"), code("--scope=tenants")), (Some(3), Some(3)));
+    retry("a healthy cluster", || async {
+        let said = admin.run(&["status"]);
+        if code("--scope=cluster") == Some(0) && said.starts_with("the cluster is fine, but") {
+            Ok(())
+        } else {
+            Err(said)
+        }
     })
     .await;
 }
@@ -173,6 +179,24 @@ async fn a_debug_bundle_has_every_store_and_no_data_or_secret() {
     }
 }
 
+fn port_and_path(link: &str) -> (u16, &str) {
+    let (port, path) =
+        link.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/')).expect(link);
+    (port.parse().expect("a port"), path)
+}
+
+fn get(port: u16, path: &str) -> String {
+    let mut socket = std::net::TcpStream::connect(("127.0.0.1", port)).expect("connects");
+    write!(socket, "GET /{path} HTTP/1.0\r\n\r\n").expect("writes");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("a response");
+    response
+}
+
+fn secret_in(redirect: &str) -> &str {
+    redirect.split_once("#login=").and_then(|(_, rest)| rest.lines().next()).expect(redirect)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn one_command_opens_the_console_of_a_secure_cluster() {
     let scene = Scene::start(&["--cors=none"]);
@@ -188,16 +212,8 @@ async fn one_command_opens_the_console_of_a_secure_cluster() {
     let _running = console.stdout(writer).kill_on_drop(true).spawn().expect("starts");
     drop(console);
     let link = BufReader::new(reader).lines().next().expect("a link").expect("text");
-    let (port, path) =
-        link.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/')).expect(&link);
-    let port: u16 = port.parse().expect("a port");
-    let get = |path: &str| {
-        let mut socket = std::net::TcpStream::connect(("127.0.0.1", port)).expect("connects");
-        write!(socket, "GET /{path} HTTP/1.0\r\n\r\n").expect("writes");
-        let mut response = String::new();
-        socket.read_to_string(&mut response).expect("a response");
-        response
-    };
+    let (port, path) = port_and_path(&link);
+    let get = |path: &str| get(port, path);
     let arguments = retry("the browser", || async {
         std::fs::read_to_string(browser.with_extension("arguments")).map_err(|error| error.to_string())
     })
@@ -209,7 +225,7 @@ async fn one_command_opens_the_console_of_a_secure_cluster() {
     let redirect = get(path);
     retry("the page's removal", || async { if page.exists() { Err(arguments.clone()) } else { Ok(()) } })
         .await;
-    let secret = redirect.split_once("#login=").and_then(|(_, rest)| rest.lines().next()).expect(&redirect);
+    let secret = secret_in(&redirect);
     assert!(get(path).contains("used already") && get("console/").contains("<html"));
     for wrong in ["", "guess", &scene.admin.token] {
         assert_eq!(ask(port, "session", wrong).0, 403);
@@ -217,6 +233,23 @@ async fn one_command_opens_the_console_of_a_secure_cluster() {
     assert_eq!(ask(port, "session", secret).1["operator"], "ann");
     let (status, page) = ask(port, "keyspace?keyspace=tenant-a", secret);
     assert!(status == 200 && page["activity"]["now"].is_object(), "{page}");
+}
+
+#[test]
+fn the_console_fails_over_when_its_store_hangs() {
+    let cluster = Cluster::start(3, &[]);
+    let mut console = cluster.command();
+    console.args(["console", "--no-browser", "--endpoints", &cluster.endpoint(0)]).stdout(Stdio::piped());
+    let mut console = Process::spawn(&mut console).expect("starts");
+    let link =
+        BufReader::new(console.take_stdout().expect("piped")).lines().next().expect("a link").expect("text");
+    let (port, path) = port_and_path(&link);
+    let redirect = get(port, path);
+    let secret = secret_in(&redirect);
+    assert_eq!(ask(port, "session", secret).1["store"]["name"], "n1");
+    cluster.signal(0, "STOP");
+    let (status, session) = ask(port, "session", secret);
+    assert!(status == 200 && session["store"]["name"] != "n1", "{session}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The causes of failure: how each is injected and removed, and what `explain` must say.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -33,11 +35,14 @@ pub(super) enum Cause {
     ListLimit,
     Quota,
     NospaceAlarm,
+    CorruptAlarm,
     LargeValue,
     LongTransaction,
     ShortDeadline,
     WrongPassword,
     InvalidToken,
+    ExpiredOwnerToken,
+    RevokedOwnerToken,
     UnknownUser,
     MissingPermission,
     ClosedKeyspace,
@@ -48,11 +53,14 @@ pub(super) enum Cause {
     UnknownCa,
     NoCertificate,
     OutdatedCaFile,
+    WrongHostName,
+    Plaintext,
     Deleted,
     MajorityKilled,
     MajorityStopped,
     OnlyReplicaDown,
     AllLinksCut,
+    SlowLinks,
     OwnStoreCutOff,
     AllDisksFull,
     MajorityOfDisksHang,
@@ -76,6 +84,11 @@ impl Cause {
         self < Self::MajorityKilled
     }
 
+    /// Whether the store cannot tell the client from a stranger.
+    pub(super) fn is_unauthenticated(self) -> bool {
+        self == Self::ClosedKeyspace || (Self::UnknownCa..=Self::Plaintext).contains(&self)
+    }
+
     pub(super) fn needs_simulated_disks(self) -> bool {
         matches!(self, Self::AllDisksFull | Self::MajorityOfDisksHang | Self::OwnDiskHangs)
     }
@@ -95,9 +108,12 @@ impl Cause {
             Self::ListLimit => ("keyspace-limit-reached", "list"),
             Self::Quota => ("keyspace-", "quota"),
             Self::NospaceAlarm => ("alarm-raised", "NOSPACE"),
+            Self::CorruptAlarm => ("alarm-raised", "CORRUPT"),
             Self::LargeValue | Self::LongTransaction => ("requests-too-large", "too large"),
             Self::ShortDeadline => ("requests-fail", "time out"),
-            Self::WrongPassword | Self::InvalidToken => ("logins-refused", "logins"),
+            Self::WrongPassword | Self::InvalidToken | Self::ExpiredOwnerToken | Self::RevokedOwnerToken => {
+                ("logins-refused", "logins")
+            }
             Self::UnknownUser | Self::MissingPermission | Self::ClosedKeyspace | Self::WrongKeyspace => {
                 ("access-denied", "permission")
             }
@@ -105,7 +121,11 @@ impl Cause {
             Self::RevokedCertificate | Self::RevokedUnderOwnCa => ("certificates-refused", "revoked"),
             Self::UnknownCa => ("certificates-refused", "untrusted"),
             Self::NoCertificate => ("certificates-refused", "missing"),
-            Self::OutdatedCaFile => ("certificates-refused", "reject the store's certificate"),
+            Self::OutdatedCaFile | Self::WrongHostName => {
+                ("certificates-refused", "reject the store's certificate")
+            }
+            Self::Plaintext => ("certificates-refused", "plaintext"),
+            Self::SlowLinks => ("slow", "on the network"),
             Self::Deleted => ("error", "undelete"),
             Self::MajorityKilled | Self::MajorityStopped => ("no-quorum", "n2 and n3"),
             Self::OnlyReplicaDown => ("no-quorum", "n3"),
@@ -133,6 +153,8 @@ impl Cause {
             Self::LongTransaction => ("", Request::Txn(200)),
             Self::ShortDeadline => ("", Request::HurriedPut),
             Self::MissingPermission => ("", Request::PutElsewhere),
+            Self::Plaintext => ("", Request::Plaintext),
+            Self::SlowLinks => ("", Request::PromptPut),
             Self::OnlyReplicaDown => ("--replicas 1", Request::Put(100)),
             _ => ("", Request::Put(100)),
         }
@@ -143,6 +165,10 @@ impl Cause {
         let (keyspace, (flags, request)) = (self.keyspace(), self.setting());
         let mut client = tenant(site, &keyspace, flags).await?;
         client.request = request;
+        client.backs_off = (Self::ExpiredCertificate..=Self::Plaintext).contains(&self);
+        if self == Self::RevokedCertificate {
+            client = client.with_api_server();
+        }
         if self.is_of_tenant() {
             self.inject_into_tenant(site, &keyspace, &mut client).await?;
             return Ok((client, None));
@@ -187,8 +213,9 @@ impl Cause {
         }
         let login = |password: &str| Some((CLIENT.to_owned(), password.to_owned()));
         let credentials = match self {
-            Self::NospaceAlarm => {
-                let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+            Self::NospaceAlarm | Self::CorruptAlarm => {
+                let alarm = if self == Self::NospaceAlarm { AlarmType::Nospace } else { AlarmType::Corrupt };
+                let (action, alarm) = (AlarmAction::Activate.into(), alarm.into());
                 let raise = AlarmRequest { action, alarm, member_id: 1 };
                 let call = client
                     .session
@@ -198,6 +225,13 @@ impl Cause {
             }
             Self::WrongPassword => Credentials { user: login("wrong"), ..own },
             Self::InvalidToken => Credentials { token: Some("expired.1".to_owned()), ..own },
+            Self::ExpiredOwnerToken | Self::RevokedOwnerToken => {
+                return self.end_token(site, keyspace, client).await;
+            }
+            Self::WrongHostName => {
+                client.session = site.session(&format!("unlisted.{keyspace}"), own);
+                return Ok(());
+            }
             Self::MissingPermission => Credentials { user: login("right"), ..own },
             Self::ClosedKeyspace => credentials::issue(dir, keyspace)?,
             Self::WrongKeyspace => {
@@ -232,6 +266,27 @@ impl Cause {
         Ok(())
     }
 
+    /// Lets the client use an owner's token, which then expires or is revoked.
+    async fn end_token(self, site: &Site, keyspace: &str, client: &mut Client) -> anyhow::Result<()> {
+        let cli = &site.cli;
+        cli.run_until_success(&format!("operator add {keyspace} --role owner --owns {keyspace}")).await?;
+        let lifetime = if self == Self::ExpiredOwnerToken { "2s" } else { "1h" };
+        let new =
+            cli.run_until_success(&format!("operator token new {keyspace} --valid-for {lifetime}")).await?;
+        let token = new["token"].as_str().map(str::to_owned);
+        client.session =
+            site.session(keyspace, Credentials { token, ..credentials::issue(&site.dir, keyspace)? });
+        if self == Self::RevokedOwnerToken {
+            retry(async || Ok(client.send(Request::Put(100)).await?)).await?;
+            cli.run_until_success(&format!(
+                "operator token revoke {}",
+                new["id"].as_str().unwrap_or_default()
+            ))
+            .await?;
+        }
+        Ok(())
+    }
+
     async fn inject_into_cluster(
         self,
         site: &Site,
@@ -260,6 +315,7 @@ impl Cause {
                 .await?;
                 stores.kill(LAST).await?;
             }
+            Self::SlowLinks => stores.delay(|_, _| Duration::from_millis(600)),
             Self::AllLinksCut => stores.partition(|_, _| true),
             Self::OwnStoreCutOff => stores.partition(|from, to| from == LAST || to == LAST),
             Self::AllDisksFull => (0..ZONES.len()).for_each(|store| {
@@ -278,6 +334,7 @@ impl Cause {
 pub(super) async fn remove(site: &Site, causes: &[Cause]) -> anyhow::Result<()> {
     let stores = &site.stores;
     stores.partition(|_, _| false);
+    stores.delay(|_, _| Duration::ZERO);
     for store in 0..ZONES.len() {
         stores.with_disk(store, |disk| {
             disk.limit_free_space(None);

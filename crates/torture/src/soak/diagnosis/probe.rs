@@ -15,15 +15,25 @@ use pontoon_proto::etcdserverpb::{
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_stream::StreamExt as _;
+use tonic::transport::Endpoint;
 use tonic::{Response, Status, Streaming};
 
-use crate::client::CallError;
+use crate::client::{CallError, classify};
 use crate::soak::failures::Failures;
 use crate::soak::recorder::{DEADLINE, lock};
 use crate::soak::session::Session;
 use crate::soak::tenant::PREFIX;
 
 const INTERVAL: Duration = Duration::from_millis(300);
+/// A Kubernetes API server has 63 etcd clients, each of which connects to all three endpoints.
+const API_SERVER_CONNECTIONS: usize = 63 * 3;
+
+/// Returns the delays of gRPC's connection back-off, without its jitter.
+fn back_off() -> impl Iterator<Item = Duration> {
+    std::iter::successors(Some(Duration::from_secs(1)), |last| {
+        Some(last.mul_f64(1.6).min(Duration::from_secs(120)))
+    })
+}
 
 /// The request that a client repeats.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +44,10 @@ pub(super) enum Request {
     PutElsewhere,
     /// A put whose deadline no store can meet.
     HurriedPut,
+    /// A put that counts as failed if it takes half a second.
+    PromptPut,
+    /// A put without TLS.
+    Plaintext,
     /// A transaction with this many puts.
     Txn(usize),
     Get,
@@ -52,6 +66,10 @@ pub(super) struct Client {
     pub(super) request: Request,
     /// The only store that the client knows; `None` if it fails over.
     pub(super) only_store: Option<usize>,
+    /// Whether its handshakes fail, so that it backs off.
+    pub(super) backs_off: bool,
+    /// The number of further connections, which only watch.
+    idle_connections: usize,
     watches: Vec<Streaming<WatchResponse>>,
     connections: Vec<Session>,
 }
@@ -66,19 +84,32 @@ impl Client {
             session,
             request: Request::Put(100),
             only_store: None,
+            backs_off: false,
+            idle_connections: 0,
             watches: Vec::new(),
             connections: Vec::new(),
         }
     }
 
-    async fn put(&mut self, key: &str, bytes: usize, deadline: Option<Duration>) -> Result<(), CallError> {
-        let call = self.session.call(put(key.to_owned(), bytes), move |channel, mut request| async move {
-            if let Some(deadline) = deadline {
-                request.set_timeout(deadline);
+    /// Adds the connections of a Kubernetes API server.
+    pub(super) fn with_api_server(self) -> Self {
+        Self { idle_connections: API_SERVER_CONNECTIONS, ..self }
+    }
+
+    /// Keeps a watch open, and reconnects as gRPC does.
+    async fn keep_watching(mut self) {
+        for delay in back_off() {
+            let _ = self.send(Request::Watch).await;
+            if let Some(mut watch) = self.watches.pop() {
+                while let Ok(Some(_)) = watch.message().await {}
             }
-            KvClient::new(channel).put(request).await
-        });
-        call.await.map(drop)
+            sleep(delay).await;
+        }
+    }
+
+    async fn put(&mut self, key: &str, bytes: usize) -> Result<(), CallError> {
+        let send = |channel, request| async move { KvClient::new(channel).put(request).await };
+        self.session.call(put(key.to_owned(), bytes), send).await.map(drop)
     }
 
     pub(super) async fn send(&mut self, request: Request) -> Result<(), CallError> {
@@ -86,9 +117,30 @@ impl Client {
             self.session.switch_to(store);
         }
         match request {
-            Request::Put(bytes) => self.put(PREFIX, bytes, None).await,
-            Request::PutElsewhere => self.put("elsewhere", 1, None).await,
-            Request::HurriedPut => self.put(PREFIX, 1, Some(Duration::from_micros(1))).await,
+            Request::Put(bytes) => self.put(PREFIX, bytes).await,
+            Request::PutElsewhere => self.put("elsewhere", 1).await,
+            Request::HurriedPut => {
+                // Keep the connection, so that the request reaches the store although the client has given up.
+                let connected = self.session.connect().await;
+                let (channel, _) = connected.map_err(|error| CallError::NotSent(error.to_string()))?;
+                let mut request = tonic::Request::new(put(PREFIX.to_owned(), 1));
+                request.set_timeout(Duration::from_micros(1));
+                KvClient::new(channel).put(request).await.map(drop).map_err(|status| classify(&status))
+            }
+            Request::PromptPut => {
+                let began = Instant::now();
+                self.put(PREFIX, 1).await?;
+                let is_prompt = began.elapsed() < Duration::from_millis(500);
+                is_prompt.then_some(()).ok_or_else(|| CallError::Unknown("the put is slow".to_owned()))
+            }
+            Request::Plaintext => {
+                let sent = async {
+                    let channel = Endpoint::from_shared(format!("http://{}", self.session.address()))?;
+                    let channel = pontoon_tls::channel(channel, None).await?;
+                    anyhow::Ok(KvClient::new(channel).put(put(PREFIX.to_owned(), 1)).await.map(drop)?)
+                };
+                sent.await.map_err(|error| CallError::NotSent(error.to_string()))
+            }
             Request::Txn(puts) => {
                 let op = |n| RequestOp { request: Some(Op::RequestPut(put(format!("{PREFIX}{n}"), 1))) };
                 self.session
@@ -98,7 +150,10 @@ impl Client {
             }
             Request::Get => self.session.get(PREFIX).await.map(drop),
             Request::Watch => {
-                let create = WatchCreateRequest { key: PREFIX.into(), ..WatchCreateRequest::default() };
+                let create = WatchCreateRequest {
+                    key: format!("{PREFIX}quiet").into(),
+                    ..WatchCreateRequest::default()
+                };
                 let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
                 let requests = tokio_stream::once(create).chain(tokio_stream::pending());
                 let call = self.session.call(requests, |channel, request| async move {
@@ -132,7 +187,13 @@ impl Client {
     pub(super) fn start(mut self) -> Probe {
         let mut probe = Probe { failures: Arc::default(), task: JoinSet::new() };
         let (failures, origin) = (Arc::clone(&probe.failures), Instant::now());
+        for store in (0..3).cycle().take(self.idle_connections) {
+            let mut session = self.session.clone();
+            session.switch_to(store);
+            probe.task.spawn(Self { only_store: Some(store), ..Self::new(session) }.keep_watching());
+        }
         probe.task.spawn(async move {
+            let mut delays = back_off();
             loop {
                 let start = origin.elapsed();
                 let error = self.send(self.request).await.err();
@@ -142,7 +203,7 @@ impl Client {
                     origin.elapsed(),
                     error.as_ref().map(CallError::text),
                 );
-                sleep(INTERVAL).await;
+                sleep(error.filter(|_| self.backs_off).and_then(|_| delays.next()).unwrap_or(INTERVAL)).await;
             }
         });
         probe

@@ -1,0 +1,34 @@
+//! The time that this process's threads run, and wait for a CPU, from the kernel's scheduler statistics.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+/// Nanoseconds on a CPU, nanoseconds in a run queue, and turns on a CPU.
+pub(super) type Totals = [u64; 3];
+
+/// Totals over all threads, which do not drop when a thread ends.
+#[derive(Debug, Default)]
+pub(super) struct CpuClock {
+    threads: BTreeMap<OsString, Totals>,
+    totals: Totals,
+}
+
+impl CpuClock {
+    /// Returns the totals, which stay zero if the kernel has no such statistics.
+    pub(super) fn read(&mut self) -> Totals {
+        let threads =
+            std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|thread| {
+                let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+                let mut numbers = text.split_whitespace().map(|number| number.parse().ok());
+                Some((thread.file_name(), [numbers.next()??, numbers.next()??, numbers.next()??]))
+            });
+        let earlier = std::mem::replace(&mut self.threads, threads.collect());
+        for (thread, now) in &self.threads {
+            let before = earlier.get(thread).copied().unwrap_or_default();
+            for ((total, now), before) in self.totals.iter_mut().zip(now).zip(before) {
+                *total += now.saturating_sub(before);
+            }
+        }
+        self.totals
+    }
+}
