@@ -97,7 +97,9 @@ pub fn explain(health: &HealthResponse) -> Option<Explanation> {
             && !traffic::is_about_requests(problem)
             && Some(*problem) != local_outage
             && problem.stores.iter().any(|store| stores.contains(store))
-            && cause.as_ref().is_none_or(|cause| cause.name != problem.name)
+            && cause
+                .as_ref()
+                .is_none_or(|cause| cause.name != problem.name && !slowness::is_part_of(problem, cause))
     };
     let also = problems.iter().filter(concerns).cloned().collect();
     let state = cause.as_ref().map(|cause| cause.severity).filter(|severity| *severity != Severity::Note);

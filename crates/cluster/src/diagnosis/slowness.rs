@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::fmt;
 
-use pontoon_proto::v1::{CpuTimes, GroupHealth, HealthResponse, StoreHealth};
+use pontoon_proto::v1::{GroupHealth, HealthResponse, StoreHealth};
 use serde::Serialize;
 
 use super::facts::{Facts, counted, listed, time, titled, voters};
-use super::stores::{is_slow, latency};
+use super::stores::{is_slow, latency, starved_percent};
 use super::{Problem, Severity};
 
 /// The latency is split into its parts from this value on, and is a problem from `SLOW_US` on.
@@ -15,9 +15,7 @@ const SPLIT_US: u64 = 50_000;
 const SLOW_US: u64 = 500_000;
 /// The network is slow if no store has a majority of the stores within this round-trip time.
 const FAR_US: u64 = 250_000;
-/// A store lacks CPU if its threads wait for one longer than they run, and on average this long each time.
-const CPU_WAIT_US: u64 = 2000;
-/// From this average on, the lack of CPU is reported even if no request is slow.
+/// A lack of CPU is reported even without slow requests if a store's threads wait this long on average.
 const CPU_SCARCE_US: u64 = 25_000;
 
 /// The name of the latency that holds the waits of one keyspace in a store's fair queue.
@@ -46,13 +44,6 @@ pub struct LatencySplit {
     pub other_us: u64,
     /// The name of the largest part: `queue`, `network`, `disk`, `apply`, `cpu` or `other`.
     pub largest: &'static str,
-}
-
-/// Returns the percentage of their runnable time that the store's threads waited, if it lacks CPU.
-fn starved_percent(report: &StoreHealth) -> Option<u64> {
-    let CpuTimes { running_us, waiting_us, turns } = report.cpu?;
-    (waiting_us > running_us && waiting_us >= turns * CPU_WAIT_US)
-        .then(|| waiting_us * 100 / (waiting_us + running_us))
 }
 
 /// Returns the value of the slowest among the fastest `others` that complete a majority of `all` stores.
@@ -159,6 +150,11 @@ pub(super) fn of_group(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
 /// Like [`of_group`], if the largest part is the wait for a CPU. That makes disks and queues look slow too.
 pub(super) fn starved(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
     LatencySplit::of(facts.health).filter(|split| split.largest == "cpu").and_then(|_| of_group(facts, group))
+}
+
+/// Returns whether a store's `problem` is already a part of a keyspace's `cause`.
+pub(super) fn is_part_of(problem: &Problem, cause: &Problem) -> bool {
+    cause.name == "slow" && ["cpu-scarce", "disk-slow"].contains(&problem.name)
 }
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {

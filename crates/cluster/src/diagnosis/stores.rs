@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_proto::v1::{CertificateHealth, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage};
+use pontoon_proto::v1::{
+    CertificateHealth, CpuTimes, DiskHealth, FollowingBackup, Latency, StoreHealth, Usage,
+};
 
 use super::facts::{Facts, counted, entries, listed, size, time};
 use super::{Problem, Severity, damage};
@@ -15,6 +17,8 @@ const SYNC_HANGS_MS: u64 = 1000;
 const SYNC_SLOW_US: u64 = 100_000;
 /// The minimum number of disk syncs in the last minute for a store's sync latency to be meaningful.
 const SYNCS_MIN: u64 = 20;
+/// A store lacks CPU if its threads wait for one longer than they run, and on average this long each time.
+const CPU_WAIT_US: u64 = 2000;
 /// Clock skew above this is reported as a problem. Logins, certificate validation and log timestamps depend
 /// on the clocks.
 const CLOCK_SKEW_MS: u64 = 2000;
@@ -121,7 +125,12 @@ fn disk(report: &StoreHealth, if_full: Severity, if_hangs: Severity, problems: &
             "give {} a disk of its own, or a faster one; check for other programs that write there",
             disk.directory
         );
-        problems.push(Problem::new("disk-slow", Severity::Risk, what, next).because([evidence]).at([name]));
+        let cpu = starved_percent(report).map(|percent| {
+            format!("the cause may be the CPU: its threads wait for one {percent} % of the time")
+        });
+        problems.push(
+            Problem::new("disk-slow", Severity::Risk, what, next).because([evidence]).because(cpu).at([name]),
+        );
     }
 }
 
@@ -133,6 +142,13 @@ pub(super) fn is_slow(report: &StoreHealth) -> bool {
             && sync.p99_us >= SYNC_SLOW_US
             && sync.fifth_slowest_us.is_none_or(|micros| micros >= SYNC_SLOW_US)
     })
+}
+
+/// Returns the percentage of their runnable time that the store's threads waited, if it lacks CPU.
+pub(super) fn starved_percent(report: &StoreHealth) -> Option<u64> {
+    let CpuTimes { running_us, waiting_us, turns } = report.cpu?;
+    (waiting_us > running_us && waiting_us >= turns * CPU_WAIT_US)
+        .then(|| waiting_us * 100 / (waiting_us + running_us))
 }
 
 /// Describes how long the store's disk has been hanging; `None` if it is not.

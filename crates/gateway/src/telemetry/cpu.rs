@@ -2,26 +2,35 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::Path;
 
 /// Nanoseconds on a CPU, nanoseconds in a run queue, and turns on a CPU.
 pub(super) type Totals = [u64; 3];
 
-/// Totals over all threads, which do not drop when a thread ends.
+/// Totals over the threads, which do not drop when one ends. Threads of a lower priority are left out: they are meant to wait.
 #[derive(Debug, Default)]
 pub(super) struct CpuClock {
     threads: BTreeMap<OsString, Totals>,
     totals: Totals,
 }
 
+/// Returns the nice value of the process or thread with this directory in `/proc`.
+fn nice(directory: &Path) -> Option<i32> {
+    let stat = std::fs::read_to_string(directory.join("stat")).ok()?;
+    // It is the 17th field after the program's name, which may hold any character.
+    stat.rsplit_once(')')?.1.split_whitespace().nth(16)?.parse().ok()
+}
+
 impl CpuClock {
     /// Returns the totals, which stay zero if the kernel has no such statistics.
     pub(super) fn read(&mut self) -> Totals {
-        let threads =
-            std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|thread| {
-                let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-                let mut numbers = text.split_whitespace().map(|number| number.parse().ok());
-                Some((thread.file_name(), [numbers.next()??, numbers.next()??, numbers.next()??]))
-            });
+        let (own, threads) = (nice(Path::new("/proc/self")), std::fs::read_dir("/proc/self/task"));
+        let threads = threads.into_iter().flatten().flatten().filter(|thread| nice(&thread.path()) <= own);
+        let threads = threads.filter_map(|thread| {
+            let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            let mut numbers = text.split_whitespace().map(|number| number.parse().ok());
+            Some((thread.file_name(), [numbers.next()??, numbers.next()??, numbers.next()??]))
+        });
         let earlier = std::mem::replace(&mut self.threads, threads.collect());
         for (thread, now) in &self.threads {
             let before = earlier.get(thread).copied().unwrap_or_default();
