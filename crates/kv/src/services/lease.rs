@@ -154,7 +154,9 @@ impl<C: Consensus> EtcdServices<C> {
                     continue;
                 }
                 let renewals: Vec<_> = ids.iter().map(|id| leases.renew(*id, now)).collect();
-                (renewals, leases.note_for(ids.iter(), may_announce))
+                let renewed = ids.iter().zip(&renewals).filter(|(_, it)| matches!(it, Renewal::Renewed(_)));
+                let note = leases.note_for(renewed.map(|(id, _)| id), may_announce);
+                (renewals, note)
             };
             if let Some(note) = note
                 && !self.announce(keyspace, &note, ids).await?
