@@ -23,7 +23,7 @@ use pontoon_gateway::{
 };
 use pontoon_kv::MaintenanceStats;
 use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, Registry, StoreRecord, StoreState};
+use pontoon_node::meta::{AUDIT_NAME, Registry, StoreRecord, StoreState};
 use pontoon_node::{DriverStep, NodeConfig, StartError};
 use pontoon_proto::v1::console_server::ConsoleServer;
 use pontoon_storage::Header;
@@ -342,11 +342,8 @@ impl Store {
         let forwards_identities = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
         let (secret, mut operators) = (keep_secret(node.clone(), registry.clone()), registry.clone());
         self.runtime.background(async move {
-            let is_needed = |registry: &Arc<Registry>| {
-                registry.version() < ClusterVersion::V0_3
-                    && !registry.is_new()
-                    && (forwards_identities || registry.operators.ask_for_login())
-            };
+            let is_needed =
+                |registry: &Arc<Registry>| forwards_identities || registry.operators.ask_for_login();
             let is_needed = operators.wait_for(is_needed).await.is_ok();
             if is_needed {
                 secret.await;

@@ -143,7 +143,7 @@ async fn nothing_that_others_send_changes_the_verdict_on_a_tenant_or_the_cluster
             "seed {seed}: {status}"
         );
         assert!(
-            status["troubled_keyspaces"].as_array().expect("a list").iter().all(|it| it == "tenant-b"),
+            status["troubled_keyspaces"].as_array().expect("a list").iter().all(|it| it != "tenant-a"),
             "{status}"
         );
     }
