@@ -163,7 +163,9 @@ def evictions(rig: Rig) -> None:
 
     until("a dry run", lambda: evict("pontoon-z1-0", "All") == "evicted", 0.5)
     assert permits() == []
-    stranger = run("curl", "--silent", "--insecure", "--noproxy", "*", "--data", "{}", "--write-out", "%{http_code}", "https://127.0.0.1:8443/")
+    # With HTTP/2, curl may fail if the response arrives before it has sent the body.
+    options = ["--silent", "--insecure", "--http1.1", "--noproxy", "*", "--data", "{}", "--write-out", "%{http_code}"]
+    stranger = until("the webhook", lambda: run("curl", *options, "https://127.0.0.1:8443/"), 0.5)
     assert stranger == "400", stranger
 
     first = uid("pontoon-z1-0")
