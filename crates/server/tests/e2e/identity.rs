@@ -14,12 +14,17 @@ fn join(cluster: &mut Cluster, via: usize) {
     cluster.wait_ready(new);
 }
 
-/// Waits until `default` has this many voters and no other replicas, as store `i` sees it.
+/// Waits until each group has this many voters and no other replicas, as store `i` sees it. A group that loses a store while
+/// it still has two voters has no quorum.
 fn until_voters(cluster: &Cluster, i: usize, voters: usize) {
-    cluster.run_until(i, &["status", "--group", "default"], |status| {
-        let servers = status.and_then(|status| status["servers"].as_array());
-        servers.is_some_and(|all| all.len() == voters && all.iter().all(|it| it["role"] == "voter"))
-    });
+    let status = cluster.run_until(i, &["status"], |status| status.is_some());
+    for group in status["groups"].as_array().expect("a list") {
+        let name = group["group"].as_str().expect("a name");
+        cluster.run_until(i, &["status", "--group", name], |status| {
+            let servers = status.and_then(|status| status["servers"].as_array());
+            servers.is_some_and(|all| all.len() == voters && all.iter().all(|it| it["role"] == "voter"))
+        });
+    }
 }
 
 fn wipe(cluster: &Cluster, i: usize) {
