@@ -20,6 +20,7 @@ use crate::cold::{self, Changes, Meta, Tombstone, tier};
 use crate::damage::{Finding, Part};
 use crate::error::is_damage;
 use crate::index::{CLEAN, ColdGarbage, EntryLocation, GroupIndex};
+use crate::journal::outline;
 use crate::journal::segment::{self, Segment};
 use crate::state::Shared;
 use crate::stats::Counters;
@@ -185,6 +186,7 @@ impl<'a> Checkpoint<'a> {
                     put_meta(&mut self.changes, id, group, as_of);
                 }
                 let range = group.entries_of(&self.batches);
+                debug_assert!(range.start <= range.end, "the entries in sled precede those in the journal");
                 let mut bytes = self.changes.bytes;
                 from = from.max(range.start);
                 while from < range.end && !self.pacer.is_full_at(bytes, self.changes.len() + places.len()) {
@@ -365,6 +367,8 @@ impl<'a> Checkpoint<'a> {
                 state.segments.range(self.oldest.id + 1..).next().expect("the oldest is not the newest");
             (*id, next.first_batch, state.durable)
         };
+        assert_eq!(start_batch, self.batches.end, "the journal would lose batches that were not copied");
+        assert!(start_batch <= durable + 1, "the journal would start after its last durable batch");
         shared
             .marker
             .update(&*shared.disk, |m| {
@@ -401,7 +405,14 @@ impl<'a> Checkpoint<'a> {
         let is_damaged = state.damage.has(Part::Segment(segment));
         let live = state.segments.remove(&segment);
         state.retired.extend(live.filter(|_| !is_damaged).map(|live| live.segment));
+        debug_assert!(
+            state.segments.first_key_value().is_some_and(|(id, _)| *id == start_segment),
+            "only the oldest segment is freed"
+        );
         drop(guard);
+        if shared.options.repair {
+            crate::outline::remove(&*shared.disk, &outline::file_name(segment));
+        }
         // A damaged file is never recycled, because its blocks may be bad.
         if is_damaged {
             if let Err(e) = segment::remove(&*shared.disk, &self.oldest) {

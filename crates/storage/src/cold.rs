@@ -13,6 +13,7 @@ use crate::index::GroupIndex;
 
 pub(crate) mod contents;
 pub(crate) mod fingerprint;
+pub(crate) mod outline;
 pub(crate) mod plain;
 pub(crate) mod sled;
 pub(crate) mod tier;

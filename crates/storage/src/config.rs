@@ -58,11 +58,12 @@ pub struct Options {
     /// space ([`LogStore::space`](crate::LogStore::space)), but keeps working with the segments it has. If
     /// the reserve is too small, a disk that fills quickly leaves no time to reject writes.
     pub space_reserve_bytes: u64,
-    /// Whether opening the store repairs a damaged directory, where no vote, term or log position can have
-    /// been lost. Default: `false`, which rejects the directory unchanged.
+    /// Whether opening the store repairs a damaged directory, as long as every vote, term and log position has an
+    /// intact copy. Default: `false`, which rejects the directory unchanged.
     ///
     /// The store may then open with [damaged entries](crate::LogStore::damaged_entries) or
-    /// [in doubt](crate::RecoveryReport::doubt). It also keeps a copy of its `HEADER` file.
+    /// [in doubt](crate::RecoveryReport::doubt). It also keeps a copy of its `HEADER` file, and *outlines*:
+    /// second copies of everything in the log except the data of commands. They take about 50 bytes for each entry.
     pub repair: bool,
 }
 

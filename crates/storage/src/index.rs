@@ -346,6 +346,26 @@ impl GroupIndex {
         }
     }
 
+    /// Checks the relations between the log's indexes and terms, in a debug build.
+    pub(crate) fn assert_consistent(&self) {
+        let (first, last) = (self.first_index(), self.last_index());
+        debug_assert!(self.commit <= last, "the commit index {} is after the last entry {last}", self.commit);
+        debug_assert!(
+            self.last_term() <= self.hard_state.term,
+            "the log is of a later term than the replica"
+        );
+        debug_assert_eq!(self.terms.is_empty(), self.places.is_empty(), "exactly the entries have terms");
+        debug_assert!(
+            self.terms.first().is_none_or(|(index, _)| *index == first),
+            "the first entry has a term"
+        );
+        debug_assert!(
+            self.terms.last().is_none_or(|(index, _)| *index <= last),
+            "a term starts after the log"
+        );
+        debug_assert!(self.terms.last_chunk().is_none_or(|[a, b]| a.0 < b.0 && a.1 < b.1), "terms increase");
+    }
+
     fn set_base(&mut self, meta: &SnapshotMeta) {
         self.base_index = meta.index;
         self.base_term = meta.term;
@@ -391,7 +411,7 @@ impl GroupIndex {
             self.places.shrink_to(self.places.len() + self.places.len() / 4);
         }
         self.set_base(meta);
-        let run = self.terms.partition_point(|(first, _)| *first <= meta.index);
+        let run = self.terms.partition_point(|(first, _)| *first <= meta.index.next());
         self.terms.drain(..run.saturating_sub(1));
         if let Some((first, _)) = self.terms.first_mut() {
             *first = (*first).max(meta.index.next());
@@ -431,6 +451,7 @@ impl GroupIndex {
         let at = index.0.checked_sub(self.base_index.0 + 1);
         match at.and_then(|at| self.places.get_mut(at as usize)) {
             Some(own) if *own == place => {
+                debug_assert!(!place.is_cold(), "an entry moves to sled once");
                 *own = EntryLocation::cold(place.shape);
                 true
             }

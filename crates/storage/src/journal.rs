@@ -4,6 +4,7 @@
 pub(crate) mod batch_cache;
 pub(crate) mod blocks;
 pub(crate) mod committer;
+pub(crate) mod outline;
 pub(crate) mod record;
 pub(crate) mod segment;
 pub(crate) mod spares;

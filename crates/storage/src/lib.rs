@@ -40,6 +40,16 @@
 //! # }
 //! ```
 //!
+//! # The journal and sled
+//!
+//! | tier | holds |
+//! |---|---|
+//! | the journal | every write: new entries, votes, terms, compactions and notes |
+//! | sled | what is still needed when its segment is freed: each group's vote, term and log position, notes, and entries that are not compacted yet |
+//!
+//! Durable appends to the journal are 2.5 to 7 times as fast as one sled key per entry, and reach at least 80 % of the disk's limit
+//! (`cargo bench -p pontoon-storage`). A journal alone could never free a segment that holds an idle group's last entry.
+//!
 //! # How it works
 //!
 //! ```text
@@ -61,8 +71,6 @@
 //!   key-value records of the caller), the few entries of idle groups, and the backlog of slow followers. A
 //!   *checkpoint* moves this data out of the oldest segment. `cold/sled.rs` lists sled's pitfalls and their
 //!   workarounds.
-//! - **Why two tiers.** One sled key per entry costs several times as much as one sequential record. With a
-//!   journal alone, the few entries of idle groups would pin old segments forever.
 //! - **Two ways to write.** [`LogStore::submit`] does not wait for the disk, and its batch shares a round
 //!   with other batches. [`LogStore::commit`] blocks, and writes on the calling thread if no other write is
 //!   queued or in flight.
@@ -87,6 +95,7 @@
 //! - `checkpoint`: the thread that moves live data from the journal to the cold tier.
 //! - `cold`: the cold tier.
 //! - `metadata`: the files `HEADER`, `MARKER` and `LOCK`.
+//! - `outline`: the second copy of votes, terms and log positions.
 //! - `recovery`: opening a store.
 //! - `damage`, `scrub`: the record of damage, and the search for it.
 //! - [`records`]: read-only access to a stopped store.
@@ -114,6 +123,7 @@ mod index;
 mod journal;
 mod log_store;
 mod metadata;
+mod outline;
 mod reader;
 pub mod records;
 mod recovery;

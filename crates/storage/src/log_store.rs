@@ -115,8 +115,9 @@ impl LogStore {
             thread.map_err(OpenError::io("start thread", name))
         };
         let name = recovered.segment.name.clone();
-        let committer = Committer::new(Arc::clone(&shared), recovered.segment, recovered.offset)
-            .map_err(OpenError::io("read", name))?;
+        let committer =
+            Committer::new(Arc::clone(&shared), recovered.segment, recovered.offset, recovered.outline)
+                .map_err(OpenError::io("read", name))?;
         let committer = Arc::new(Mutex::new(committer));
         let for_writer = (Arc::clone(&shared), Arc::clone(&committer));
         let for_spares = Arc::clone(&shared);
@@ -181,6 +182,7 @@ impl LogStore {
             state.committing = true;
             drop(state);
             committer::commit(&self.inner.committer, &[encoded.pending(number, Box::new(|_| ()))])?;
+            committer::flush_outline(&self.inner.committer);
         } else {
             let (sender, receiver) = mpsc::channel();
             let done = Box::new(move |outcome| {
@@ -605,6 +607,10 @@ impl Inner {
         }
         let (failed, durable) = {
             let state = self.shared.lock();
+            debug_assert!(
+                !state.writer_gone || state.queue.is_empty(),
+                "every submitted batch gets its callback"
+            );
             (state.failed.is_some(), state.durable)
         };
         if orderly && !failed {

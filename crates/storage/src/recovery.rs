@@ -4,6 +4,7 @@
 //! last one can be incomplete. Any other inconsistency is returned as an error, and the data is left
 //! unchanged. `repair` handles some of these errors if the caller allows it.
 
+use std::collections::BTreeMap;
 use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ use crate::damage::DamageTracker;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::journal::batch_cache::BatchCache;
+use crate::journal::outline;
 use crate::journal::record::HEAD_BYTES;
 use crate::journal::segment::{self, RECORDS_AT, Segment};
 use crate::metadata::header::Header;
@@ -87,6 +89,8 @@ pub(crate) struct Recovered {
     pub(crate) offset: u64,
     /// The number to use in the name of the next new segment file.
     pub(crate) next_file: u64,
+    /// The outline of `segment`, with `Options::repair`.
+    pub(crate) outline: Option<outline::Writer>,
     pub(crate) report: RecoveryReport,
 }
 
@@ -95,7 +99,7 @@ fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, OpenError> {
     let header = Header::read(&*disk)?;
     let found = read_marker(&*disk)?;
     let place = ColdLocation::new(Arc::clone(&disk), options.cold_cache_bytes);
-    let (marker, created) = match found {
+    let (mut marker, created) = match found {
         Some(marker) => (marker, false),
         None => (create(&*disk, &place, &options, header.is_some())?, true),
     };
@@ -111,7 +115,15 @@ fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, OpenError> {
         drop(cold);
         cold = open_cold(&place, marker.cold_generation, true)?;
     }
+    let outlined = options.repair.then(|| outline::last_record(&*disk, marker.journal, marker.start_segment));
+    let (first_outlined, last_outlined) = outlined.flatten().unwrap_or_default();
+    // The loss of the last record alone is handled like a torn write. Any greater loss needs a repair.
+    marker.reached = marker.reached.max(first_outlined.saturating_sub(1));
     let scanned = scan::run(&files, &marker, |change| replay.apply(change))?;
+    marker.doubt |= scanned.next_batch <= last_outlined;
+    if options.repair {
+        cold = cold::outline::attach(&disk, marker.journal, marker.cold_generation, cold);
+    }
     let tier = ColdTier::new(place, marker.cold_generation, cold, contents);
     finish(disk, tier, options, marker, header, replay, files, scanned, created, opened)
 }
@@ -216,6 +228,7 @@ fn finish(
     segments
         .entry(scanned.active.id)
         .or_insert_with(|| LiveSegment::new(Arc::clone(&scanned.active), scanned.next_batch));
+    let outline = options.repair.then(|| complete_outlines(&disk, &marker, &segments));
     let entries = replayed.entries;
     let report = RecoveryReport {
         created,
@@ -250,6 +263,7 @@ fn finish(
         garbage: replayed.garbage,
         damage: DamageTracker::default(),
         wants_rewrite: false,
+        unsynced_outlines: Vec::new(),
         failed: None,
         stopping: false,
         writer_gone: false,
@@ -259,7 +273,27 @@ fn finish(
     for (group, index) in replayed.placeholders {
         shared.entry_damaged(&mut shared.lock(), group, index, codec::PLACEHOLDER.0, true);
     }
-    Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, next_file, report })
+    Ok(Recovered { shared, segment: scanned.active, offset: scanned.offset, next_file, outline, report })
+}
+
+/// Gives each live segment a complete outline, and deletes the outlines of other files. Returns that of the newest segment.
+fn complete_outlines(
+    disk: &Arc<dyn Disk>,
+    marker: &Marker,
+    segments: &BTreeMap<u32, LiveSegment>,
+) -> outline::Writer {
+    let mut used: Vec<_> = segments.keys().copied().map(outline::file_name).collect();
+    used.push(cold::outline::file_name(marker.cold_generation));
+    for name in disk.list().unwrap_or_default() {
+        if name.starts_with(crate::outline::PREFIX) && !used.contains(&name) {
+            crate::outline::remove(&**disk, &name);
+        }
+    }
+    let mut newest = None;
+    for live in segments.values() {
+        newest = Some(outline::complete(disk, marker.journal, &live.segment, live.last_batch_at()));
+    }
+    outline::Writer::new(newest.expect("there is always a segment to write to"))
 }
 
 /// Opens the sled database. A missing database is an error if `must_be_there`, and is created otherwise.

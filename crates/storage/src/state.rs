@@ -18,7 +18,7 @@ use crate::codec::Change;
 use crate::cold::tier::ColdTier;
 use crate::config::Options;
 use crate::damage::{DamageTracker, Finding, Part};
-use crate::disk::Disk;
+use crate::disk::{Disk, DiskFile};
 use crate::error::StoreFailed;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex};
 use crate::journal::batch_cache::BatchCache;
@@ -77,7 +77,13 @@ impl LiveSegment {
         if self.batches.len() == self.batches.capacity() {
             self.batches.reserve_exact((self.batches.len() / 4).max(64));
         }
+        debug_assert!(self.batches.last() < Some(&offset) && u64::from(offset) < self.segment.bytes);
         self.batches.push(offset);
+    }
+
+    /// Returns the number of the batch that is written to this segment next.
+    pub(crate) fn next_batch(&self) -> u64 {
+        self.first_batch + self.batches.len() as u64
     }
 
     /// Returns the offset of the last durable batch in this segment, or 0 if there is none.
@@ -137,6 +143,8 @@ pub(crate) struct State {
     pub(crate) damage: DamageTracker,
     /// Set from a scrub's request to rewrite the cold tier until the attempt has ended.
     pub(crate) wants_rewrite: bool,
+    /// The outlines that the thread which preallocates segments syncs next. It does so about once a second.
+    pub(crate) unsynced_outlines: Vec<Arc<dyn DiskFile>>,
     pub(crate) failed: Option<StoreFailed>,
     pub(crate) stopping: bool,
     pub(crate) writer_gone: bool,
@@ -351,6 +359,7 @@ impl State {
         };
         group.check(change).map_err(|rule| format!("group {id}: {rule}"))?;
         group.apply(change, batch, 0, &mut self.garbage);
+        group.assert_consistent();
         if change.destroy {
             group.clear(id, &mut self.garbage);
             let (replica, dirty) = (group.replica, group.dirty);
@@ -359,6 +368,12 @@ impl State {
             self.tombs.insert(id, TombstoneState { replica, dirty: dirty.min(older) });
         }
         Ok(())
+    }
+
+    pub(crate) fn sync_outline_soon(&mut self, file: Arc<dyn DiskFile>) {
+        if !self.unsynced_outlines.iter().any(|known| Arc::ptr_eq(known, &file)) {
+            self.unsynced_outlines.push(file);
+        }
     }
 
     /// Returns whether newly submitted batches can still become durable.

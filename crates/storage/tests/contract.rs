@@ -311,6 +311,30 @@ fn a_directory_belongs_to_one_opener() {
 }
 
 #[test]
+fn a_batch_that_is_submitted_while_the_store_closes_gets_its_callback() {
+    let (disk, mut options) = (MemoryDisk::new(), small());
+    options.repair = true;
+    let (store, _) = open_memory(&disk, options).unwrap();
+    // The writer thread syncs the outline last, so it hangs between its last batch and its exit.
+    disk.hang_syncs_of(Some("outline-0"));
+    let closing = std::thread::spawn({
+        let store = store.clone();
+        move || store.close()
+    });
+    let mut outcomes = std::iter::repeat_with(|| {
+        // Let the writer find its queue empty.
+        std::thread::sleep(Duration::from_millis(1));
+        let (sender, receiver) = mpsc::channel();
+        store.submit(Batch::default(), Box::new(move |outcome| drop(sender.send(outcome))));
+        receiver.recv_timeout(Duration::from_secs(30))
+    });
+    let last = outcomes.find(|outcome| *outcome != Ok(Ok(())));
+    disk.hang_syncs_of(None);
+    closing.join().unwrap();
+    assert!(matches!(last, Some(Ok(Err(_)))), "{last:?}");
+}
+
+#[test]
 fn a_closed_store_refuses_and_the_last_handle_may_die_in_a_callback() {
     let disk = MemoryDisk::new();
     let (store, _) = open_memory(&disk, small()).unwrap();

@@ -215,6 +215,38 @@ fn a_placeholder_and_the_copy_of_the_header_are_read() {
     }
 }
 
+/// `tests/golden/outline-1` has only the metadata files and the outlines of a store. `PONTOON_WRITE_GOLDEN_OUTLINES` names a
+/// directory to write them to.
+#[test]
+fn votes_and_positions_are_restored_from_outlines() {
+    let mut options = small();
+    options.repair = true;
+    let vote = HardState { term: Term(2), voted_for: Some(replica(3)) };
+    if let Some(to) = std::env::var_os("PONTOON_WRITE_GOLDEN_OUTLINES").map(PathBuf::from) {
+        let disk = MemoryDisk::new();
+        let (store, _) = open_memory(&disk, options.clone()).unwrap();
+        put(&store, vec![create(1), GroupWrite { hard_state: Some(vote), ..write(1) }, create(2)]).unwrap();
+        for index in 1..=100 {
+            put(&store, vec![append(2, index, 1, 1, 1000)]).unwrap();
+        }
+        until_stats(&store, |stats| stats.checkpoints > 0);
+        store.close();
+        std::fs::create_dir_all(&to).unwrap();
+        for name in Disk::list(&disk).unwrap().iter().filter(|name| name.starts_with(['M', 'o'])) {
+            std::fs::write(to.join(name), disk.read(name).unwrap()).unwrap();
+        }
+    }
+    let disk = MemoryDisk::new();
+    for path in files_below(&golden().join("outline-1")) {
+        disk.put(path.file_name().unwrap().to_str().unwrap(), std::fs::read(&path).unwrap());
+    }
+    let (store, report) = open_memory(&disk, options).unwrap();
+    assert!(!report.doubt);
+    assert_eq!(store.group(GroupId(1)).unwrap().hard_state, vote);
+    assert_eq!(store.group(GroupId(2)).unwrap().last_index, LogIndex(100));
+    assert_eq!(store.damaged_entries().len(), 100);
+}
+
 #[test]
 fn every_version_is_read_with_sled() {
     let versions = versions("-sled");

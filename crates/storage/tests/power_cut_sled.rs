@@ -3,7 +3,8 @@
 use crate::common;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 use common::power::PowerDisk;
@@ -36,17 +37,18 @@ fn record(
         disk.ignore_syncs_of(prefix);
     }
     let acknowledged = Arc::new(AtomicU64::new(0));
-    let over = AtomicBool::new(false);
+    // The sender is also dropped by a panic, which would otherwise wait for the other thread for ever.
+    let (running, over) = mpsc::channel::<()>();
     let mut random = Random(seed);
     let mut model = Model::default();
     let mut models = vec![model.clone()];
     let found = std::thread::scope(|scope| {
-        let (acknowledged, disk, over) = (&acknowledged, &disk, &over);
+        let (acknowledged, disk) = (&acknowledged, &disk);
         let cutter = scope.spawn(move || {
             let mut random = Random(!seed);
             let mut found = Vec::new();
             let mut next = disk.syncs();
-            while !over.load(Ordering::SeqCst) && (found.len() as u64) < cuts {
+            while over.try_recv() == Err(TryRecvError::Empty) && (found.len() as u64) < cuts {
                 // Space the simulated power failures by sync count instead of time, so that a loaded machine
                 // gets just as many.
                 if disk.syncs() < next {
@@ -78,7 +80,7 @@ fn record(
             }
         }
         store.clone().close();
-        over.store(true, Ordering::SeqCst);
+        drop(running);
         cutter.join().unwrap()
     });
     assert!(store.stats().checkpoints > 0, "no checkpoint was reached");

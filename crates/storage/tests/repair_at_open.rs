@@ -1,4 +1,4 @@
-//! `Options::repair`: damage to a stopped store is repaired where no vote, term or log position is lost.
+//! `Options::repair`: damage to a stopped store is repaired, and costs no vote, term or log position.
 
 use pontoon_raft_core::types::*;
 use pontoon_storage::disk::Disk;
@@ -16,17 +16,51 @@ fn repairing() -> Options {
 }
 
 fn fill_and_close(store: LogStore, seed: u64, batches: u64) -> Model {
+    let model = fill_store(&store, seed, batches);
+    store.close();
+    model
+}
+
+fn fill_store(store: &LogStore, seed: u64, batches: u64) -> Model {
     store.initialize(Header { cluster: 1, ..Header::default() }).unwrap();
     let (mut model, mut random) = (Model::default(), Random(seed));
     for _ in 0..batches {
-        put(&store, model.random_batch(&mut random, 4)).unwrap();
+        put(store, model.random_batch(&mut random, 4)).unwrap();
     }
-    until_stats(&store, |stats| stats.live_segments <= 3 && stats.spare_segments > 0);
+    until_stats(store, |stats| stats.live_segments <= 3 && stats.spare_segments > 0);
     // A scrub ends when the checkpoint thread is idle, so no unfinished generation is left.
     let mut scrub = pontoon_storage::Scrub::default();
     while store.scrub(&mut scrub, 1 << 20).is_some() {}
-    store.close();
     model
+}
+
+/// Returns the files of a store whose process was killed.
+fn killed(seed: u64, batches: u64) -> (MemoryDisk, Model) {
+    let disk = MemoryDisk::new();
+    let (store, _) = open_memory(&disk, repairing()).unwrap();
+    let model = fill_store(&store, seed, batches);
+    // The outline may lack the last record, and the loss of its own last record counts as a torn write.
+    for _ in 0..2 {
+        store.put_note("end", b"").unwrap();
+    }
+    (disk.copy(), model)
+}
+
+fn remove_outlines(disk: &MemoryDisk) {
+    for name in disk.list().unwrap().iter().filter(|name| name.starts_with("outline-")) {
+        disk.remove(name).unwrap();
+    }
+}
+
+/// Damages a file at a random place within its used part: zeroes or garbles a range, or truncates it.
+fn damage_randomly(bytes: &mut Vec<u8>, random: &mut Random) {
+    let used = bytes.iter().rposition(|b| *b != 0).unwrap_or(0) as u64;
+    let (at, len) = (random.between(0, used + 32) as usize, 1 << random.between(0, 13));
+    match random.between(0, 3) {
+        0 => bytes.truncate(at),
+        1 => bytes.iter_mut().skip(at & !4095).take(4096).for_each(|b| *b = 0),
+        _ => bytes.iter_mut().skip(at).take(len).for_each(|b| *b = random.next() as u8),
+    }
 }
 
 fn stopped(seed: u64, batches: u64) -> (MemoryDisk, Model) {
@@ -40,6 +74,8 @@ fn check(store: &LogStore, model: &Model) {
     let mut model = model.clone();
     for (group, index) in store.damaged_entries() {
         assert!(store.entries(group, index..index.next(), u64::MAX).is_err());
+        let payload = &model.groups[&group.0].entries[&index.0].payload;
+        assert!(matches!(payload, Payload::Command(_)), "only commands are lost: {payload:?}");
         let term = model.groups[&group.0].entries[&index.0].term;
         assert_eq!(store.term(group, index), Some(term));
         let write = GroupWrite { compact: Some(meta(index.0, term.0)), ..write(group.0) };
@@ -74,22 +110,39 @@ fn a_flipped_bit_in_the_journal_or_a_metadata_file_is_repaired() {
 }
 
 #[test]
-fn wider_damage_is_confined_to_commands_or_rejected() {
-    let (disk, model) = stopped(3, 120);
-    let (mut random, mut kept, mut rejected) = (Random(4), 0, 0);
-    for name in disk.list().unwrap().iter().filter(|name| name.starts_with("journal")) {
-        let used = disk.read(name).unwrap().iter().rposition(|b| *b != 0).unwrap() as u64;
-        for n in 0..100 {
-            let (disk, at) = (disk.copy(), random.between(0, used) as usize);
-            disk.damage(name, |bytes| match n % 5 {
-                0 => bytes.truncate(at),
-                _ => bytes.iter_mut().skip(at).take(1 << (n % 10)).for_each(|b| *b = random.next() as u8),
-            });
-            match open_memory(&disk, repairing()) {
-                Ok((store, _)) => {
-                    kept += store.damaged_entries().len();
-                    check(&store, &model);
+fn any_damage_to_one_file_costs_only_commands() {
+    let (mut random, mut lost) = (Random(4), 0);
+    for seed in 0..8 {
+        let is_killed = seed % 2 == 1;
+        let (disk, model) = if is_killed { killed(seed, 20 * seed) } else { stopped(seed, 10 + 20 * seed) };
+        for name in disk.list().unwrap() {
+            for n in 0..12 {
+                let disk = disk.copy();
+                match n {
+                    0 => disk.remove(&name).unwrap(),
+                    _ => disk.damage(&name, |bytes| damage_randomly(bytes, &mut random)),
                 }
+                let (store, _) = open_memory(&disk, repairing())
+                    .unwrap_or_else(|e| panic!("seed {seed}, {name}, case {n}: {e}"));
+                lost += store.damaged_entries().len();
+                check(&store, &model);
+            }
+        }
+    }
+    assert!(lost > 100, "{lost}");
+}
+
+#[test]
+fn without_outlines_wider_damage_is_rejected() {
+    let (disk, model) = stopped(3, 120);
+    remove_outlines(&disk);
+    let (mut random, mut rejected) = (Random(4), 0);
+    for name in disk.list().unwrap().iter().filter(|name| name.starts_with("journal")) {
+        for _ in 0..50 {
+            let disk = disk.copy();
+            disk.damage(name, |bytes| damage_randomly(bytes, &mut random));
+            match open_memory(&disk, repairing()) {
+                Ok((store, _)) => check(&store, &model),
                 Err(e) => {
                     assert!(e.to_string().contains("keep this data directory"), "{e}");
                     rejected += 1;
@@ -97,7 +150,79 @@ fn wider_damage_is_confined_to_commands_or_rejected() {
             }
         }
     }
-    assert!(kept > 0 && rejected > 0, "{kept}, {rejected}");
+    assert!(rejected > 0);
+}
+
+/// Earlier releases write no outlines, and leave those that they find as they are.
+#[test]
+fn outlines_are_completed_after_a_run_without_them() {
+    let (disk, mut model) = stopped(5, 60);
+    let (store, mut random) = (open_memory(&disk, small()).unwrap().0, Random(6));
+    for _ in 0..60 {
+        put(&store, model.random_batch(&mut random, 4)).unwrap();
+    }
+    store.close();
+    open_memory(&disk, repairing()).unwrap().0.close();
+    for name in
+        disk.list().unwrap().iter().filter(|name| name.starts_with("journal") || name.starts_with("COLD"))
+    {
+        disk.damage(name, Vec::clear);
+    }
+    let (store, report) = open_memory(&disk, repairing()).unwrap();
+    assert!(!report.doubt);
+    check(&store, &model);
+}
+
+#[test]
+fn a_zeroed_end_of_the_journal_is_restored_in_doubt() {
+    let (disk, model) = killed(1, 5);
+    disk.damage(SEGMENT, |bytes| bytes[4096..].fill(0));
+    disk.record();
+    let (store, report) = open_memory(&disk, repairing()).unwrap();
+    assert!(report.doubt, "the outline may lack further records");
+    store.close();
+    for at in 0..=disk.recorded() {
+        for seed in 0..4 {
+            let (store, report) = open_memory(&disk.after_power_cut(at, seed).0, repairing())
+                .unwrap_or_else(|e| panic!("power cut {at}, seed {seed}: {e}"));
+            assert!(report.doubt, "power cut {at}, seed {seed}");
+            // A placeholder from before the start is reported once it has been read.
+            for (group, held) in &model.groups {
+                for index in held.entries.keys() {
+                    let _ = store.entries(GroupId(*group), LogIndex(*index)..LogIndex(index + 1), u64::MAX);
+                }
+            }
+            check(&store, &model);
+        }
+    }
+}
+
+#[test]
+fn a_damaged_outline_does_not_vouch_for_the_end_of_the_journal() {
+    let (disk, _) = killed(1, 5);
+    disk.remove(SEGMENT).unwrap();
+    disk.damage("outline-00000001", |bytes| {
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+    });
+    assert!(open_memory(&disk, repairing()).is_err());
+}
+
+#[test]
+fn power_cuts_leave_outlines_that_raise_no_alarm() {
+    let disk = MemoryDisk::recording();
+    let model = fill_and_close(open_memory(&disk, repairing()).unwrap().0, 7, 80);
+    for at in (0..=disk.recorded()).step_by(3) {
+        let (store, _) = open_memory(&disk.after_power_cut(at, at as u64).0, repairing())
+            .unwrap_or_else(|e| panic!("power cut {at}: {e}"));
+        assert_eq!(store.damaged_entries(), [], "power cut {at}");
+    }
+    // A clean shutdown has synced the outlines.
+    let (disk, _) = disk.after_power_cut(disk.recorded(), 1);
+    for name in disk.list().unwrap().iter().filter(|name| name.starts_with("journal")) {
+        disk.damage(name, Vec::clear);
+    }
+    check(&open_memory(&disk, repairing()).unwrap().0, &model);
 }
 
 #[test]
@@ -125,10 +250,12 @@ fn a_damaged_term_of_a_command_is_never_accepted() {
     let open_with_damage_at = |offset: usize| {
         let disk = disk.copy();
         disk.damage(SEGMENT, |bytes| bytes[at + offset] ^= 0x1c);
-        open_memory(&disk, repairing()).map(|(store, _)| store.damaged_entries())
+        let (store, _) = open_memory(&disk, repairing()).unwrap();
+        assert_eq!(store.term(GroupId(1), LogIndex(2)), Some(Term(1)));
+        store.damaged_entries()
     };
-    assert!(open_with_damage_at(4).is_err());
-    assert_eq!(open_with_damage_at(1000).unwrap(), [(GroupId(1), LogIndex(2))]);
+    assert_eq!(open_with_damage_at(4), []);
+    assert_eq!(open_with_damage_at(1000), [(GroupId(1), LogIndex(2))]);
 }
 
 #[test]
@@ -143,14 +270,15 @@ fn an_entry_whose_kind_is_damaged_never_passes_for_a_command() {
         let entry =
             Entry { index: LogIndex(2), term: Term(1), id: EntryId(u128::from_le_bytes(id)), payload };
         put(&store, vec![create(1), append(1, 1, 1, 1, 100)]).unwrap();
-        put(&store, vec![GroupWrite { entries: vec![entry], ..write(1) }]).unwrap();
+        put(&store, vec![GroupWrite { entries: vec![entry.clone()], ..write(1) }]).unwrap();
         store.close();
         // An entry's header ends with its id and its kind.
         disk.damage(SEGMENT, |bytes| {
             let kind = bytes.windows(id.len()).position(|bytes| bytes == id).unwrap() + id.len();
             bytes[kind - 1..=kind].fill(COMMAND);
         });
-        assert!(open_memory(&disk, repairing()).is_err());
+        let (store, _) = open_memory(&disk, repairing()).unwrap();
+        assert_eq!(store.entries(GroupId(1), index_range(2, 3), u64::MAX).unwrap(), [entry]);
     }
 }
 
@@ -186,27 +314,45 @@ fn a_segment_that_lost_only_unused_space_is_extended() {
     check(&open_memory(&disk, repairing()).unwrap().0, &model);
 }
 
+/// Runs on the real sled.
 #[test]
-fn the_cold_tier_is_rebuilt_from_a_complete_journal_or_from_its_data_file() {
-    for (batches, file, is_repaired) in
-        [(5, "db", true), (150, "conf", true), (150, "snap.FFFFFFFFFFFFFFFF", true), (150, "db", false)]
-    {
+fn the_cold_tier_is_rebuilt_from_its_data_file_or_from_its_outline() {
+    let garble: fn(&mut Vec<u8>) = |bytes| *bytes = vec![0xa5; 100];
+    let zero_block: fn(&mut Vec<u8>) = |bytes| bytes.iter_mut().take(4096).for_each(|b| *b = 0);
+    let invert: fn(&mut Vec<u8>) = |bytes| {
+        let middle = bytes.iter().rposition(|b| *b != 0).unwrap() / 2;
+        bytes[middle..][..512].iter_mut().for_each(|b| *b = !*b);
+    };
+    for (batches, file, damage, has_outline) in [
+        (5, "db", garble, true),
+        (150, "conf", garble, false),
+        (150, "snap.FFFFFFFFFFFFFFFF", garble, false),
+        (150, "db", garble, true),
+        (150, "db", zero_block, true),
+        (150, "db", invert, true),
+        (150, "db", garble, false),
+    ] {
         let dir = memory_dir();
         let model = fill_and_close(LogStore::open(dir.path(), repairing()).unwrap().0, 2, batches);
-        let list = |dir: &std::path::Path, prefix: &str| -> Vec<_> {
-            let files = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
+        let list = |prefix: &str| -> Vec<_> {
+            let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
             files
                 .filter(|file| file.file_name().to_str().unwrap().starts_with(prefix))
                 .map(|f| f.path())
                 .collect()
         };
-        let [cold] = &list(dir.path(), "cold")[..] else { panic!("one generation") };
-        std::fs::write(cold.join(file), [0xa5; 100]).unwrap();
+        if !has_outline {
+            list("outline-cold").iter().for_each(|path| std::fs::remove_file(path).unwrap());
+        }
+        let [cold] = &list("cold")[..] else { panic!("one generation") };
+        let mut bytes = std::fs::read(cold.join(file)).unwrap_or_default();
+        damage(&mut bytes);
+        std::fs::write(cold.join(file), bytes).unwrap();
         let opened = LogStore::open(dir.path(), repairing());
-        assert_eq!(opened.is_ok(), is_repaired, "{file}: {opened:?}");
-        assert_eq!(list(dir.path(), "cold").len(), 1);
-        if let Ok((store, _)) = opened {
-            assert_eq!(store.damage_found(), 1, "{file}");
+        assert_eq!(opened.is_ok(), has_outline || file != "db", "{file}: {opened:?}");
+        assert_eq!(list("cold").len(), 1);
+        if let Ok((store, report)) = opened {
+            assert!(store.damage_found() > 0 && !report.doubt, "{file}");
             check(&store, &model);
         }
     }

@@ -66,6 +66,7 @@ mod permits;
 mod pings;
 mod placement;
 mod quota;
+mod random_damage;
 mod recover;
 mod restore_points;
 mod retries;

@@ -100,9 +100,13 @@ fn write(shared: &Shared, generation: u64) -> Result<NewGeneration<'_>, Failure>
     if place.generations().map_err(io("listing the cold tier"))?.contains(&generation) {
         place.remove(generation).map_err(io("removing an unused cold tier"))?;
     }
+    let mut cold = place.open(generation).map_err(io("making a new cold tier"))?;
+    if shared.options.repair {
+        cold = cold::outline::attach(&shared.disk, shared.journal, generation, cold);
+    }
     let mut new = NewGeneration {
         shared,
-        cold: place.open(generation).map_err(io("making a new cold tier"))?,
+        cold,
         checkpoint: shared.marker.get().checkpoint + 1,
         contents: Contents::default(),
         changes: Changes::default(),

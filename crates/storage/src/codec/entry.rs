@@ -63,13 +63,6 @@ impl LenAndKind {
         self.0 & 3 == Kind::Configuration as u32
     }
 
-    /// Returns whether only a command can have this length. A no-op has no data, an election timer has 8 bytes, and a
-    /// configuration has 9, plus 16 for each member.
-    pub(crate) fn has_length_of_command_only(self) -> bool {
-        let data = self.encoded_len() - ENTRY_HEAD;
-        data != 0 && data != 8 && data % 16 != 9
-    }
-
     /// Returns the [`Entry::size_bytes`] of the entry without decoding it.
     pub(crate) fn size_bytes(self) -> u64 {
         let data = (self.encoded_len() - ENTRY_HEAD) as u64;
@@ -140,7 +133,7 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, group: GroupId, entry: &Entry) -> 
 }
 
 /// Returns the XOR of an encoded entry's stored and computed checksums, which is 0 if it is intact.
-pub(crate) fn entry_syndrome(bytes: &[u8], group: GroupId, index: LogIndex) -> Result<u32, DecodeError> {
+fn entry_syndrome(bytes: &[u8], group: GroupId, index: LogIndex) -> Result<u32, DecodeError> {
     Ok(Decoder::new(bytes).u32()? ^ entry_crc(group, index, &bytes[4..]))
 }
 

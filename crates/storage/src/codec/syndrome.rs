@@ -17,11 +17,6 @@ pub fn flipped_bit(syndrome: u32, len: usize) -> Option<(usize, u8)> {
     })
 }
 
-/// Returns the syndrome of the same error in a message that continues with `len` intact bytes.
-pub(crate) fn followed_by(syndrome: u32, len: usize) -> u32 {
-    crc32c::crc32c_combine(syndrome, 0, len)
-}
-
 /// Corrects one flipped bit in a small structure by trying each bit. Returns `false` and leaves `bytes`
 /// unchanged if no flip makes `is_valid` hold.
 pub(crate) fn correct_bit(bytes: &mut [u8], is_valid: impl Fn(&[u8]) -> bool) -> bool {
@@ -47,8 +42,6 @@ mod tests {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(flipped_bit(syndrome(&bad, 40), 40), Some((bit / 8, 1 << (bit % 8))));
-            assert_eq!(followed_by(syndrome(&bad, 20), 20), syndrome(&bad, 40));
-            assert_eq!(followed_by(syndrome(&bad, 20), 0), syndrome(&bad, 20));
             bad[30] ^= 4;
             assert_eq!(flipped_bit(syndrome(&bad, 40), 40), None);
         }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::codec::{self, Decoder};
 use crate::cold::{Changes, Cold, Visit};
 use crate::disk::{Disk, DiskFile};
+use crate::outline::{put_frame, take_frame};
 
 /// The initial name of the file that replaces sled in simulations. Each rewrite to reclaim space creates a
 /// new file with a numeric suffix.
@@ -40,8 +41,9 @@ impl PlainCold {
         let mut bytes = vec![0; file.len()? as usize];
         file.read_at(0, &mut bytes)?;
         let mut state = State { map: BTreeMap::new(), end: 0, left_over: 0 };
-        while let Some(used) = replay(&bytes[state.end as usize..], &mut state.map) {
-            state.end += used as u64;
+        let mut frames = Decoder::new(&bytes);
+        while take_frame(&mut frames).and_then(|frame| replay(frame, &mut state.map)).is_some() {
+            state.end = frames.pos() as u64;
         }
         state.left_over = bytes.len() - state.end as usize;
         Ok(Self { file, state: Mutex::new(state) })
@@ -52,12 +54,18 @@ impl PlainCold {
     }
 }
 
-/// Applies one batch to `map` and returns its size. Layout: length, checksum, then kind, key and value of
-/// each change.
-fn replay(bytes: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<usize> {
-    let mut d = Decoder::new(bytes);
-    let with_checksum = d.bytes().ok().filter(|b| !b.is_empty())?;
-    let mut inside = Decoder::new(codec::strip_checksum(with_checksum).ok()?);
+/// Appends one change to the frame of a batch: a flag, the key, and the value unless the key is removed.
+pub(super) fn put_change(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
+    out.push(u8::from(value.is_some()));
+    codec::put_bytes(out, key);
+    if let Some(value) = value {
+        codec::put_bytes(out, value);
+    }
+}
+
+/// Applies the changes in the frame of a batch to `map`.
+pub(super) fn replay(frame: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<()> {
+    let mut inside = Decoder::new(frame);
     while !inside.is_empty() {
         let put = inside.flag().ok()?;
         let key = inside.bytes().ok()?.to_vec();
@@ -67,21 +75,13 @@ fn replay(bytes: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<usize> {
             map.remove(&key);
         }
     }
-    Some(4 + with_checksum.len())
+    Some(())
 }
 
 impl Cold for PlainCold {
     fn apply(&self, changes: Changes) -> io::Result<()> {
-        let mut inside = Vec::new();
-        for (key, value) in changes.iter() {
-            inside.push(u8::from(value.is_some()));
-            codec::put_bytes(&mut inside, key);
-            if let Some(value) = value {
-                codec::put_bytes(&mut inside, value);
-            }
-        }
         let mut bytes = Vec::new();
-        codec::put_bytes(&mut bytes, &codec::with_checksum(&inside));
+        put_frame(&mut bytes, |out| changes.iter().for_each(|(key, value)| put_change(out, key, value)));
         let mut state = self.lock();
         if state.left_over > 0 {
             self.file.write_at(state.end, &vec![0; state.left_over])?;

@@ -135,6 +135,7 @@ impl ColdLocation {
 
     /// Removes the sled database with this generation number (its rewrite count). It must not be open.
     pub(crate) fn remove(&self, generation: u64) -> io::Result<()> {
+        crate::outline::remove(&*self.disk, &cold::outline::file_name(generation));
         match self.path(generation) {
             Some(dir) => std::fs::remove_dir_all(dir)?,
             None => self.disk.remove(&self.file_name(generation))?,

@@ -51,6 +51,7 @@ impl BatchCache {
             self.first += 1;
             gone.push(batch);
         }
+        debug_assert_eq!(self.batches.is_empty(), self.bytes == 0, "the cache's bytes have leaked");
         gone
     }
 }

@@ -19,6 +19,7 @@ use crate::config::Options;
 use crate::error::StoreFailed;
 use crate::journal::batch_cache::BatchCache;
 use crate::journal::blocks::{BLOCK, Blocks};
+use crate::journal::outline;
 use crate::journal::record::{self, HEAD_BYTES, Head};
 use crate::journal::segment::{RECORDS_AT, Segment};
 use crate::journal::sync_limit::SyncLimit;
@@ -51,10 +52,11 @@ pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
         for pending in round.drain(..) {
             (pending.done)(outcome.clone());
         }
+        flush_outline(committer);
     }
-    let mut state = shared.lock();
-    state.writer_gone = true;
-    drop(state);
+    if let Some(outline) = &mut committer.lock().unwrap_or_else(PoisonError::into_inner).outline {
+        outline.sync();
+    }
     shared.wake_all();
 }
 
@@ -84,6 +86,8 @@ fn take_round(shared: &Shared, round: &mut Vec<Pending>, aging: &mut Aging, limi
     let mut state = shared.lock();
     while state.queue.is_empty() || state.committing {
         if state.stopping && !state.committing {
+            // Set under the lock that saw the empty queue. A batch that was queued in between would never get its callback.
+            state.writer_gone = true;
             return false;
         }
         let durable = state.durable;
@@ -133,6 +137,22 @@ pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<
     })
 }
 
+/// Writes the outline of the committed records. Call it after their callbacks, so that no client waits for it.
+pub(crate) fn flush_outline(committer: &Mutex<Committer>) {
+    let Committer { shared, outline: Some(outline), .. } =
+        &mut *committer.lock().unwrap_or_else(PoisonError::into_inner)
+    else {
+        return;
+    };
+    // A write that hangs here delays the next group commit, so it counts as a stalled disk.
+    shared.counters.round_began.store(shared.micros() + 1, Relaxed);
+    let critical = outline.flush();
+    shared.counters.round_began.store(0, Relaxed);
+    if let Some(file) = critical {
+        shared.lock().sync_outline_soon(file);
+    }
+}
+
 /// Backpressure: returns how long to delay a group commit when checkpoints have fallen behind. Without it,
 /// sustained load above the checkpoint rate would grow the journal without bound. At two segments over the
 /// limit, writes are throttled to the checkpoint rate, and each further segment divides that rate by four.
@@ -153,6 +173,8 @@ pub(crate) struct Committer {
     /// Offset of the next record in `segment`.
     offset: u64,
     blocks: Blocks,
+    /// `None` without `Options::repair`.
+    outline: Option<outline::Writer>,
 }
 
 impl Committer {
@@ -160,10 +182,15 @@ impl Committer {
     ///
     /// # Errors
     /// Fails if the block that contains `offset` cannot be read.
-    pub(crate) fn new(shared: Arc<Shared>, segment: Arc<Segment>, offset: u64) -> io::Result<Self> {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        segment: Arc<Segment>,
+        offset: u64,
+        outline: Option<outline::Writer>,
+    ) -> io::Result<Self> {
         let mut tail = vec![0; offset as usize % BLOCK];
         segment.file.read_at(offset - tail.len() as u64, &mut tail)?;
-        Ok(Self { shared, segment, offset, blocks: Blocks::after(tail) })
+        Ok(Self { shared, segment, offset, blocks: Blocks::after(tail), outline })
     }
 
     fn commit(&mut self, round: &[Pending]) -> Result<(), StoreFailed> {
@@ -200,6 +227,8 @@ impl Committer {
         let stride = record::stride(body_len);
         let needed = (stride + HEAD_BYTES) as u64;
         let first_batch = round[0].number;
+        // Recovery numbers the batches by their order, so a gap would shift every later entry location.
+        assert!(round.iter().zip(first_batch..).all(|(pending, number)| pending.number == number));
         if leaves_segment || self.offset + needed > self.segment.bytes {
             self.next_segment(RECORDS_AT + needed, first_batch)?;
         }
@@ -225,8 +254,14 @@ impl Committer {
         counters.last_sync_micros.store(micros, Relaxed);
         counters.sync_micros_max.fetch_max(micros, Relaxed);
 
+        if let Some(outline) = &mut self.outline {
+            outline.push(first_batch, round.iter().map(|pending| &pending.bytes[..]));
+        }
+
         let mut state = shared.lock();
+        assert_eq!(first_batch, state.durable + 1, "batches become durable in order");
         let live = state.segments.get_mut(&self.segment.id).expect("the segment being written is live");
+        debug_assert_eq!(live.next_batch(), first_batch, "a segment has the offset of each of its batches");
         let mut batch_at = self.offset as u32 + HEAD_BYTES as u32;
         for pending in round {
             live.push_batch(batch_at);
@@ -235,10 +270,16 @@ impl Committer {
         state.pending_bytes -= body_len as u64;
         state.durable = first_batch + round.len() as u64 - 1;
         let durable = state.durable;
+        debug_assert!(durable < state.next_batch, "only submitted batches become durable");
+        debug_assert!(
+            durable + 1 < state.next_batch || state.pending_bytes == 0,
+            "pending bytes have leaked"
+        );
         let _evicted = state.recent.evict(durable, shared.options.cache_bytes);
         drop(state);
         shared.progress.notify();
         self.offset += stride as u64;
+        debug_assert!(self.offset + HEAD_BYTES as u64 <= self.segment.bytes, "the end marker fits");
         self.blocks.written(stride, BUFFER_BYTES_MAX);
         Ok(())
     }
@@ -293,11 +334,17 @@ impl Committer {
             state = shared.progress.wait(state);
         }
         let spare = state.spares.pop_front().expect("checked above");
+        assert_eq!(spare.id, self.segment.id + 1, "recovery takes a gap in the ids for a lost segment");
         tracing::debug!(segment = spare.id, first_batch, "segment begins");
         state.spare_wanted = None;
         state.segments.insert(spare.id, LiveSegment::new(Arc::clone(&spare), first_batch));
         shared.segment.store(spare.id, Relaxed);
         drop(state);
+        if let Some(outline) = &mut self.outline
+            && let Some(finished) = outline.switch_to(&shared.disk, shared.journal, &spare)
+        {
+            shared.lock().sync_outline_soon(finished);
+        }
         shared.spare_work.notify();
         shared.checkpoint_work.notify();
         self.segment = spare;

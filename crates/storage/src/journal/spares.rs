@@ -1,6 +1,7 @@
 //! A background thread keeps one preallocated journal segment, a *spare*, ready. The writer thus never
 //! zero-fills a file, and a full disk is detected while there is still space to write. The thread also polls
-//! free space, because other processes can fill the disk, and replaces damaged spares and metadata files.
+//! free space, because other processes can fill the disk, replaces damaged spares and metadata files, and
+//! syncs the journal's outlines.
 
 use std::io;
 use std::mem;
@@ -51,8 +52,20 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
         if let Err(e) = drop_surplus(shared) {
             tracing::warn!(error = %e, "cannot remove an old journal file");
         }
+        if let Err(e) = sync_outlines(shared) {
+            tracing::warn!(error = %e, "cannot sync an outline");
+        }
         poll_free_space(shared);
     }
+}
+
+fn sync_outlines(shared: &Shared) -> io::Result<()> {
+    let files = mem::take(&mut shared.lock().unsynced_outlines);
+    if files.is_empty() {
+        return Ok(());
+    }
+    files.iter().try_for_each(|file| file.sync())?;
+    shared.disk.sync_names()
 }
 
 struct Job {
@@ -153,6 +166,7 @@ fn make_one(shared: &Shared, job: &Job, next_file: &mut u64) {
     let mut state = shared.lock();
     match made {
         Ok(spare) => {
+            debug_assert_eq!(spare.id, state.next_segment(), "segment ids have no gaps");
             state.spares.push_back(Arc::new(spare));
             state.spare_error = None;
         }

@@ -1,4 +1,4 @@
-//! Repairs a directory that recovery has rejected, where no vote, term or log position can have been lost
+//! Repairs a directory that recovery has rejected, as long as every vote, term and log position has an intact copy
 //! ([`Options::repair`]). Recovery then validates the directory again.
 //!
 //! A new `MARKER` is written only after the whole directory has been validated against it.
@@ -13,8 +13,8 @@ use super::replay::Replay;
 use super::scan::{self, Files};
 use crate::codec;
 use crate::cold::contents::Contents;
+use crate::cold::outline::Outline;
 use crate::cold::tier::{self, ColdLocation};
-use crate::cold::{self, Changes};
 use crate::config::Options;
 use crate::disk::{self, Disk};
 use crate::error::{OpenError, is_damage};
@@ -25,6 +25,7 @@ use crate::metadata::marker::{self, Marker, Unreadable};
 use crate::reader;
 
 mod journal;
+mod outlined;
 
 /// The size above which a metadata file is not searched for a flipped bit. A `HEADER` is always smaller.
 const METADATA_BYTES_MAX: u64 = 4 << 10;
@@ -51,7 +52,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered,
     // Recovery takes a directory without `HEADER` for an uninitialised one, so this step always runs.
     repair.attempt(Repair::header);
     let mut opened = recover();
-    for step in [Repair::marker, Repair::journal, Repair::cold] {
+    for step in [Repair::marker, Repair::journal, Repair::outlined_records, Repair::cold, Repair::end] {
         match &opened {
             Ok(_) | Err(OpenError::NewerFormat { .. } | OpenError::Foreign { .. }) => break,
             Err(_) if repair.attempt(step) => opened = recover(),
@@ -73,13 +74,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, options: &Options) -> Result<Recovered,
     for (group, index) in repair.entries {
         // A later batch may have replaced the entry.
         if reader::read_with_retries(shared, group, index..index.next(), 0).is_err() {
-            shared.entry_damaged(
-                &mut shared.lock(),
-                group,
-                index,
-                "the entry's checksum does not match",
-                true,
-            );
+            shared.entry_damaged(&mut shared.lock(), group, index, codec::PLACEHOLDER.0, true);
         }
     }
     let mut state = shared.lock();
@@ -96,14 +91,18 @@ fn rejection(error: OpenError) -> io::Error {
     }
 }
 
+/// Returns whether an error of a step comes from the file system, so that another attempt may succeed.
+fn is_obstacle(error: &io::Error) -> bool {
+    !is_damage(error) && !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::Unsupported)
+}
+
 impl Repair<'_> {
     /// Runs a step, and returns whether it repaired something.
     fn attempt(&mut self, step: fn(&mut Self) -> io::Result<()>) -> bool {
         let before = self.count;
         if let Err(error) = step(self) {
             tracing::warn!(%error, "cannot repair the log");
-            let is_missing = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::Unsupported);
-            if !is_damage(&error) && !is_missing {
+            if is_obstacle(&error) {
                 self.obstacle = Some(error);
             }
         }
@@ -198,41 +197,58 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Replaces a damaged cold tier with a new generation, if the journal still has its first batch or if
-    /// sled's `db` file is intact.
+    /// Replaces a damaged cold tier with a new generation, which comes from sled's `db` file if that is intact, or else from
+    /// the outline.
     fn cold(&mut self) -> io::Result<()> {
         let Ok(Some(old)) = Marker::read(self.disk) else { return Ok(()) };
         let Ok(files) = Files::read(self.disk, &old) else { return Ok(()) };
         if !old.cold_has_digest || self.load_cold(&old, &files).is_ok() {
             return Ok(());
         }
-        let generation = old.cold_generation + 1;
-        let marker = Marker { cold_generation: generation, ..old.clone() };
-        if self.place.generations()?.contains(&generation) {
-            self.place.remove(generation)?;
-        }
-        let (made, how) = if old.start_batch == 1 {
-            (self.create_cold(&marker), "rebuilt it from the journal")
-        } else {
-            (self.place.copy_data(old.cold_generation, generation), "rebuilt it from its data file")
+        let (from, to) = (old.cold_generation, old.cold_generation + 1);
+        let marker = Marker { cold_generation: to, ..old };
+        let replace = |make: &dyn Fn() -> io::Result<()>| {
+            if self.place.generations()?.contains(&to) {
+                self.place.remove(to)?;
+            }
+            make().and_then(|()| self.validate(&marker).map_err(rejection)).inspect_err(|_| {
+                let _ = self.place.remove(to); // the next successful start removes it if this fails
+            })
         };
-        if let Err(e) = made.and_then(|()| self.validate(&marker).map_err(rejection)) {
-            let _ = self.place.remove(generation); // the next successful start removes it if this fails
-            return Err(e);
-        }
+        let how = match replace(&|| self.place.copy_data(from, to)) {
+            Ok(()) => "rebuilt it from its data file",
+            Err(error) if is_obstacle(&error) => return Err(error),
+            Err(_) => {
+                replace(&|| self.restore_cold(from, &marker)).map(|()| "rebuilt it from its outline")?
+            }
+        };
         marker.write(self.disk)?;
-        self.repaired(&self.place.name(old.cold_generation), how);
+        self.repaired(&self.place.name(from), how);
         Ok(())
     }
 
-    fn create_cold(&self, marker: &Marker) -> io::Result<()> {
-        let mut changes = Changes::default();
-        changes.put(cold::journal_key(), cold::encode_number(marker.journal));
-        changes.put(cold::checkpoint_key(), cold::encode_number(marker.checkpoint));
-        let cold = self.place.open(marker.cold_generation)?;
-        tier::apply_to(&*cold, Contents::default(), changes)?;
+    /// Creates the generation that `marker` names from the outline of the generation `from`.
+    fn restore_cold(&self, from: u64, marker: &Marker) -> io::Result<()> {
+        let outline = Outline::read(self.disk, marker.journal, from).ok_or(io::ErrorKind::NotFound)?;
+        let remains = super::open_cold(&self.place, from, true).ok();
+        let (cold, mut contents) = (self.place.open(marker.cold_generation)?, Contents::default());
+        outline.restore(remains.as_deref(), |changes| {
+            contents = tier::apply_to(&*cold, contents, changes)?;
+            Ok(())
+        })?;
         cold.sync()?;
         self.disk.sync_names()
+    }
+
+    /// Accepts garbage after the last record of a store that was shut down cleanly. The journal has every batch that `MARKER`
+    /// knows of, so recovery can treat the garbage as a torn write.
+    fn end(&mut self) -> io::Result<()> {
+        let Ok(Some(marker @ Marker { clean: true, .. })) = Marker::read(self.disk) else { return Ok(()) };
+        let marker = Marker { clean: false, ..marker };
+        self.validate(&marker).map_err(rejection)?;
+        marker.write(self.disk)?;
+        self.repaired("the journal", "ignored the bytes after its last record");
+        Ok(())
     }
 
     fn load_cold(&self, marker: &Marker, files: &Files) -> Result<Replay, OpenError> {

@@ -1,20 +1,17 @@
-//! Repairs of journal segments before recovery: their headers, their lengths and single records.
+//! Repairs of journal segments before recovery: their headers, their lengths and flipped bits.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-use pontoon_raft_core::types::{GroupId, LogIndex, Term};
+use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use super::Repair;
-use crate::codec::{self, Decoder, ENTRY_HEAD, Item, Kind};
+use crate::codec::{self, Decoder, ENTRY_HEAD, Item, Kind, Slot};
 use crate::disk::DiskFile;
 use crate::journal::record::{self, Found, HEAD_BYTES, Head};
 use crate::journal::segment::{self, RECORDS_AT};
 use crate::metadata::marker::Marker;
-
-/// The term of each group's latest intact entry in the records so far.
-type Terms = BTreeMap<GroupId, Term>;
 
 impl Repair<'_> {
     pub(super) fn journal(&mut self) -> io::Result<()> {
@@ -50,11 +47,8 @@ impl Repair<'_> {
                 needed.insert(head.segment, (name, file, bytes));
             }
         }
-        let mut terms = Terms::new();
         for (id, (name, file, bytes)) in &needed {
-            let next = needed.get(&id.saturating_add(1));
-            let is_sealed = next.is_some_and(|(_, next, _)| first_head(&**next).is_some());
-            let is_complete = self.records(name, &**file, *id, marker.clean || is_sealed, &mut terms)?;
+            let is_complete = self.records(name, &**file, *id)?;
             let len = file.len()?;
             if is_complete && len < *bytes && u32::try_from(*bytes).is_ok() {
                 segment::zero(&**file, len..*bytes)?;
@@ -64,68 +58,36 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Repairs the records of a segment in place. Returns whether they lead up to an end marker. With
-    /// `is_settled`, no write to the segment was interrupted.
-    fn records(
-        &mut self,
-        name: &str,
-        file: &dyn DiskFile,
-        id: u64,
-        is_settled: bool,
-        terms: &mut Terms,
-    ) -> io::Result<bool> {
+    /// Corrects the flipped bits of a segment's records in place. Returns whether the records lead up to an end marker.
+    fn records(&mut self, name: &str, file: &dyn DiskFile, id: u64) -> io::Result<bool> {
         let mut bytes = vec![0; file.len()? as usize];
         file.read_at(0, &mut bytes)?;
         let mut at = RECORDS_AT as usize;
         loop {
-            let (changed, how) = match record::parse_at(&bytes, at, id) {
+            match record::parse_at(&bytes, at, id) {
                 Found::End => return Ok(at + HEAD_BYTES <= bytes.len()),
-                Found::Record(head) => {
-                    let body = &bytes[at + HEAD_BYTES..][..head.body_len as usize];
-                    let intact = entries(body).into_iter().flatten().filter(|entry| entry.syndrome == 0);
-                    terms.extend(intact.map(|entry| (entry.group, entry.term)));
-                    at += head.stride();
-                    continue;
+                Found::Record(head) => at += head.stride(),
+                Found::Bad(_) => {
+                    let Some(changed) = correct_record(&mut bytes, at, id) else { return Ok(false) };
+                    file.write_at(changed.start as u64, &bytes[changed])?;
+                    file.sync()?;
+                    self.repaired(name, "corrected a flipped bit");
                 }
-                Found::Bad(_) => match self.record(&mut bytes, at, id, is_settled, terms) {
-                    Some(repair) => repair,
-                    None => return Ok(false),
-                },
-            };
-            file.write_at(changed.start as u64, &bytes[changed])?;
-            file.sync()?;
-            self.repaired(name, how);
+            }
         }
     }
+}
 
-    /// Repairs the invalid record at offset `at`. Returns the changed bytes and a description.
-    fn record(
-        &mut self,
-        bytes: &mut [u8],
-        at: usize,
-        id: u64,
-        is_settled: bool,
-        terms: &Terms,
-    ) -> Option<(Range<usize>, &'static str)> {
-        let body_at = at + HEAD_BYTES;
-        let Some(head) = Head::decode(&bytes[at..]) else {
-            let is_valid = |head: &[u8]| head == [0; HEAD_BYTES] || Head::decode(head).is_some();
-            let is_corrected = codec::correct_bit(&mut bytes[at..body_at], is_valid);
-            return is_corrected.then_some((at..body_at, "corrected a flipped bit"));
-        };
-        let has_successor = matches!(record::parse_at(bytes, at + head.stride(), id), Found::Record(_));
-        let body = bytes.get_mut(body_at..body_at + head.body_len as usize).filter(|_| head.segment == id)?;
-        let body_crc = crc32c::crc32c(body);
-        let syndrome = body_crc ^ head.body_crc;
-        if let Some(byte) = correct_body(body, syndrome) {
-            return Some((body_at + byte..body_at + byte + 1, "corrected a flipped bit"));
-        }
-        // A record that may be torn is left to recovery, which truncates it.
-        let damaged = damaged_commands(body, syndrome, terms).filter(|_| is_settled || has_successor)?;
-        self.entries.extend(damaged);
-        bytes[at..body_at].copy_from_slice(&Head { body_crc, ..head }.encode());
-        Some((at..body_at, "kept all of a record except its damaged commands"))
-    }
+/// Corrects a flipped bit in the invalid record at offset `at`, and returns the changed bytes.
+fn correct_record(bytes: &mut [u8], at: usize, id: u64) -> Option<Range<usize>> {
+    let body_at = at + HEAD_BYTES;
+    let Some(head) = Head::decode(&bytes[at..]) else {
+        let is_valid = |head: &[u8]| head == [0; HEAD_BYTES] || Head::decode(head).is_some();
+        return codec::correct_bit(&mut bytes[at..body_at], is_valid).then_some(at..body_at);
+    };
+    let body = bytes.get_mut(body_at..body_at + head.body_len as usize).filter(|_| head.segment == id)?;
+    let byte = body_at + correct_body(body, crc32c::crc32c(body) ^ head.body_crc)?;
+    Some(byte..byte + 1)
 }
 
 fn first_head(file: &dyn DiskFile) -> Option<Head> {
@@ -135,35 +97,24 @@ fn first_head(file: &dyn DiskFile) -> Option<Head> {
 }
 
 /// An entry in a record's body.
-struct Located {
-    group: GroupId,
-    index: LogIndex,
-    term: Term,
-    bytes: Range<usize>,
-    is_command: bool,
-    /// Whether the length rules out every kind but a command.
-    has_length_of_command_only: bool,
-    syndrome: u32,
+pub(super) struct Located {
+    pub(super) group: GroupId,
+    pub(super) index: LogIndex,
+    pub(super) slot: Slot,
+    pub(super) bytes: Range<usize>,
+    pub(super) is_intact: bool,
 }
 
 /// Returns the entries of a record's body, or `None` if it cannot be parsed.
-fn entries(body: &[u8]) -> Option<Vec<Located>> {
+pub(super) fn entries(body: &[u8]) -> Option<Vec<Located>> {
     let (mut d, mut entries) = (Decoder::new(body), Vec::new());
     while !d.is_empty() {
         let Item::Group(change) = d.item().ok()? else { continue };
         for (n, slot) in change.slots.iter().enumerate() {
             let (group, index) = (change.group, change.first + n as u64);
             let bytes = slot.offset as usize..slot.offset as usize + slot.shape.encoded_len();
-            let syndrome = codec::entry_syndrome(&body[bytes.clone()], group, index).ok()?;
-            entries.push(Located {
-                group,
-                index,
-                term: slot.term,
-                bytes,
-                is_command: slot.shape.kind() == Kind::Command,
-                has_length_of_command_only: slot.shape.has_length_of_command_only(),
-                syndrome,
-            });
+            let is_intact = codec::checked_entry(&body[bytes.clone()], group, index).is_ok();
+            entries.push(Located { group, index, slot: *slot, bytes, is_intact });
         }
     }
     Some(entries)
@@ -175,38 +126,14 @@ fn correct_body(body: &mut [u8], syndrome: u32) -> Option<usize> {
     let (byte, mask) = codec::flipped_bit(syndrome, body.len())?;
     body[byte] ^= mask;
     let is_in_large_command = |entry: &Located| {
-        entry.is_command
+        entry.slot.shape.kind() == Kind::Command
             && entry.bytes.len() > codec::CORRECTABLE_BYTES_MAX
             && (entry.bytes.start + ENTRY_HEAD..entry.bytes.end).contains(&byte)
     };
-    let is_confirmed = |entry: &Located| entry.syndrome == 0 && !is_in_large_command(entry);
+    let is_confirmed = |entry: &Located| entry.is_intact && !is_in_large_command(entry);
     if entries(body).is_some_and(|entries| entries.iter().all(is_confirmed)) {
         return Some(byte);
     }
     body[byte] ^= mask;
     None
-}
-
-/// Returns the commands that fail their own checksums, if their errors add up to the record's `syndrome`.
-/// That proves the rest of the record intact, with the strength of its checksum.
-///
-/// It does not prove the terms and kinds of those commands, and a configuration that passed for a command would be missing from
-/// the replica's quorums. Both count as intact if the damage is one bit of the command's data. Otherwise the length must rule out
-/// the other kinds, and an intact entry of the group must have the same term, in this record or last before it.
-fn damaged_commands(body: &[u8], syndrome: u32, terms: &Terms) -> Option<Vec<(GroupId, LogIndex)>> {
-    let (intact, damaged): (Vec<_>, Vec<_>) =
-        entries(body)?.into_iter().partition(|entry| entry.syndrome == 0);
-    let explained = damaged
-        .iter()
-        .fold(0, |sum, entry| sum ^ codec::followed_by(entry.syndrome, body.len() - entry.bytes.end));
-    let has_intact_term = |entry: &Located| {
-        terms.get(&entry.group) == Some(&entry.term)
-            || intact.iter().any(|other| (other.group, other.term) == (entry.group, entry.term))
-    };
-    let has_intact_header = |entry: &Located| {
-        (entry.has_length_of_command_only && has_intact_term(entry))
-            || codec::flipped_bit(entry.syndrome, entry.bytes.len() - ENTRY_HEAD).is_some()
-    };
-    (explained == syndrome && damaged.iter().all(|entry| entry.is_command && has_intact_header(entry)))
-        .then(|| damaged.iter().map(|entry| (entry.group, entry.index)).collect())
 }
