@@ -94,6 +94,13 @@ impl<'a> Checkpoint<'a> {
         }
         segments.retain(|_, usage| usage.live > 0);
         segments.extend(self.writer.created.iter().copied());
+        debug_assert!(segments.values().all(|usage| usage.live <= usage.len));
+        // The count may be too high after damage. If it were too low, a file with live pages would be deleted.
+        debug_assert!(
+            segments.values().map(|usage| usage.live).sum::<u64>()
+                >= roots.iter().map(|root| root.totals.stored).sum::<u64>(),
+            "the segments count fewer live bytes than the trees refer to"
+        );
         let (next_segment, holes) = (self.frozen.segments.next_number(), (*self.frozen.holes).clone());
         let manifest = Manifest { next_segment, roots, segments, holes };
         manifest.write_new(dir)?;
@@ -125,6 +132,7 @@ impl<'a> Checkpoint<'a> {
         if let Some(written) = self.written.get(&Arc::as_ptr(page)) {
             return Ok(*written);
         }
+        page.assert_consistent(child.totals);
         let children: Vec<_> =
             page.children.iter().map(|child| self.write_tree(table, child)).collect::<io::Result<_>>()?;
         self.buffer.clear();

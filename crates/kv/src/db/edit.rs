@@ -268,6 +268,7 @@ impl Editor<'_> {
         detach(branch, right..right + 1);
         in_child(branch, right - 1, |child| {
             self.change(child, |_, target| {
+                debug_assert_eq!(target.height, source.height, "siblings have the same height");
                 for at in 0..source.entries.len() {
                     // A branch page's first key is not kept up to date, so use the lower bound that its parent stores.
                     let key = if at == 0 && !source.is_leaf() { &bound } else { source.entries.key(at) };
@@ -341,6 +342,7 @@ fn split(page: &mut Page, at: usize) -> (Vec<u8>, Child) {
 
 /// Returns the shortest prefix of `right` that is greater than `left`.
 fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
+    debug_assert!(left < right);
     let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
     right[..=common].to_vec()
 }

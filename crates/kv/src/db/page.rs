@@ -159,6 +159,23 @@ impl Page {
         }
     }
 
+    /// Checks the order of the keys, and the totals that the page and its parent keep for it, in a debug build.
+    pub(super) fn assert_consistent(&self, in_parent: Totals) {
+        let counts = |totals: Totals| (totals.records, totals.bytes);
+        let first = 1 + usize::from(!self.is_leaf());
+        debug_assert!((first..self.entries.len()).all(|at| self.entries.key(at - 1) < self.entries.key(at)));
+        debug_assert_eq!(self.children.len(), if self.is_leaf() { 0 } else { self.entries.len() });
+        debug_assert_eq!(counts(self.totals()), counts(in_parent));
+        debug_assert_eq!(
+            self.below.records,
+            self.children.iter().map(|child| child.totals.records).sum::<u64>()
+        );
+        debug_assert_eq!(
+            self.below.stored,
+            self.children.iter().map(|child| child.totals.stored).sum::<u64>()
+        );
+    }
+
     /// Encodes the page without its child references. The checkpoint appends those, because only it knows
     /// their addresses.
     pub(super) fn encode_entries(&self, out: &mut Vec<u8>) {

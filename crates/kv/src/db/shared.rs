@@ -1,5 +1,6 @@
 //! The state that callers of the database share with its worker thread.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -131,6 +132,7 @@ impl Shared {
     pub(super) fn publish(&self, state: State, write_lock: MutexGuard<'_, Released>) {
         let state = Arc::new(state);
         let old = std::mem::replace(&mut *self.latest.write().unwrap_or_else(PoisonError::into_inner), state);
+        debug_assert!(old.commit <= self.latest().commit, "a commit was lost");
         drop((write_lock, old));
     }
 
@@ -204,6 +206,11 @@ impl Shared {
         if state.holes.0.iter().any(|hole| hole.ranges.is_empty()) {
             write_lock.needs_recount |= Arc::make_mut(&mut state.holes).drop_empty(&mut released);
         }
+        debug_assert_eq!(
+            released.iter().map(|it| (it.segment, it.offset)).collect::<BTreeSet<_>>().len(),
+            released.len(),
+            "a page is released twice"
+        );
         for address in released {
             write_lock.add(address.segment, address.len.into());
         }

@@ -295,6 +295,7 @@ impl Worker {
             .syncs
             .extract_if(.., |(commit, _)| *commit <= frozen.commit)
             .for_each(|(_, done)| done(Ok(())));
+        debug_assert!(shared.durable.load(Ordering::Acquire) <= frozen.commit);
         shared.durable.store(frozen.commit, Ordering::Release);
         shared.checkpointed.notify_all();
         Ok(())
@@ -316,6 +317,10 @@ impl Worker {
 
     fn delete_retired(&mut self) {
         let files = Arc::clone(&self.shared.latest().segments);
+        assert!(
+            self.retired.iter().all(|(segment, ..)| !self.segments.contains_key(segment)),
+            "a segment that the manifest lists would be deleted"
+        );
         self.retired
             .retain(|(segment, _, pin)| Arc::strong_count(pin) > 1 || files.delete(*segment).is_err());
     }

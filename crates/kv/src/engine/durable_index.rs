@@ -15,6 +15,7 @@ impl DurableIndex {
     /// Records that the state's latest commit has the applied index `applied`, and that the database is durable up to the
     /// commit `durable`. The owner calls this after each batch.
     pub(crate) fn record(&mut self, latest: u64, applied: LogIndex, durable: u64) {
+        debug_assert!(self.followed.0 <= latest && self.followed.1 <= applied, "a state only moves forwards");
         if self.followed.0 <= durable {
             (self.known, self.followed) = (self.followed.1, (latest, applied));
         }

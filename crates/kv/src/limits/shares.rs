@@ -145,6 +145,12 @@ impl Permit {
         self.keyspace.merge(more.keyspace);
         self.store.merge(more.store);
         self.in_use.merge(more.in_use);
+        debug_assert_eq!(
+            self.keyspace.num_permits(),
+            self.units(),
+            "a keyspace is charged what the store is"
+        );
+        debug_assert!(self.connection.as_ref().is_none_or(|held| held.num_permits() <= self.units()));
     }
 }
 

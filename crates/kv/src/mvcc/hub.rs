@@ -288,6 +288,9 @@ impl Hub {
             state.drop_watchers(from);
             return;
         }
+        let revision_of = |event: &Event| event.kv.as_ref().map_or(from, |kv| kv.mod_revision);
+        debug_assert!(page.events.is_sorted_by_key(revision_of), "events are delivered in order");
+        debug_assert!(page.events.iter().all(|event| (from..page.next).contains(&revision_of(event))));
         let mut shares: BTreeMap<(u64, u64), Share> = BTreeMap::new();
         let mut bytes = 0;
         for event in &page.events {
@@ -381,6 +384,7 @@ impl State {
         if self.interests.remove(&interest.key, &interest.range_end, |other| Arc::ptr_eq(other, follower)) {
             self.followers -= 1;
             self.with_prev -= usize::from(interest.prev_kv);
+            debug_assert!(self.with_prev <= self.followers);
         }
     }
 

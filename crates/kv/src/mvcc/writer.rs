@@ -274,6 +274,7 @@ impl Writer {
     /// Writes a key. `old` is the result of [`Writer::find`] for it.
     pub(crate) fn put(&mut self, key: &Bytes, value: &[u8], lease: i64, old: Option<Current>) {
         let revision = self.next_revision();
+        debug_assert!(old.is_none_or(|old| old.revision < revision), "a version precedes its successor");
         let (create, version) = old.map_or((revision.main, 1), |old| (old.create, old.version + 1));
         let superseded = old.map(|old| old.revision);
         let written =
@@ -296,6 +297,7 @@ impl Writer {
     /// Records the deletion of a live key. The caller removes the key from the table `current`.
     fn add_deletion(&mut self, key: &Bytes, old: Current) {
         let revision = self.next_revision();
+        debug_assert!(old.revision < revision, "a version precedes its deletion");
         let superseded = Some(old.revision);
         self.add_history(
             revision,
@@ -487,6 +489,7 @@ impl Writer {
     /// keyspaces. The next call must be [`settle`](Self::settle).
     pub(crate) fn join_shared_batch(&mut self) {
         let changes = self.take_changes();
+        debug_assert!(self.shared_batch.is_none(), "the previous batch was not settled");
         self.shared_batch = Some(self.tables.group_commit.join_shared_batch(changes));
     }
 
@@ -514,6 +517,7 @@ impl Writer {
 
     /// Records the commit that ended a batch, for [`durable_index`](Self::durable_index).
     pub(crate) fn record_commit(&mut self) {
+        debug_assert!(self.changes == 0 && !self.is_stepping, "a batch ends between two commands");
         self.durable.record(self.last_commit, self.meta.applied, self.tables.db.durable_commit());
     }
 
