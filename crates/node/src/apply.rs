@@ -446,6 +446,7 @@ impl Worker {
             }
             Work::Returned(applier, remainder) => {
                 let group = applier.shared.id;
+                debug_assert!(self.offloaded.contains_key(&group) && !self.groups.contains_key(&group));
                 self.groups.insert(group, applier);
                 self.with_remainder(group, |_, _| remainder);
                 for waiting in self.offloaded.remove(&group).unwrap_or_default() {
@@ -536,6 +537,10 @@ impl Worker {
         let Some((is_prepared, part)) = read else { return };
         // If the state machine does not support two-phase apply (`prepare`), its batch is applied
         // immediately, after the batches that other groups have prepared.
+        debug_assert!(
+            self.prepared.iter().all(|(other, _)| *other != group),
+            "a group prepares one batch at a time"
+        );
         self.prepared.push((group, part));
         if !is_prepared
             || self.prepared.iter().map(|(_, part)| part.entries()).sum::<usize>() >= PREPARED_ENTRIES_MAX
@@ -566,6 +571,7 @@ impl Worker {
             remainder = f(worker, applier)?;
             Ok(())
         });
+        debug_assert!(remainder.as_ref().is_none_or(|remainder| !remainder.is_empty()));
         self.backlogs.extend(remainder.map(|remainder| (group, remainder)));
     }
 }

@@ -262,6 +262,23 @@ impl GroupHost {
         }
     }
 
+    /// Checks the relations between the group's indexes at the end of a round, in a debug build.
+    pub(crate) fn assert_consistent(&self) {
+        let (group, commit, last) = (self.shared.id, self.core.commit_index(), self.core.last_index());
+        debug_assert!(
+            self.begins_after <= commit && commit <= last,
+            "group {group}: {commit} is not in the log"
+        );
+        debug_assert!(self.led <= self.core.term(), "group {group} has led a term that it has not reached");
+        debug_assert!(
+            self.restoring.as_ref().is_none_or(|restoring| restoring.1.meta.index == self.begins_after),
+            "group {group} has compacted its log past a snapshot that is not activated"
+        );
+        debug_assert_eq!(self.lost.is_some(), self.shared.is_lost(), "group {group}");
+        debug_assert!(self.size.start <= self.size.total, "group {group}: the log has a negative size");
+        debug_assert!(self.size.marks.back().is_none_or(|(index, _)| *index <= last), "group {group}");
+    }
+
     /// Releases spare buffer capacity when the group quiesces.
     pub(crate) fn shrink_if_quiesced(&mut self) {
         let is_silent = self.core.is_quiesced();
@@ -319,6 +336,7 @@ impl GroupHost {
 
     /// Records that the log was compacted up to this snapshot.
     pub(crate) fn note_compacted(&mut self, snapshot: &SnapshotMeta) {
+        debug_assert!(self.begins_after <= snapshot.index, "a compaction moves the log's start forwards");
         self.begins_after = snapshot.index;
         self.size.compact(snapshot.index);
         self.core.compacted(snapshot.index.next());

@@ -605,6 +605,7 @@ impl Shard {
             return;
         }
         let index = meta.index;
+        debug_assert!(meta.term <= host.core.term(), "a snapshot is of a later term than its sender");
         let message = Message {
             from: host.core.id(),
             to,

@@ -152,6 +152,7 @@ impl GroupShared {
 
     /// Publishes the applied index, and completes the reads that waited for it.
     pub(crate) fn set_applied(&self, index: LogIndex) {
+        debug_assert!(self.applied() <= index, "only `reset_applied` lowers the applied index");
         self.applied.store(index.0, Ordering::Release);
         let ready = {
             let mut waiting = self.readers.lock().unwrap_or_else(PoisonError::into_inner);

@@ -153,6 +153,8 @@ impl Applying {
     fn batch_of(&self, applier: &mut Applier, entries: Vec<Entry>, end: LogIndex) -> ApplyBatch {
         let group = applier.shared.id;
         let mut batch = Vec::with_capacity(entries.len());
+        debug_assert!(entries.is_sorted_by(|a, b| a.index.next() == b.index && a.term <= b.term));
+        debug_assert!(entries.last().is_some_and(|last| last.index < end), "a batch is within its range");
         {
             let waiters = applier.shared.waiters.lock();
             for entry in entries {
@@ -199,6 +201,7 @@ impl Applying {
         self.times.applies.record(took);
         applier.weight.note(took);
         let Some(&Committed { index, term, .. }) = part.entries.last() else { return Ok(None) };
+        assert!(applier.shared.applied() < part.entries[0].index, "an entry was applied twice");
         applier.meta.index = index;
         applier.meta.term = term;
         applier.shared.set_applied(index);

@@ -141,6 +141,7 @@ impl SnapshotPermit {
         }
         waiting.waits.remove(&group);
         waiting.holders.insert(group, Holder { until, is_receiving: false });
+        debug_assert!(waiting.holders.len() <= PERMITS);
         Ok(())
     }
 

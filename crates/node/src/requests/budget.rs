@@ -47,8 +47,9 @@ pub(crate) struct Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.budget.count.fetch_sub(1, Ordering::Relaxed);
-        self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        let count = self.budget.count.fetch_sub(1, Ordering::Relaxed);
+        let bytes = self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        debug_assert!(count > 0 && bytes >= self.bytes, "a permit was released twice");
     }
 }
 

@@ -59,6 +59,7 @@ impl Readers {
         let later = self.waiting.split_off(&index.next());
         let ready: Vec<_> = std::mem::replace(&mut self.waiting, later).into_values().flatten().collect();
         self.len -= ready.len();
+        debug_assert_eq!(self.len, self.waiting.values().map(Vec::len).sum::<usize>());
         self.len_after_pruning = self.len_after_pruning.min(self.len);
         ready
     }
