@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_node::storage::disk::Disk;
-use pontoon_node::{GroupId, MachineError, MemoryState};
+use pontoon_node::{GroupId, MachineError, MemoryState, StoreBuilder};
 use pontoon_sim::raft::Rng;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::application::Application;
+use crate::managed::Service;
 use crate::memory::MemoryMachine;
 
 /// The number of command bytes that the state retains, so that a snapshot has several chunks.
@@ -34,6 +35,10 @@ impl MemoryState for Chain {
         self.tail.extend_from_slice(command);
         self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES_MAX));
         self.hash.to_le_bytes().into()
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.hash)
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -64,5 +69,15 @@ impl Application for HashChain {
 
     fn digest(&self, machine: &Self::Machine) -> u64 {
         machine.state().hash ^ xxh3_64(&machine.state().tail)
+    }
+}
+
+impl Service for HashChain {
+    fn configure(&self, _: usize, builder: StoreBuilder) -> StoreBuilder {
+        builder.manage::<Chain>()
+    }
+
+    fn command(&self, _: usize, _: &str, rng: &mut Rng) -> Bytes {
+        Application::command(self, GroupId::default(), rng)
     }
 }

@@ -17,6 +17,9 @@
 //! Implement [`Application`] to run your own state machine; `examples/own_machine.rs` shows how. [`MemoryMachine`]
 //! adapts a `MemoryState`.
 //!
+//! [`StoreSimulation`] runs a whole service instead: the managed `Store` with its registry, as the application configures it,
+//! and rolling upgrades between the application's builds. `examples/own_service.rs` shows how.
+//!
 //! # Properties
 //! - All replicas apply the same entries in order, return the same replies, and have the same state at the same index,
 //!   also after a restart or a snapshot.
@@ -31,7 +34,7 @@
 //!
 //! # Limits
 //! A simulated thread is suspended only in blocking calls, so the simulation finds no data races. All stores share one
-//! clock, and only syncs take time on a disk. sled, TLS, the registry and the etcd service do not run.
+//! clock, and only syncs take time on a disk. sled, TLS and the etcd service do not run.
 //!
 //! This crate enables the `simulation` feature of `pontoon-platform` and tokio's `test-util`, so use it only as a
 //! dev-dependency.
@@ -45,11 +48,14 @@ mod damage;
 #[doc(hidden)]
 pub mod disk;
 mod fault;
+#[doc(hidden)]
+pub mod files;
 mod hash_chain;
 mod lifecycle;
 mod liveness;
 #[doc(hidden)]
 pub mod machines;
+mod managed;
 mod membership;
 mod memory;
 mod nemesis;
@@ -74,8 +80,10 @@ pub mod world;
 pub use application::Application;
 pub use fault::Fault;
 pub use hash_chain::{Chain, HashChain};
+pub use managed::{Service, StoreSimulation};
 pub use memory::MemoryMachine;
 pub use outcome::{Failure, Report};
 pub use pontoon_node::storage::disk::Disk;
+pub use pontoon_platform::fs;
 pub use pontoon_sim::raft::Rng;
 pub use simulation::Simulation;

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use pontoon_node_sim::sweep::Sweep;
-use pontoon_node_sim::{HashChain, Simulation};
+use pontoon_node_sim::{HashChain, Simulation, StoreSimulation};
 
 /// Simulates nodes, their transport and their log stores under random faults, seed by seed, on one thread.
 #[derive(Debug, Parser)]
@@ -17,14 +17,22 @@ struct Arguments {
     /// The number of groups, each with three replicas.
     #[arg(long, default_value_t = 10)]
     groups: u64,
+    /// Run managed stores with their registry, instead of bare nodes.
+    #[arg(long, conflicts_with_all = ["stores", "groups"])]
+    managed: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { sweep, stores, groups } = Arguments::parse();
+    let Arguments { sweep, stores, groups, managed } = Arguments::parse();
     sweep.run(|seed| {
-        let simulation = Simulation::new(seed).stores(stores).groups(groups).trace(sweep.trace);
-        simulation.run(HashChain).map_err(|failure| {
-            let flags = format!("--stores {stores} --groups {groups} --first {seed} --seeds 1 --trace");
+        let (outcome, flags) = if managed {
+            (StoreSimulation::new(seed).trace(sweep.trace).run(HashChain), "--managed".to_owned())
+        } else {
+            let simulation = Simulation::new(seed).stores(stores).groups(groups).trace(sweep.trace);
+            (simulation.run(HashChain), format!("--stores {stores} --groups {groups}"))
+        };
+        outcome.map_err(|failure| {
+            let flags = format!("{flags} --first {seed} --seeds 1 --trace");
             (failure.at, format!("{failure}\nreplay: cargo run -p pontoon-node-sim -- {flags}"))
         })
     })

@@ -16,6 +16,8 @@ use bytes::Bytes;
 use pontoon_node::StoreId;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep};
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderValue, Response, header};
 
 pub use self::socket::Socket;
 use self::wiretap::Wiretap;
@@ -27,6 +29,13 @@ const CONNECT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const BYTES_PER_MS: u64 = 125_000;
 /// The range of the time after which TCP retransmits a lost packet. Linux waits at least 200 ms.
 const RETRANSMISSION_MS: (u64, u64) = (200, 300);
+
+/// Sets a fixed `date` header. Otherwise hyper adds the real time, and the bytes on the network would differ between runs of
+/// one seed.
+pub(crate) fn with_fixed_date(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(header::DATE, HeaderValue::from_static("Thu, 01 Jan 1970 00:00:00 GMT"));
+    response
+}
 
 /// The condition of one direction between two stores.
 #[derive(Clone, Copy, Debug)]
@@ -193,6 +202,16 @@ impl Network {
     pub async fn connect(self: Arc<Self>, address: String) -> io::Result<Socket> {
         let route = lock(&self.state).routes.get(&address).cloned();
         let (life, from, to) = route.ok_or(io::ErrorKind::HostUnreachable)?;
+        self.connect_stores(life, from, to).await
+    }
+
+    /// Connects a process on `from` to the listener of `to`.
+    pub(crate) async fn connect_stores(
+        self: Arc<Self>,
+        life: Life,
+        from: StoreId,
+        to: StoreId,
+    ) -> io::Result<Socket> {
         loop {
             let (out, back) = {
                 let state = lock(&self.state);

@@ -20,13 +20,11 @@ use pontoon_platform::task::spawn_blocking;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::body::Body;
-use tonic::codegen::http::{HeaderValue, Response, header};
 use tower::ServiceExt as _;
 
 use crate::checker::Checker;
 use crate::disk::{Drive, LOG};
-use crate::network::Network;
+use crate::network::{Network, with_fixed_date};
 use crate::observed::{Observer, Replica};
 use crate::profile::{GroupPlan, Profile, initial_stores};
 use crate::world::{Life, World, lock};
@@ -180,14 +178,7 @@ impl Process {
         for (store, address) in &peers {
             node.transport().set_peer(*store, address.clone());
         }
-        // Set a fixed `date` header. Otherwise hyper adds the real time, and the bytes on the network would
-        // differ between runs of one seed.
-        let service = node.transport().peer_service().map_response(|mut response: Response<Body>| {
-            response
-                .headers_mut()
-                .insert(header::DATE, HeaderValue::from_static("Thu, 01 Jan 1970 00:00:00 GMT"));
-            response
-        });
+        let service = node.transport().peer_service().map_response(with_fixed_date);
         let incoming = UnboundedReceiverStream::new(network.listen(self.store)).map(Ok::<_, io::Error>);
         let host_replicas = async {
             node.handshake(&peers).await?;

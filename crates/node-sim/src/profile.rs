@@ -11,6 +11,7 @@ use pontoon_node::{GroupId, NodeConfig, StoreId};
 use pontoon_sim::raft::Rng;
 
 use crate::fault::Fault;
+use crate::world::World;
 
 /// The number of voters that a group starts with.
 pub(crate) const VOTERS: u64 = 3;
@@ -187,6 +188,14 @@ impl Profile {
             damages_log_on,
             fault_interval_ms_max: one_of(rng, [1_000, 3_000, 8_000]),
         }
+    }
+
+    /// Returns how long a thread that has become runnable waits for a CPU.
+    pub fn scheduling_delay(&self, world: &World) -> Duration {
+        if !world.chance(self.preemption_permille) {
+            return Duration::ZERO;
+        }
+        world.millis(1, if world.chance(20) { 100 } else { 3 })
     }
 
     pub(crate) fn has_failures(&self) -> bool {

@@ -182,11 +182,7 @@ impl Environment for Host {
     }
 
     fn scheduling_delay(&self) -> Duration {
-        let world = &self.0.world;
-        if !world.chance(self.0.profile.preemption_permille) {
-            return Duration::ZERO;
-        }
-        world.millis(1, if world.chance(20) { 100 } else { 3 })
+        self.0.profile.scheduling_delay(&self.0.world)
     }
 
     fn connect(&self, address: &str) -> Connecting {

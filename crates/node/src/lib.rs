@@ -111,6 +111,8 @@ pub mod mover;
 mod node;
 mod peers;
 #[doc(hidden)]
+#[doc(hidden)]
+pub mod reconcile;
 pub mod recovery;
 mod repair;
 mod requests;
@@ -135,6 +137,8 @@ pub use repair::log_damage::{LogDamage, LogScrub};
 pub use state_machine::{Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine};
 #[doc(inline)]
 pub use status::GroupStatus;
+#[doc(hidden)]
+pub use store::Observer;
 pub use store::{
     COMMAND_BYTES_MAX, ClusterError, CommandError, GroupHandle, MemoryState, RecoveredGroup, Recovery,
     Replica, ReplicaStatus, RequestId, StateType, Store, StoreBuilder, StoreError, StoreStatus,

@@ -11,12 +11,13 @@ mod error;
 mod export;
 mod handle;
 mod managed;
+mod members;
 mod memory;
 #[cfg(feature = "prometheus")]
 mod metrics;
-mod reconcile;
 mod recover;
 mod replica;
+mod replicas;
 mod sessions;
 mod snapshot_file;
 mod state_type;
@@ -29,8 +30,10 @@ mod wire;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 
+use pontoon_platform::sync::Mutex;
+use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 use tokio::sync::OnceCell;
 use tokio::task::JoinHandle;
@@ -48,6 +51,8 @@ pub use handle::GroupHandle;
 pub use memory::MemoryState;
 pub use recover::{RecoveredGroup, Recovery};
 pub use replica::{COMMAND_BYTES_MAX, Replica};
+#[doc(hidden)]
+pub use sessions::Observer;
 pub use state_type::StateType;
 pub use status::{ReplicaStatus, StoreStatus};
 #[cfg(feature = "serde")]
@@ -227,8 +232,8 @@ impl Store {
     /// This method is cancel safe.
     pub async fn failed(&self) -> StoreError {
         let stopped = async {
-            let group =
-                *self.node.stopped_replicas().wait_for(|groups| !groups.is_empty()).await.ok()?.first()?;
+            let mut stopped = self.node.stopped_replicas();
+            let group = *in_order(stopped.wait_for(|groups| !groups.is_empty())).await.ok()?.first()?;
             Some((group, self.node.vitals().stop_reason(group).unwrap_or_default()))
         };
         let unopened = async {
@@ -246,6 +251,7 @@ impl Store {
     /// Like [`failed`](Self::failed), but ignores failures of single replicas.
     async fn store_failed(&self) -> StoreError {
         tokio::select! {
+            biased;
             fenced = self.node.fenced() => match self.managed {
                 Some(_) if fenced.removed => StoreError::Removed,
                 _ => StoreError::Fenced { reason: fenced.reason },

@@ -50,6 +50,19 @@ pub mod net {
     ) -> std::io::Result<S> {
         dial.await
     }
+
+    /// Like [`connect_with`], for a process that runs several stores. `dialer` names the one that connects.
+    ///
+    /// # Errors
+    /// `dial` fails.
+    #[doc(hidden)]
+    pub async fn connect_as<S>(
+        _dialer: &str,
+        address: &str,
+        dial: impl Future<Output = std::io::Result<S>>,
+    ) -> std::io::Result<S> {
+        connect_with(address, dial).await
+    }
 }
 
 /// Random bytes.

@@ -54,7 +54,6 @@ mod bucket;
 mod clients;
 mod cluster;
 mod damage;
-mod files;
 mod growth;
 mod history;
 mod host;

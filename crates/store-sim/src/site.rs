@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use pontoon_node::StoreId;
 use pontoon_node_sim::Rng;
 use pontoon_node_sim::disk::Drive;
+use pontoon_node_sim::files::Files;
 use pontoon_node_sim::network::Network;
 use pontoon_node_sim::world::{World, lock};
 
 use crate::bucket::ObjectService;
-use crate::files::Files;
 use crate::impairments::Impairments;
 use crate::profile::{Profile, REPLACEMENT_STORES, SPARE_STORES, Scenario};
 

@@ -61,7 +61,7 @@ impl Caller {
     /// Creates a caller with the TLS settings of `config`.
     #[must_use]
     pub fn new(config: &TransportConfig) -> Self {
-        Self { tls: config.tls.clone(), names: Names::default(), connections: Mutex::default() }
+        Self { tls: config.tls.clone(), names: Names::of(&config.name), connections: Mutex::default() }
     }
 
     fn connections(&self) -> MutexGuard<'_, BTreeMap<String, Connection>> {

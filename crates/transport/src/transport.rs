@@ -61,6 +61,7 @@ impl Transport {
         runtime: Handle,
     ) -> Self {
         let limits = &config.limits;
+        let names = Names::of(&config.name);
         let shared = Shared {
             incarnation: RandomState::new().hash_one(config.store.0),
             features: AtomicU64::new(FEATURES),
@@ -89,7 +90,7 @@ impl Transport {
             snapshot_call: Mutex::default(),
             stop: CancellationToken::new(),
             peers: RwLock::default(),
-            names: Names::default(),
+            names,
             reports: Arc::default(),
             misdirected: LogLimit::default(),
             snapshots_not_sent: LogLimit::default(),

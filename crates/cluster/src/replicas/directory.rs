@@ -117,11 +117,6 @@ impl KeyspaceDirectory {
         self.leftovers().destroying.remove(&group);
     }
 
-    /// Returns whether all orphaned states (state-machine data without a Raft log) have been found.
-    pub(crate) fn is_swept(&self) -> bool {
-        self.leftovers().swept
-    }
-
     /// Records whether all orphaned states (state-machine data without a Raft log) have been found.
     pub(crate) fn set_swept(&self, swept: bool) {
         self.leftovers().swept = swept;

@@ -11,7 +11,7 @@ use super::address::{host, is_loopback};
 use super::error::{ClusterError, StoreError};
 use super::handle::GroupHandle;
 use super::managed::{Managed, replacement_of};
-use super::reconcile::next_steps;
+use super::members::next_steps;
 use super::waits::{Wait, groups_wait, move_wait, quorum_loss};
 use crate::meta::meta_command::{
     Change, CreateGroup, CreatePlaced, MoveReplica, ReaddressStore, RemoveStore, Step,

@@ -1,6 +1,7 @@
 //! Starts a [`Store`]: validates the members, opens the data directory, and starts the node and its listener.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -9,18 +10,21 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_storage::disk::{Disk, make_directory};
 use pontoon_storage::{LogStore, Options};
 use pontoon_transport::TransportConfig;
-use pontoon_transport::calls::Caller;
+use pontoon_transport::calls::{CallService, Caller};
 use tokio::net::TcpListener;
 use tokio::sync::{OnceCell, watch};
 
 use super::address::{host, is_loopback};
 use super::blocking::blocking;
+use super::bootstrap::Members;
 use super::compare::compare_periodically;
 use super::error::StoreError;
 use super::managed::Managed;
+use super::members::{Peers, move_replicas};
 use super::memory::MemoryState;
-use super::reconcile::{Peers, Replicas, move_replicas};
 use super::recover::is_lost;
+use super::replicas::Replicas;
+use super::sessions::Observer;
 use super::state_type::StateType;
 use super::wire::Roster;
 use super::{Store, bootstrap};
@@ -38,12 +42,18 @@ const CALLS_PER_CONNECTION_MAX: u32 = 1024;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The settings of a managed store.
-#[derive(Debug)]
 struct Management {
     /// The state types, by the prefix of their groups' names. Empty if the store is not managed.
     state_types: BTreeMap<String, Arc<StateType>>,
     timeout: Duration,
     compare_interval: Duration,
+    observer: Option<Observer>,
+}
+
+impl fmt::Debug for Management {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Management").field("state_types", &self.state_types).finish_non_exhaustive()
+    }
 }
 
 impl Management {
@@ -109,6 +119,7 @@ impl StoreBuilder {
                 state_types: BTreeMap::new(),
                 timeout: MANAGEMENT_TIMEOUT_DEFAULT,
                 compare_interval: COMPARE_INTERVAL_DEFAULT,
+                observer: None,
             },
             joins: false,
             #[cfg(feature = "tls")]
@@ -230,26 +241,13 @@ impl StoreBuilder {
     ///
     /// # Errors
     /// The configuration is invalid, the listener cannot be bound, or the data directory cannot be used.
-    pub async fn start(self) -> Result<Store, StoreError> {
-        if let Some(problem) = self.node.violation().or_else(|| self.management.violation()) {
-            return Err(StoreError::InvalidConfig { problem });
-        }
-        let is_managed = !self.management.state_types.is_empty();
-        if self.joins && !is_managed {
-            return Err(StoreError::Management {
-                problem: "`StoreBuilder::join` needs `StoreBuilder::manage`",
-            });
-        }
-        let members = validate(self.members)?;
-        let address = members.get(&self.id).ok_or(StoreError::NotAMember { store: self.id })?.clone();
-        let mut transport = TransportConfig::new(0, self.id, self.id.to_string());
-        transport.advertise.clone_from(&address);
-        transport.election_timer_ms = self.node.election_timer_ms;
-
+    pub async fn start(mut self) -> Result<Store, StoreError> {
+        #[cfg_attr(not(feature = "tls"), expect(unused_mut, reason = "only TLS changes the transport"))]
+        let (members, mut transport) = self.validate()?;
         #[cfg(feature = "tls")]
         let mut server_tls = None;
         #[cfg(feature = "tls")]
-        if let Some((certificate, authority)) = self.tls {
+        if let Some((certificate, authority)) = self.tls.take() {
             let server = pontoon_tls::ServerTls::load(certificate.clone(), Some(authority.clone()))?;
             let client = pontoon_tls::ClientTls::load(authority, Some(certificate))?;
             let reloaders = vec![server.reloader(), client.reloader()];
@@ -264,22 +262,89 @@ impl StoreBuilder {
                 return Err(StoreError::Plaintext { address });
             }
         }
-        let listener = match self.listener {
+        let listener = match self.listener.take() {
             Some(listener) => listener,
             None => {
+                let address = transport.advertise.clone();
                 let bound = TcpListener::bind(&address).await;
                 bound.map_err(|source| StoreError::Listen { address, source })?
             }
         };
+        let mut store = self.open(members, transport, allows_remote).await?;
+        let router = pontoon_transport::server_builder()
+            .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
+            .add_service(store.node.transport().peer_service())
+            .add_optional_service(store.managed.as_ref().map(Managed::service));
+        #[cfg(feature = "tls")]
+        if let Some((tls, reloaders)) = server_tls {
+            store.tasks.push(tokio::spawn(serve(
+                router.serve_with_incoming(pontoon_tls::accept(listener, Some(tls))),
+            )));
+            store.tasks.push(tokio::spawn(pontoon_tls::watch(reloaders, RELOAD_INTERVAL)));
+            return Ok(store);
+        }
+        store
+            .tasks
+            .push(tokio::spawn(serve(router.serve_with_incoming(pontoon_transport::incoming(listener)))));
+        Ok(store)
+    }
 
+    /// Starts a store in a simulation, which serves its peers itself, and tells its connections by the `dialer` name. The store
+    /// uses no TLS.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    #[doc(hidden)]
+    pub async fn start_simulated(
+        mut self,
+        dialer: String,
+        observer: Observer,
+    ) -> Result<(Store, Option<CallService>), StoreError> {
+        let (members, transport) = self.validate()?;
+        self.management.observer = Some(observer);
+        let store = self.open(members, TransportConfig { name: dialer, ..transport }, true).await?;
+        let calls = store.managed.as_ref().map(Managed::service);
+        Ok((store, calls))
+    }
+
+    /// Checks the settings, and returns the members and the settings of the transport.
+    fn validate(&self) -> Result<(Members, TransportConfig), StoreError> {
+        if let Some(problem) = self.node.violation().or_else(|| self.management.violation()) {
+            return Err(StoreError::InvalidConfig { problem });
+        }
+        if self.joins && self.management.state_types.is_empty() {
+            return Err(StoreError::Management {
+                problem: "`StoreBuilder::join` needs `StoreBuilder::manage`",
+            });
+        }
+        let members = validate(self.members.clone())?;
+        let mut transport = TransportConfig::new(0, self.id, self.id.to_string());
+        transport
+            .advertise
+            .clone_from(members.get(&self.id).ok_or(StoreError::NotAMember { store: self.id })?);
+        transport.election_timer_ms = self.node.election_timer_ms;
+        Ok((members, transport))
+    }
+
+    /// Opens the data directory and starts the node. The caller then serves the peers.
+    async fn open(
+        self,
+        members: Members,
+        mut transport: TransportConfig,
+        allows_remote: bool,
+    ) -> Result<Store, StoreError> {
+        let is_managed = !self.management.state_types.is_empty();
         let (dir, options, disk) = (self.dir.clone(), self.log, self.log_disk);
         let open = move || match disk {
             Some(disk) => LogStore::open_on(disk, options),
             None => LogStore::open(&dir.join("log"), options),
         };
         let (log, _) = blocking(open).await?;
-        if self.joins {
-            bootstrap::join(&log, &transport, &members, self.cluster_id).await?;
+        if self.joins
+            && let Err(error) = bootstrap::join(&log, &transport, &members, self.cluster_id).await
+        {
+            blocking(move || log.close()).await;
+            return Err(error);
         }
         let (caller, own) = (Caller::new(&transport), bootstrap::own_record(&transport));
         let list = members.clone();
@@ -318,21 +383,6 @@ impl StoreBuilder {
             }
         }
 
-        let router = pontoon_transport::server_builder()
-            .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
-            .add_service(store.node.transport().peer_service())
-            .add_optional_service(store.managed.as_ref().map(Managed::service));
-        #[cfg(feature = "tls")]
-        if let Some((tls, reloaders)) = server_tls {
-            store.tasks.push(tokio::spawn(serve(
-                router.serve_with_incoming(pontoon_tls::accept(listener, Some(tls))),
-            )));
-            store.tasks.push(tokio::spawn(pontoon_tls::watch(reloaders, RELOAD_INTERVAL)));
-            return Ok(store);
-        }
-        store
-            .tasks
-            .push(tokio::spawn(serve(router.serve_with_incoming(pontoon_transport::incoming(listener)))));
         Ok(store)
     }
 }
@@ -382,6 +432,7 @@ impl Store {
             importing: Mutex::default(),
             idle_clients: Mutex::default(),
             unopened: watch::Sender::default(),
+            observer: management.observer,
         });
         let replicas = Replicas::of(self, &managed);
         self.tasks.extend([
@@ -399,7 +450,7 @@ impl Store {
     }
 }
 
-async fn serve(server: impl Future<Output = Result<(), impl std::fmt::Display>>) {
+async fn serve(server: impl Future<Output = Result<(), impl fmt::Display>>) {
     if let Err(error) = server.await {
         tracing::error!(%error, "the peer listener has failed");
     }

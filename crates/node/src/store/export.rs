@@ -24,7 +24,7 @@ use super::blocking::blocking;
 use super::error::ClusterError;
 use super::handle::GroupHandle;
 use super::managed::Managed;
-use super::reconcile::{IMPORTED, Replicas};
+use super::replicas::{IMPORTED, Replicas};
 use super::waits::Wait;
 use crate::error::describe;
 use crate::meta::{GroupRecord, Registry};
@@ -154,7 +154,7 @@ impl Store {
         let replicas = Replicas::of(self, managed);
         let seed = move || {
             let _importing = importing;
-            replicas.open(&record, Some(&|machine| load(&source, machine)))
+            replicas.import(&record, |machine| load(&source, machine))
         };
         if let Err(error) = blocking(seed).await {
             managed.delete(name, group.id()).await?;

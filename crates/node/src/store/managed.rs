@@ -1,7 +1,7 @@
 //! The state of a store that manages its cluster, and its side of the calls between stores.
 //!
 //! The meta group replicates the server's [`Registry`] of stores and groups, so consensus decides each group's initial
-//! voters. `reconcile.rs` makes this store follow the registry, and `admin.rs` changes it.
+//! voters. `replicas.rs` and `members.rs` make this store follow the registry, and `admin.rs` changes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::entry::{RequestId, expired_reply, expiring_entry};
 use super::error::ClusterError;
-use super::sessions::Summary;
+use super::sessions::{Observer, SharedSummary, Summary};
 use super::state_type::{Query, StateType};
 use super::wire::{self, Call, Inspected, Request, Response, Roster, Support};
 use crate::meta::meta_command::{Change, DeleteGroup};
@@ -34,7 +34,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// The read side of an open replica.
 pub(super) struct Reader {
     pub(super) query: Query,
-    pub(super) summary: Arc<Mutex<Summary>>,
+    pub(super) summary: SharedSummary,
     /// The highest version that the state machine supports.
     pub(super) supported: u32,
 }
@@ -60,8 +60,9 @@ pub(super) struct Managed {
     pub(super) importing: Mutex<BTreeSet<String>>,
     /// The last request ids of this process's clients that have no command in flight.
     pub(super) idle_clients: Mutex<Vec<RequestId>>,
-    /// The groups whose replicas cannot be opened or destroyed, with the reasons.
+    /// The groups whose replicas cannot be opened, with the reasons.
     pub(super) unopened: watch::Sender<BTreeMap<GroupId, String>>,
+    pub(super) observer: Option<Observer>,
 }
 
 impl std::fmt::Debug for Managed {

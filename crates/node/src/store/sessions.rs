@@ -18,10 +18,11 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry as Slot;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes, TryGetError};
 use pontoon_platform::hash::RandomState;
+use pontoon_platform::sync::{Mutex, MutexGuard};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use super::entry::{Entry, REPLIED, REPLY_LOST, RequestId, expired_reply};
@@ -52,6 +53,8 @@ pub(super) struct Summary {
     /// The index of the latest [`Entry::Hash`], and the hash of the state at that index. Not replicated.
     pub(super) hash: (LogIndex, Option<u64>),
 }
+
+pub(super) type SharedSummary = Arc<Mutex<Summary>>;
 
 #[derive(Debug)]
 struct Session {
@@ -202,8 +205,14 @@ enum Outcome {
     Expired,
 }
 
+/// Gets each batch that the application's state machine of a group has applied, with the replies and the state machine. A
+/// simulation checks the replicas with it.
+pub type Observer = Arc<dyn Fn(GroupId, &[Committed], &[Bytes], &mut dyn StateMachine) + Send + Sync>;
+
 /// A state machine that skips duplicates of commands.
 pub(super) struct Deduplicated {
+    group: GroupId,
+    pub(super) observer: Option<Observer>,
     inner: Box<dyn StateMachine>,
     applied: LogIndex,
     table: Table,
@@ -211,7 +220,7 @@ pub(super) struct Deduplicated {
     staged: SnapshotFile,
     /// The highest version of the group that `inner` supports.
     supported: u32,
-    published: Arc<Mutex<Summary>>,
+    published: SharedSummary,
 }
 
 impl Deduplicated {
@@ -228,6 +237,8 @@ impl Deduplicated {
             load(&file, supported)?.filter(|(index, _)| *index <= inner.applied()).unwrap_or_default();
         let durable = Arc::new(Mutex::new(Durable { file, index: applied, pending: None }));
         Ok(Self {
+            group,
+            observer: None,
             inner,
             applied,
             supported,
@@ -239,7 +250,7 @@ impl Deduplicated {
     }
 
     /// Returns the summary of the table, which is up to date whenever the node sees a new applied index.
-    pub(super) fn summary(&self) -> Arc<Mutex<Summary>> {
+    pub(super) fn summary(&self) -> SharedSummary {
         Arc::clone(&self.published)
     }
 
@@ -295,6 +306,9 @@ impl Deduplicated {
                 replies.len(),
                 entries.len()
             )));
+        }
+        if let Some(observer) = &self.observer {
+            observer(self.group, &entries, &replies, &mut *self.inner);
         }
         let executed =
             entries.iter().zip(replies).map(|(entry, reply)| entry.command.is_some().then_some(reply));

@@ -10,11 +10,11 @@
 //! | any | the output of `MemoryState::snapshot` |
 //! | 4 | CRC-32C of all preceding bytes |
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, Bytes};
+use pontoon_platform::fs::{self, File};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::state_machine::MachineError;
@@ -65,7 +65,7 @@ impl SnapshotFile {
 
     /// Replaces the snapshot file atomically and durably.
     pub(super) fn write(&self, index: LogIndex, state: &[u8]) -> io::Result<()> {
-        fs::create_dir_all(&self.dir)?;
+        fs::make_directory(&self.dir)?;
         // Sync the parent even if the directory existed: another group's thread may have created it and not
         // synced it yet.
         self.dir.parent().map_or(Ok(()), sync_dir)?;
@@ -106,14 +106,14 @@ mod tests {
         file.write(LogIndex(5), b"state").unwrap();
         assert_eq!(file.read().unwrap(), Some((LogIndex(5), Bytes::from_static(b"state"))));
 
-        let content = fs::read(dir.path().join("snapshots/7.snapshot")).unwrap();
+        let content = std::fs::read(dir.path().join("snapshots/7.snapshot")).unwrap();
         let body = b"PNSNAP01\x05\0\0\0\0\0\0\0state";
         assert_eq!(content, [&body[..], &crc32c::crc32c(body).to_le_bytes()[..]].concat());
         for at in 0..content.len() {
             let mut flipped = content.clone();
             flipped[at] ^= 1;
             for damaged in [&flipped[..], &content[..at]] {
-                fs::write(file.path(), damaged).unwrap();
+                std::fs::write(file.path(), damaged).unwrap();
                 assert_eq!(file.read().unwrap_err().kind(), io::ErrorKind::InvalidData, "byte {at}");
             }
         }

@@ -33,6 +33,11 @@ pub trait Environment {
     /// Opens a connection to `address`.
     fn connect(&self, address: &str) -> Connecting;
 
+    /// Opens a connection to `address` for the store that is called `dialer`.
+    fn connect_from(&self, _dialer: &str, address: &str) -> Connecting {
+        self.connect(address)
+    }
+
     /// Returns the file system behind the `fs` module. Without one, every call of that module fails.
     fn file_system(&self) -> Option<&dyn FileSystem> {
         None

@@ -24,6 +24,22 @@ pub async fn connect_with<S: Socket + 'static>(
     }
 }
 
+/// Like [`connect_with`], for a process that runs several stores. `dialer` names the one that connects.
+///
+/// # Errors
+/// The connection fails.
+#[doc(hidden)]
+pub async fn connect_as<S: Socket + 'static>(
+    dialer: &str,
+    address: &str,
+    dial: impl Future<Output = io::Result<S>>,
+) -> io::Result<Box<dyn Socket>> {
+    match context::environment().map(|environment| environment.connect_from(dialer, address)) {
+        Some(connecting) => connecting.await,
+        None => Ok(Box::new(dial.await?)),
+    }
+}
+
 /// Like [`tokio::net::TcpStream`]. A simulated connection has no socket addresses.
 #[derive(Debug)]
 pub struct TcpStream(Stream);

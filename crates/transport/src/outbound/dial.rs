@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use pontoon_platform::net::connect_with;
+use pontoon_platform::net::connect_as;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_raft_core::types::StoreId;
@@ -170,7 +170,7 @@ async fn tcp(
         }
         Ok(tcp)
     };
-    connect_with(address.text(), dial).await.map_err(|source| {
+    connect_as(&address.dialer, address.text(), dial).await.map_err(|source| {
         let address = address.text().to_owned();
         match source.kind() {
             io::ErrorKind::ConnectionRefused => DialError::ConnectionRefused { address },

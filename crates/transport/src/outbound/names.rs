@@ -51,17 +51,25 @@ impl Candidates {
 #[derive(Debug)]
 pub(crate) struct Name {
     text: String,
+    /// The name of this store, by which a simulated network tells where a connection comes from.
+    pub(crate) dialer: Arc<str>,
     candidates: watch::Sender<Candidates>,
 }
 
 /// The names that a transport dials.
 #[derive(Debug, Default)]
-pub(crate) struct Names(Mutex<BTreeMap<String, Arc<Name>>>);
+pub(crate) struct Names(Mutex<BTreeMap<String, Arc<Name>>>, Arc<str>);
 
 impl Names {
+    /// Returns the empty set of names of the store that is called `dialer`.
+    pub(crate) fn of(dialer: &str) -> Self {
+        Self(Mutex::default(), dialer.into())
+    }
+
     pub(crate) fn get(&self, address: &str) -> Arc<Name> {
         let text = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/').to_owned();
-        let new = || Arc::new(Name { text, candidates: watch::Sender::default() });
+        let new =
+            || Arc::new(Name { text, dialer: Arc::clone(&self.1), candidates: watch::Sender::default() });
         Arc::clone(super::lane::lock(&self.0).entry(address.to_owned()).or_insert_with(new))
     }
 

@@ -10,17 +10,18 @@ use std::sync::{Arc, Mutex};
 
 use pontoon_node::StoreId;
 use pontoon_node::storage::disk::{Disk, DiskFile};
-use pontoon_node_sim::disk::{Drive, LOG};
-use pontoon_node_sim::world::{Life, lock};
 use pontoon_platform::fs::Space;
 use pontoon_platform::simulation::{FileSystem, OpenFile};
+
+use crate::disk::{Drive, LOG};
+use crate::world::{Life, lock};
 
 const ROOT: &str = "/simulated";
 const EIO: i32 = 5;
 const CAPACITY_BYTES: u64 = 16 << 30;
 
-#[derive(Default)]
-pub(crate) struct Files {
+#[derive(Debug, Default)]
+pub struct Files {
     mounts: Mutex<Vec<(StoreId, Arc<Drive>, Life)>>,
     /// The directories of each store, relative to its data directory.
     directories: Mutex<BTreeMap<StoreId, BTreeSet<PathBuf>>>,
@@ -40,7 +41,7 @@ struct Resolved {
 
 impl Files {
     /// Returns the path at which a process sees its store's data directory.
-    pub(crate) fn mount(&self, store: StoreId, drive: &Arc<Drive>, life: &Life) -> PathBuf {
+    pub fn mount(&self, store: StoreId, drive: &Arc<Drive>, life: &Life) -> PathBuf {
         let initial = || ["", LOG, "meta", "kv"].map(PathBuf::from).into();
         lock(&self.directories).entry(store).or_insert_with(initial);
         let mut mounts = lock(&self.mounts);
@@ -49,13 +50,13 @@ impl Files {
     }
 
     /// Forgets a store's directories, after its drive was wiped.
-    pub(crate) fn wipe(&self, store: StoreId) {
+    pub fn wipe(&self, store: StoreId) {
         lock(&self.directories).remove(&store);
         lock(&self.unreadable).retain(|(of, _), _| *of != store);
     }
 
     /// Makes the reads of one byte of a file fail. `path` is relative to the store's data directory.
-    pub(crate) fn make_unreadable(&self, store: StoreId, path: &str, offset: u64) {
+    pub fn make_unreadable(&self, store: StoreId, path: &str, offset: u64) {
         lock(&self.unreadable).insert((store, path.into()), offset);
     }
 
