@@ -328,7 +328,7 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
         pinned_by_all(user, &keyspaces.iter().map(String::as_str).collect::<Vec<_>>(), args.valid_for)?;
     let read = Summary::read_pem(issued.certificate.as_bytes()).context("cannot read the new certificate")?;
     let entry = certificates::entry(&read[0].0);
-    for (index, name) in keyspaces.into_iter().enumerate() {
+    for (index, name) in keyspaces.iter().cloned().enumerate() {
         // Only with `from_backup` may a shard accept the key that the main keyspace has.
         let request =
             AddCertificatesRequest { name, certificates: vec![entry.clone()], from_backup: index > 0 };
@@ -358,7 +358,13 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
     if let Err(error) = delivered {
         // The private key was not delivered, so revoke the certificate. It would be unusable, and cause
         // expiry warnings later.
-        return Err(match certificates::revoke(name, &entry, global).await {
+        let revoked = async {
+            for keyspace in &keyspaces {
+                certificates::revoke(keyspace, &entry, global).await?;
+            }
+            anyhow::Ok(())
+        };
+        return Err(match revoked.await {
             Ok(()) => error.context("the new certificate was revoked"),
             Err(_) => error.context(format!("revoke the new certificate {id}, whose key is lost")),
         });

@@ -69,7 +69,7 @@ pub(crate) static SETTINGS: &[Setting] = &[
         field: "closed",
         other_names: &[],
         value_name: SWITCH,
-        help: "Make the keyspace closed (private); see `keyspace close`",
+        help: "Restrict the keyspace to operators, its owners, and certificates bound to it",
         parse: |text, to| switch(text).map(|closed| to.closed = closed),
     },
     Setting {

@@ -12,7 +12,7 @@ pub(crate) struct DefinitionArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     replicas: Option<u32>,
 
-    /// Close the keyspace before it has any data: see `keyspace close` [default: as saved]
+    /// Restrict the keyspace to operators, its owners and its certificates, before it has any data [default: as saved]
     #[arg(long)]
     closed: bool,
 

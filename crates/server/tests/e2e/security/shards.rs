@@ -36,6 +36,15 @@ async fn one_command_creates_the_shards_and_one_certificate_opens_only_them() {
     );
     assert!(credentials("--renew --shard events,leases").status.success());
 
+    // A certificate whose files cannot be written is revoked in the shards too.
+    let unwritable = out.join("ca.pem/below").display().to_string();
+    let line = "keyspace credentials c --create --domain db.localhost --shard events --out-dir";
+    assert!(!admin.output(&line.split(' ').chain([&*unwritable]).collect::<Vec<_>>()).status.success());
+    for keyspace in ["c", "c-events"] {
+        let listed = admin.output(&["keyspace", "certificates", "list", keyspace]).stdout;
+        assert!(String::from_utf8_lossy(&listed).contains("revoked"), "{keyspace}");
+    }
+
     let certificate = Certificate { chain: out.join("client.pem"), key: out.join("client.key") };
     let tls = ClientTls::load(out.join("ca.pem"), Some(certificate)).expect("usable files");
     let kv = |keyspace: &str| {
