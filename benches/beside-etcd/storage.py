@@ -5,7 +5,9 @@
     ./storage.py large --keys 5000000
     ./storage.py rebuild
     ./storage.py repair
+    ./storage.py bit
     ./storage.py delete --etcd "$(command -v etcd)"
+    ./storage.py watched
     ./storage.py scrub
     ./storage.py renew
     ./storage.py reads --etcd "$(command -v etcd)"
@@ -20,6 +22,7 @@ import http.client
 import json
 import math
 import pathlib
+import random
 import shutil
 import statistics
 import subprocess
@@ -42,6 +45,8 @@ VALUES = {
 # The defaults that differ from those of the other benchmarks.
 DEFAULTS: dict[str, Json] = {
     "repair": {"keyspaces": 1000, "gigabytes": 0.5},
+    "bit": {"gigabytes": 1.5},
+    "watched": {"keys": 100_000},
     "delete": {"keys": 400_000},
     "scrub": {"gigabytes": 0.2, "rounds": 3},
 }
@@ -249,6 +254,64 @@ def repair(arguments: argparse.Namespace) -> None:
         print(f"| {before / 1000:.1f} ms | {statistics.median(p99s):.1f} ms | {max(p99s):.1f} ms | {errors} |")
 
 
+def loopback_bytes() -> int:
+    lines = pathlib.Path("/proc/net/dev").read_text().splitlines()
+    return next(int(line.split(":")[1].split()[0]) for line in lines if line.strip().startswith("lo:"))
+
+
+def flip(directory: pathlib.Path, needle: bytes, mask: int) -> None:
+    """Flips the bits of `mask` in each copy of `needle` in a stopped store's state."""
+    copies = 0
+    for path in (directory / "kv" / "segments").iterdir():
+        if (at := path.read_bytes().find(needle)) >= 0:
+            with path.open("r+b") as file:
+                file.seek(at)
+                file.write(bytes([needle[0] ^ mask]))
+            copies += 1
+    if not copies:
+        raise SystemExit("storage.py: the value to damage is not on disk")
+
+
+def is_repaired(address: str, key: str, value: bytes) -> bool:
+    """Reads a damaged key. Returns whether the store has found damage since its start, and has written the repair."""
+    try:
+        found = call(connect(address), "kv/range", key=encoded(key), serializable=True)
+    except OSError:
+        return False
+    if base64.b64decode(found["kvs"][0]["value"]) != value:
+        raise SystemExit("storage.py: the store has returned a wrong value")
+    is_pending = metric(address, "pontoon_groups_damaged") or metric(address, "pontoon_state_write_buffer_bytes")
+    return metric(address, "pontoon_damage_found_total") > 0 and not is_pending
+
+
+def bit(arguments: argparse.Namespace) -> None:
+    """Damages one value of a large keyspace on one store, and counts bytes from its start until it has repaired that."""
+    with servers(arguments, [*UNLIMITED, "--scrub-interval=off"]) as (cluster, directories):
+        values = {bits: random.Random(bits).randbytes(20_000) for bits in [1, 2]}
+        for bits, value in values.items():
+            call(connect(cluster.clients[0]), "kv/put", key=encoded(f"marked/{bits}"), value=base64.b64encode(value).decode())
+        connection = connect(cluster.clients[0])
+        for n in range(int(arguments.gigabytes * 1000)):
+            fillers = [base64.b64encode(random.randbytes(20_000)).decode() for _ in range(50)]
+            puts = [{"request_put": {"key": encoded(f"filler/{n}/{m}"), "value": filler}} for m, filler in enumerate(fillers)]
+            call(connection, "kv/txn", success=puts)
+        print("| keyspace | flipped bits | network traffic of all stores | written to the damaged state |\n|--:|--:|--:|--:|")
+        victim = cluster.clients[2]
+        for bits, value in values.items():
+            call(connect(victim), "kv/range", key=encoded("absent"))
+            cluster.processes[2].terminate()
+            cluster.processes[2].wait()
+            flip(directories[2], value[10_000:10_024], (1 << bits) - 1)
+            sent, began = loopback_bytes(), time.monotonic()
+            cluster.restart(2)
+            while not is_repaired(victim, f"marked/{bits}", value):
+                if time.monotonic() - began > 300:
+                    raise SystemExit("storage.py: the value is not repaired after five minutes")
+                time.sleep(1)
+            sent, written = loopback_bytes() - sent, metric(victim, "pontoon_state_written_bytes_total")
+            print(f"| {metric(victim, 'pontoon_keyspace_bytes') / 1e6:,.0f} MB | {bits} | {sent / 1e6:.2f} MB | {written / 1e6:.2f} MB |")
+
+
 def worst_put_seconds(address: str, keyspace: str, stop: threading.Event) -> float:
     connection, worst = connect(address), 0.0
     while not stop.wait(0.005):
@@ -284,6 +347,30 @@ def delete(arguments: argparse.Namespace) -> None:
                 stop.set()
             growth = max(cluster.memory(server, "VmHWM") - before[server] for server in range(3))
             print(f"| {NAMES[kind]} | {int(deleted):,} | {took:.2f} s | {growth:.0f} MiB | {1000 * worst.result():.0f} ms |", flush=True)
+
+
+def watched(arguments: argparse.Namespace) -> None:
+    """Deletes a range of 3 kB values in one request, while a client watches it with `prev_kv`. Then resumes that watch."""
+    with servers(arguments, [*UNLIMITED, "--memory-budget", "64MiB"]) as (cluster, _):
+        address, span = cluster.clients[cluster.leader()], {"key": encoded("d/"), "range_end": encoded("d0")}
+        put_keys(connect(address), "d/", arguments.keys, 3000)
+        time.sleep(3)
+        revision = int(call(connect(address), "kv/range", key=encoded("absent"))["header"]["revision"]) + 1
+        print("| watch | events | growth of a store's memory |\n|---|--:|--:|")
+        for case in ["live", "resumed"]:
+            for server in range(3):
+                cluster.forget_peak(server)
+            before = [cluster.memory(server, "VmRSS") for server in range(3)]
+            stream, request = connect(address), {**span, "prev_kv": True, "fragment": True, "start_revision": revision}
+            stream.request("POST", "/v3/watch", json.dumps({"create_request": request}))
+            responses, events = stream.getresponse(), 0
+            if case == "live":
+                call(connect(address), "kv/deleterange", **span)
+            while events < arguments.keys:
+                events += sum("prev_kv" in event for event in json.loads(responses.readline())["result"].get("events", []))
+            stream.close()
+            growth = max(cluster.memory(server, "VmHWM") - before[server] for server in range(3))
+            print(f"| {case} | {events:,} | {growth:.0f} MiB |", flush=True)
 
 
 def scrub(arguments: argparse.Namespace) -> None:
@@ -387,16 +474,16 @@ def reads(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    benchmarks = {run.__name__: run for run in [overwrite, large, rebuild, repair, delete, scrub, renew, reads]}
+    benchmarks = {run.__name__: run for run in [overwrite, large, rebuild, repair, bit, delete, watched, scrub, renew, reads]}
     parser = new_parser(__doc__, "dist")
     parser.add_argument("benchmark", choices=benchmarks)
     parser.add_argument("--etcd", help="delete, reads: the binary of etcd; without it, Pontoon is measured alone")
     parser.add_argument("--directory", help="where the servers keep their data (default: the temporary directory)")
-    parser.add_argument("--gigabytes", type=float, default=1, help="overwrite, rebuild, repair, scrub: how much to write")
+    parser.add_argument("--gigabytes", type=float, default=1, help="overwrite, rebuild, repair, bit, scrub: how much to write")
     parser.add_argument("--values", choices=VALUES, default="mixed", help="overwrite: the sizes of the values")
     parser.add_argument("--keyspaces", type=int, default=1, help="overwrite, rebuild, repair: how many share the load")
     parser.add_argument("--settle", type=int, default=60, help="overwrite: seconds between the load and the last sample")
-    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB on disk; delete: keys of 256 bytes")
+    parser.add_argument("--keys", type=int, default=5_000_000, help="large: keys of 2 KiB on disk; delete, watched: keys to delete")
     parser.add_argument("--rounds", type=int, default=5, help="large, scrub, renew: figures are medians of the rounds")
     parser.set_defaults(**DEFAULTS.get(parser.parse_args().benchmark, {}))
     arguments = parser.parse_args()

@@ -7,6 +7,8 @@
 //! and its entries cached in memory, and one TCP connection per group and peer, with one request in flight. That log is never
 //! read back or compacted, and openraft takes no snapshots. Pontoon runs with its defaults, which include snapshots and the
 //! deduplication of retries.
+//!
+//! A last run repeats Pontoon's with 100 groups, while every store takes a slow snapshot of a further group.
 
 mod open_raft;
 
@@ -17,12 +19,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use pontoon_node::{Store, StoreId, TypedState};
+use pontoon_node::{MemoryState, StateType, Store, StoreId, TypedState};
 use serde::{Deserialize, Serialize};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-const LIBRARIES: [&str; 2] = ["Pontoon", "openraft"];
+const LIBRARIES: [&str; 3] = ["Pontoon", "openraft", DURING_SNAPSHOT];
+const DURING_SNAPSHOT: &str = "Pontoon, during another group's slow snapshot";
 /// The libraries run in turn this many times, and each figure is the median.
 const ROUNDS: usize = 3;
 const KEYS: u64 = 1000;
@@ -52,6 +55,25 @@ impl TypedState for Map {
 
     fn read(&self, key: String) -> Option<String> {
         self.0.get(&key).cloned()
+    }
+}
+
+/// A state whose snapshot takes as long as the warm-up and the measurement.
+#[derive(Default)]
+struct Slow;
+
+impl MemoryState for Slow {
+    fn apply(&mut self, _: &[u8]) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        std::thread::sleep(WARM_UP + duration());
+        Vec::new()
+    }
+
+    fn restore(_: &[u8]) -> Result<Self, Error> {
+        Ok(Self)
     }
 }
 
@@ -101,9 +123,18 @@ where
     rendezvous(latencies.concat().iter().map(|micros| format!("{micros} ")).collect()).await
 }
 
-async fn run_pontoon(id: u64, dir: &Path, addresses: &[String], groups: u64) -> Result<(), Error> {
-    let store =
-        Store::builder(StoreId(id), dir, (1..).map(StoreId).zip(addresses)).manage::<Map>().start().await?;
+async fn run_pontoon(
+    id: u64,
+    dir: &Path,
+    addresses: &[String],
+    groups: u64,
+    takes_snapshot: bool,
+) -> Result<(), Error> {
+    let builder = Store::builder(StoreId(id), dir, (1..).map(StoreId).zip(addresses));
+    let store = builder.manage::<Map>().manage_groups("slow", StateType::in_memory::<Slow>()).start().await?;
+    if takes_snapshot {
+        store.create_group("slow", 3).await?.propose("").await?;
+    }
     let mut all = Vec::new();
     for group in 0..groups {
         all.push(store.create_group(&format!("map-{group}"), 3).await?);
@@ -114,7 +145,15 @@ async fn run_pontoon(id: u64, dir: &Path, addresses: &[String], groups: u64) -> 
     rendezvous(String::new()).await?;
     let led =
         all.into_iter().filter(|group| store.node().leads(group.id())).map(|group| group.typed::<Map>());
-    load(led.collect(), groups, |map, put| async move { Ok(map.propose(put).await.map(drop)?) }).await
+    let clients =
+        load(led.collect(), groups, |map, put| async move { Ok(map.propose(put).await.map(drop)?) });
+    let snapshot = async {
+        if takes_snapshot {
+            store.export_group("slow", dir.join("export")).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(clients, snapshot).map(drop)
 }
 
 /// Runs three stores of one library, and returns the sorted latencies.
@@ -164,7 +203,9 @@ fn main() -> Result<(), Error> {
         let (id, dir, groups) = (id.parse()?, Path::new(dir), groups.parse()?);
         let runtime = tokio::runtime::Runtime::new()?;
         return match library.as_str() {
-            "Pontoon" => runtime.block_on(run_pontoon(id, dir, addresses, groups)),
+            "Pontoon" | DURING_SNAPSHOT => {
+                runtime.block_on(run_pontoon(id, dir, addresses, groups, library == DURING_SNAPSHOT))
+            }
             _ => runtime.block_on(async {
                 let led = open_raft::start(id, dir, addresses, groups).await?;
                 rendezvous(String::new()).await?;
@@ -174,10 +215,10 @@ fn main() -> Result<(), Error> {
         };
     }
     println!("| groups | library | commands/s | p50, ms | p99, ms |\n|--:|---|--:|--:|--:|");
-    for groups in [1, 100] {
-        let mut rounds = [Vec::new(), Vec::new()];
+    for (groups, libraries) in [(1, &LIBRARIES[..2]), (100, &LIBRARIES[..])] {
+        let mut rounds = vec![Vec::new(); libraries.len()];
         for _ in 0..ROUNDS {
-            for (library, rounds) in LIBRARIES.iter().zip(&mut rounds) {
+            for (library, rounds) in libraries.iter().zip(&mut rounds) {
                 let latencies = measure(library, groups)?;
                 let ms = |percent| {
                     latencies.get(latencies.len() * percent / 100).map_or(f64::NAN, |it| *it as f64 / 1e3)
@@ -185,7 +226,7 @@ fn main() -> Result<(), Error> {
                 rounds.push([latencies.len() as f64 / duration().as_secs_f64(), ms(50), ms(99)]);
             }
         }
-        for (library, mut rounds) in LIBRARIES.iter().zip(rounds) {
+        for (library, mut rounds) in libraries.iter().zip(rounds) {
             let [rate, p50, p99] = [0, 1, 2].map(|column| {
                 rounds.sort_by(|a, b| a[column].total_cmp(&b[column]));
                 rounds[ROUNDS / 2][column]

@@ -275,8 +275,11 @@ impl Drill<'_> {
 fn report(arguments: &DrillArguments, lag: Duration, recoveries: [Recovery; 3]) -> bool {
     let missed: usize = recoveries.iter().map(|recovery| recovery.comparison.watchers_that_missed).sum();
     let [switchover, promotion, restore] = recoveries;
-    let losses =
-        |it: &Recovery| format!("{}, over {:.1?}", it.comparison.lost_writes, it.comparison.lost_span);
+    // The span is that of one keyspace's lost writes, so it is zero unless a keyspace has lost several.
+    let losses = |it: &Recovery| match (it.comparison.lost_writes, it.comparison.lost_span) {
+        (writes, Duration::ZERO) => writes.to_string(),
+        (writes, span) => format!("{writes}, over {span:.1?}"),
+    };
     println!(
         "\n| {} keyspaces, each with a write every {:?} | measured | target |",
         arguments.keyspaces, arguments.interval
