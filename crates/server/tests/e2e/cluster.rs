@@ -22,6 +22,8 @@ use pontoon_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, Range
 use pontoon_proto::metadata::{ENTRY_ID, KEYSPACE, OUTCOME};
 use pontoon_proto::v1::IdentityRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use serde_json::Value;
 use tonic::transport::Channel;
 
@@ -372,9 +374,16 @@ impl Cluster {
         drop(self.stores[i].take_process().expect("runs"));
     }
 
-    /// Sends a signal, named as for `kill`.
+    /// Sends a signal, named as for `kill`. After STOP, waits until all threads have stopped, because they can still serve a
+    /// request until then.
     pub(crate) fn signal(&self, i: usize, signal: &str) {
         self.stores[i].signal(signal_named(signal)).expect("runs");
+        if signal == "STOP" {
+            let pid = Pid::from_raw(self.pid(i).cast_signed()).expect("a process id");
+            let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            retry_on_intr(|| waitid(WaitId::Pid(pid), options))
+                .expect("the store is a child of this process");
+        }
     }
 
     /// Waits for a stopping store to exit, and returns its exit code.
