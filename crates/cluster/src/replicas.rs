@@ -6,7 +6,7 @@
 //! | `replicas/keyspace_host.rs` | opens and destroys replicas in batches |
 //! | `replicas/directory.rs` | tracks which keyspaces and logs this store serves |
 //! | `replicas/dormant.rs` | loads idle keyspaces lazily |
-//! | `replicas/reopen_backoff.rs` | delays the rekeyspace_host of replicas that keep failing |
+//! | `replicas/reopen_backoff.rs` | delays the reopening of replicas that keep failing |
 //! | `replicas/compare.rs` | detects diverged replicas by comparing state hashes |
 //! | `replicas/repair.rs`, `replicas/swap.rs` | scrubs the store's data, and repairs damaged states |
 

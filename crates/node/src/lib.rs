@@ -111,8 +111,8 @@ pub mod mover;
 mod node;
 mod peers;
 #[doc(hidden)]
-#[doc(hidden)]
 pub mod reconcile;
+#[doc(hidden)]
 pub mod recovery;
 mod repair;
 mod requests;

@@ -287,7 +287,7 @@ impl Shard {
         if MEMBERS.should_log() {
             tracing::info!(%group, replica = %done.replica, added = done.add, outcome = ?done.outcome, "a membership change finished");
         }
-        // Ignore the error, which only means that nobody subscribes to the results of membership changes.
+        // The send fails only if the channel has no subscribers.
         let _ = self.member_events.send((group, done));
     }
 
