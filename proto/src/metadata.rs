@@ -31,6 +31,9 @@ pub const LAST_ENTRY_ID: &str = "pontoon-last-eid";
 /// Between stores: the request's hop count, which prevents forwarding loops between stores that disagree.
 pub const FORWARDED: &str = "pontoon-forwarded";
 
+/// In a request to `pontoon.v1.Restore`: the id, in decimal, that the addressed keyspace must have.
+pub const KEYSPACE_ID: &str = "pontoon-keyspace-id";
+
 /// In an error response: another cluster has taken the keyspace over. The store then ends the client's connection.
 pub const FENCED: &str = "pontoon-fenced";
 

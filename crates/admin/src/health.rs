@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use pontoon_cluster::diagnosis::{FENCED_ALARM, is_nearly_full};
+use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 use pontoon_cluster::{dormant, maintenance, placement, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
@@ -165,6 +165,9 @@ impl AdminService {
         let name_of = |id: u64| registry.stores.get(&id).map_or("", |store| store.name.as_str());
         reports.sort_by(|a, b| a.name.cmp(&b.name));
         silent.sort_by_key(|other| name_of(other.store));
+        if request.backups_only {
+            return api::HealthResponse { cluster, store, reports, silent, ..Default::default() };
+        }
         let mut answer = merged(&registry, reports, named);
         (answer.cluster, answer.store, answer.silent) = (cluster, store, silent);
         answer.stores = self.cluster_status(&crate::Positions::new()).stores;
@@ -212,6 +215,18 @@ impl AdminService {
     /// Builds this store's health report.
     async fn own_health(&self, named: Option<GroupId>, request: &api::HealthRequest) -> api::StoreHealth {
         let (node, registry) = (&self.node, self.registry());
+        let backup = api::StoreHealth {
+            store: self.header.store.0,
+            name: self.header.name.clone(),
+            up_ms: millis(self.health.started.elapsed()),
+            leaders: node.groups_led() as u64,
+            backups: self.backups("archive"),
+            upload_mark: self.engine.works().details(),
+            ..Default::default()
+        };
+        if request.backups_only {
+            return backup;
+        }
         let unready = match self.health.metrics.as_ref().filter(|_| request.readiness) {
             Some(pages) => tokio::time::timeout(READINESS_TIMEOUT, pages.is_ready()).await != Ok(true),
             None => false,
@@ -239,10 +254,14 @@ impl AdminService {
         };
         let round_trips = node.transport().link_report(node.store()).round_trips;
         let debug = if request.debug { Some(self.debug(&registry).await) } else { None };
+        let is_live =
+            |it: &Arc<Keyspace>| registry.group(it.group()).is_some_and(|record| record.retired.is_none());
+        let fenced = self.engine.keyspaces().into_iter().filter(|it| it.fence().is_some() && is_live(it));
+        let (moved, fenced): (Vec<_>, Vec<_>) = fenced.partition(|it| it.move_state().finished);
         api::StoreHealth {
-            name: self.header.name.clone(),
+            name: backup.name,
             version: pontoon_cluster::BuildInfo::current().to_semver(),
-            up_ms: millis(self.health.started.elapsed()),
+            up_ms: backup.up_ms,
             clock_ms: now_ms(),
             volumes: volumes(&self.health.data_dir),
             size: Some(self.size()),
@@ -250,7 +269,7 @@ impl AdminService {
             certificates: certificates(&self.health.tls),
             usages: self.usages(),
             latencies: lately.latencies(),
-            leaders: node.groups_led() as u64,
+            leaders: backup.leaders,
             replicas: (groups.len() + node.dormant_count()) as u64,
             resident_bytes: resident_bytes(),
             restarts: history.restarts,
@@ -260,11 +279,12 @@ impl AdminService {
             unwell_total,
             replica,
             busiest: busiest.collect(),
-            backups: self.backups("archive"),
+            backups: backup.backups,
+            upload_mark: backup.upload_mark,
             standby: self.backups("standby").pop(),
             promotion: self.engine.works().details(),
-            fenced_replicas: self.engine.keyspaces().into_iter().filter(|it| it.fence().is_some()).count()
-                as u64,
+            fenced_replicas: fenced.len() as u64,
+            moved_replicas: moved.len() as u64,
             exposed: self.exposure.warning().unwrap_or_default(),
             traffic: lately.traffic(&registry, named),
             clients: lately.clients(&registry, named),
@@ -428,6 +448,7 @@ impl AdminService {
         let raised = names.filter(|alarm| alarms.iter().any(|raised| raised.alarm() == *alarm));
         replica.alarms = raised.map(|alarm| alarm.as_str_name().to_owned()).collect();
         replica.alarms.extend(keyspace.fence().map(|_| FENCED_ALARM.to_owned()));
+        replica.alarms.extend(keyspace.move_state().finished.then(|| MOVED_ALARM.to_owned()));
         // Stores raise the corruption alarm without a member id, so an alarm with one came from a client.
         let corrupt = || alarms.iter().filter(|raised| raised.alarm() == AlarmType::Corrupt);
         replica.corrupt_by_client =

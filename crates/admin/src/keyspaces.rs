@@ -207,6 +207,15 @@ impl Keyspaces for AdminService {
         self.save_stream(request).await.map(Response::new)
     }
 
+    type ChangesStream = Answers<api::ChangesResponse>;
+
+    async fn changes(
+        &self,
+        request: Request<api::ChangesRequest>,
+    ) -> Result<Response<Self::ChangesStream>, Status> {
+        self.changes_stream(request).await.map(Response::new)
+    }
+
     async fn r#move(
         &self,
         request: Request<api::MoveRequest>,

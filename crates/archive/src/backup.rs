@@ -10,15 +10,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use anyhow::Context as _;
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::Bucket;
 use pontoon_cluster::UsageError;
 use pontoon_node::DriverStep;
-use pontoon_node::meta::Operators;
-use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{ListLogsRequest, ListStoresRequest, SaveRequest};
-use prost::Message as _;
+use pontoon_proto::v1::{ListLogsRequest, ListStoresRequest};
 use serde::Serialize;
 
 use crate::error::{Error, unusable};
@@ -28,7 +24,8 @@ use crate::reader::location::BackupLocation;
 use crate::reader::manifest::MANIFEST;
 use crate::reader::selection::check_key;
 use crate::reader::survey::check_copy;
-use crate::session::{Retry, Session, Store, is_denied, require_current};
+use crate::restore::operators::read_operators;
+use crate::session::{Retry, Session, require_current};
 use crate::snapshot::definition;
 use crate::{Catalogue, SavedGroup, histories, now_ms};
 
@@ -241,19 +238,4 @@ async fn build_catalogue(mut groups: Vec<SavedGroup>, session: &Session) -> anyh
         session.note("the operators are not in the backup: only an admin may read them");
     }
     Ok(Catalogue { groups, gone: Vec::new(), operators })
-}
-
-/// Reads the operators; `None` if the caller may not.
-async fn read_operators(store: Store) -> anyhow::Result<Option<Operators>> {
-    let read = async {
-        let request = SaveRequest { name: String::new(), operators: true };
-        let chunks =
-            require_current(KeyspacesClient::new(store.channel.clone()).save(request).await?)?.into_inner();
-        chunks.map_ok(|chunk| chunk.data.to_vec()).try_concat().await
-    };
-    match read.await {
-        Ok(bytes) => Ok(Some(Operators::decode(&bytes[..]).context("the operators cannot be decoded")?)),
-        Err(status) if is_denied(&status) => Ok(None),
-        Err(status) => Err(store.refusal(&status)),
-    }
 }

@@ -36,15 +36,19 @@
 //! - `migration`: live import from and export to an etcd.
 //! - [`session`], [`snapshot`]: the connection to a cluster; snapshots and files of single groups.
 //! - `backup`, `restore`, `rewind`, `inspect`, `rekey`: the operations.
+//! - `copy`: a keyspace that follows its original in another cluster, for a standby and for a move.
+//! - `moves`: moves a keyspace to another cluster ([`move_keyspace`]).
 //! - `standby`: follows another cluster's continuous backup ([`StandbyTask`]).
 
 mod backup;
 mod clock;
 mod continuous;
+mod copy;
 mod error;
 mod format;
 mod inspect;
 mod migration;
+mod moves;
 mod reader;
 mod rekey;
 mod restore;
@@ -65,6 +69,7 @@ pub use inspect::{BackupListing, CompactionGap, ListedGroup, ListedRange, list_b
 pub use migration::{
     CutOverOptions, EtcdCluster, ExportOptions, ExportReport, ImportOptions, ImportReport, export, import,
 };
+pub use moves::{MoveOptions, MoveReport, MoveStage, cancel_move, move_keyspace};
 pub use reader::assembly::{AssemblyError, assemble};
 pub use reader::download::{Download, locate, plan};
 pub use reader::location::BackupLocation;

@@ -12,7 +12,7 @@ use pontoon_cluster::Failover;
 use pontoon_node::Failures;
 use pontoon_proto::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
-use pontoon_proto::metadata::{KEYSPACE, STALE};
+use pontoon_proto::metadata::{KEYSPACE, KEYSPACE_ID, STALE};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
@@ -131,7 +131,7 @@ impl Connector for Reusing {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Operation {
-    /// `backup`, `restore`, `import` or `export`.
+    /// `backup`, `restore`, `import`, `export` or `move`.
     pub kind: &'static str,
     /// The name of the keyspace that the operation works on; empty for the whole cluster.
     pub keyspace: String,
@@ -475,6 +475,13 @@ pub fn addressed<T>(message: T, keyspace: &str, token: Option<&str>) -> anyhow::
     if let Some(token) = token {
         request.metadata_mut().insert("token", MetadataValue::try_from(token)?);
     }
+    Ok(request)
+}
+
+/// Builds a request to `pontoon.v1.Restore` that fails if another keyspace has taken the name.
+pub(crate) fn addressed_by_id<T>(message: T, keyspace: &str, id: u64) -> anyhow::Result<Request<T>> {
+    let mut request = addressed(message, keyspace, None)?;
+    request.metadata_mut().insert(KEYSPACE_ID, id.into());
     Ok(request)
 }
 

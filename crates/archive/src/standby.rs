@@ -6,15 +6,19 @@
 //! | file | job |
 //! |---|---|
 //! | `standby/tail.rs` | reads the objects that are new in the bucket |
-//! | `standby/follower.rs` | the loop, and the lag |
+//! | `standby/pace.rs` | reads only the heartbeat while the primary is idle |
+//! | `standby/follower.rs` | the loop |
 //! | `standby/state.rs` | the follower's state, and the choice of the next pieces |
-//! | `standby/copy.rs` | creates, updates and opens the copy of one keyspace |
+//! | `standby/loading.rs` | applies pieces to the copy of one keyspace |
+//! | `standby/deletions.rs` | deletes, undeletes and purges copies as the primary does |
+//! | `standby/operators.rs` | copies the operators |
+//! | `standby/report.rs` | compares the copies with the primary, and reports their readiness and lag |
 //! | `standby/claim.rs` | writes the fences to the ownership log |
 //! | `standby/promotion.rs` | decides when a keyspace is promoted |
+//! | `standby/late_copies.rs` | opens the copies that are undeleted or named after the promotion |
 //! | `standby/successor.rs` | notices that a restored cluster has replaced the primary |
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use pontoon_bucket::Bucket;
 use pontoon_cluster::{change_restores, one_line, random_id};
@@ -22,6 +26,8 @@ use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{ClusterVersion, META_GROUP, Registry, RestoreCommand, Standby};
+use pontoon_platform::time::Instant;
+use pontoon_proto::v1::PromotionCheck;
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -37,9 +43,14 @@ use crate::{histories, now_ms};
 use follower::POLL_INTERVAL;
 
 mod claim;
-mod copy;
+mod deletions;
 mod follower;
+mod late_copies;
+mod loading;
+mod operators;
+mod pace;
 mod promotion;
+mod report;
 mod state;
 mod successor;
 mod tail;
@@ -53,6 +64,7 @@ pub struct StandbyTask {
     session: Session,
     root: Bucket,
     history: Option<String>,
+    keeps_closed: bool,
 }
 
 impl StandbyTask {
@@ -67,7 +79,14 @@ impl StandbyTask {
         bucket: Bucket,
         history: Option<String>,
     ) -> Self {
-        Self { node, engine, registry, session, root: bucket, history }
+        Self { node, engine, registry, session, root: bucket, history, keeps_closed: false }
+    }
+
+    /// Leaves a closed copy closed when the primary opens the keyspace, for a cluster that closes all new keyspaces.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keeping_closed(self, keeps_closed: bool) -> Self {
+        Self { keeps_closed, ..self }
     }
 
     /// Runs the task on a thread of its own until `stop` completes.
@@ -85,7 +104,9 @@ impl StandbyTask {
         }
     }
 
-    async fn while_leading(&self) {
+    /// Runs the task on the caller's thread, which it blocks for file I/O.
+    #[doc(hidden)]
+    pub async fn while_leading(&self) {
         loop {
             if self.node.leads(META_GROUP) && self.node.read_barrier(META_GROUP).await.is_ok() {
                 let deposed = async {
@@ -93,7 +114,7 @@ impl StandbyTask {
                         tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 };
-                tokio::select! { () = deposed => {}, () = self.follow() => {} }
+                pontoon_platform::select! { () = deposed => {}, () = self.follow() => {} }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -110,15 +131,23 @@ impl StandbyTask {
             root: &self.root,
             bucket,
             standby,
+            keeps_closed: self.keeps_closed,
         };
-        follower::run(&cluster, &work).await;
-        drop(work);
-        claim::keep_fence(&cluster).await;
+        let follow = async {
+            follower::run(&cluster, &work).await;
+            drop(work);
+            claim::keep_fence(&cluster).await;
+        };
+        tokio::join!(follow, late_copies::open(&cluster));
     }
 
     /// Waits until the registry records which history the cluster follows.
     async fn attach(&self, work: &Work) -> Standby {
         let begun = Instant::now();
+        work.details(PromotionCheck {
+            not_ready: [(String::new(), report::UNREAD.to_owned())].into(),
+            ..PromotionCheck::default()
+        });
         loop {
             let registry = Arc::clone(&self.registry.borrow());
             if let Some(standby) = registry.standby() {

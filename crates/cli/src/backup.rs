@@ -17,6 +17,7 @@ mod restore;
 mod rewind;
 mod session;
 mod standby;
+mod standby_status;
 
 pub(crate) use keyspace::{KeyspaceRestoreArgs, print_restored, restore_one};
 pub(crate) use restore::{RestoreArgs, restore};

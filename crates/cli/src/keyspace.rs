@@ -8,6 +8,7 @@ mod deletion;
 mod limits;
 mod list_file;
 mod move_replica;
+mod moves;
 pub(crate) mod setting_flags;
 pub(crate) mod settings;
 mod shard;
@@ -123,8 +124,8 @@ pub(crate) enum KeyspaceCommand {
     /// Delete a keyspace; it can be undeleted during a grace period
     #[command(visible_alias = "rm")]
     Delete(deletion::DeleteArgs),
-    /// Move a replica to another store
-    Move(move_replica::MoveArgs),
+    /// Move a keyspace to another cluster while its clients write, or one of its replicas to another store
+    Move(moves::MoveArgs),
     /// Recover a deleted keyspace during its grace period
     Undelete(deletion::UndeleteArgs),
 }
@@ -158,7 +159,7 @@ struct UnfinishedRow {
     pieces: u64,
     revision: i64,
     given_up: bool,
-    /// Whether the keyspace is importing the changes of a running etcd.
+    /// Whether the keyspace takes the changes of a running etcd, or of its original in another cluster.
     follows: bool,
 }
 
@@ -175,7 +176,9 @@ impl std::fmt::Display for UnfinishedRow {
             return f.write_str("aborted; run `keyspace restore` again, or delete the keyspace");
         }
         if self.follows {
-            return f.write_str("follows an etcd; `keyspace import` resumes it, and --cut-over finishes it");
+            return f.write_str(
+                "follows an etcd or another cluster; `keyspace import`, `keyspace move` or `standby promote` finishes it",
+            );
         }
         write!(
             f,
@@ -220,7 +223,7 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Import(args) => import::import(*args, global).await,
         KeyspaceCommand::Export(args) => export::export(*args, global).await,
         KeyspaceCommand::Delete(args) => deletion::delete(args, global).await,
-        KeyspaceCommand::Move(args) => move_replica::run(args, global).await,
+        KeyspaceCommand::Move(args) => moves::run(args, global).await,
         KeyspaceCommand::Undelete(args) => deletion::undelete(args, global).await,
     }
 }

@@ -203,6 +203,24 @@ pub struct Global {
 }
 
 impl Global {
+    /// Reads the flags that reach another cluster from its configuration file. The environment does not apply.
+    pub(crate) fn from_file(path: &std::path::Path) -> Result<Self, UsageError> {
+        let command = Self::augment_args(clap::Command::new("pontoon"));
+        let sources = Sources { args: &["--config".into(), path.into()], env: &|_| None };
+        // The file may also have the flags of single commands.
+        let settings = args::config::read(&Tool::augment_subcommands(command.clone()), &sources, &[])?;
+        let (command, origins) = args::config::apply(command, settings);
+        if !origins.contains_key("endpoints") {
+            return Err(UsageError::new(format!(
+                "{} has no `endpoints`; add the cluster's client addresses",
+                path.display()
+            )));
+        }
+        let parsed =
+            command.try_get_matches_from(["pontoon"]).and_then(|matches| Self::from_arg_matches(&matches));
+        parsed.map_err(|error| UsageError::new(format!("{}: {}", path.display(), one_line(&error))))
+    }
+
     /// Returns the failpoints with which tests interrupt a multi-step command such as a restore, armed by
     /// `--failure-test`.
     pub(crate) fn failures(&self) -> Arc<Failures> {
@@ -287,7 +305,7 @@ enum Tool {
     Backup(backup::BackupArgs),
     /// Restore a one-off or a continuous backup
     Restore(backup::RestoreArgs),
-    /// Promote a standby cluster, or take a promotion back
+    /// Check or promote a standby cluster, or take a promotion back
     #[command(subcommand)]
     Standby(backup::StandbyCommand),
     /// Create, list, configure, copy and delete keyspaces

@@ -49,9 +49,11 @@ pub(crate) mod trust;
 pub use capacity::{CLIENT_CONNECTIONS, REQUEST_SLOTS, WATCHER_SLOTS};
 pub use clients::{hints, locked_out_clients};
 pub use explain::{Explanation, explain};
-pub use groups::{FENCED_ALARM, is_nearly_full};
+pub use groups::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
 pub use pontoon_kv::FailureCause;
 pub use slowness::LatencySplit;
+#[doc(hidden)]
+pub use stores::is_lag_known;
 pub use traffic::{Traffic, is_about_requests};
 
 /// The severity of a problem.

@@ -8,7 +8,7 @@ use pontoon_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     TxnRequest,
 };
-use pontoon_proto::v1::RewindStep;
+use pontoon_proto::v1::{HandOverRequest, RewindStep};
 use prost::Message;
 
 pub(crate) use self::deletions::Deletions;
@@ -45,6 +45,8 @@ const KIND_AUTHORED: u8 = 20;
 
 /// The first byte of [`RestoreStep::Rewind`].
 const STEP_REWIND: u8 = 7;
+/// The first byte of [`RestoreStep::HandOver`].
+const STEP_HAND_OVER: u8 = 9;
 
 const REPLY_OK: u8 = 0;
 const REPLY_ERROR: u8 = 1;
@@ -230,6 +232,8 @@ pub enum RestoreStep {
         /// The number of revisions to skip.
         by: u64,
     },
+    /// A step of a live keyspace's move to another cluster (`mvcc/hand_over.rs`). Needs the cluster version 0.3.
+    HandOver(HandOverRequest),
 }
 
 impl RestoreStep {
@@ -272,6 +276,10 @@ impl RestoreStep {
                 out.put_u64_le(*id);
                 out.put_u64_le(*by);
             }
+            Self::HandOver(step) => {
+                out.put_u8(STEP_HAND_OVER);
+                step.encode_raw(out);
+            }
         }
     }
 
@@ -300,6 +308,9 @@ impl RestoreStep {
                 Ok(Self::GiveUp { attempt: bytes.get_u64_le(), pieces: bytes.get_u64_le() })
             }
             5 if bytes.len() == 8 => Ok(Self::GoOn { pieces: bytes.get_u64_le() }),
+            STEP_HAND_OVER => {
+                HandOverRequest::decode(bytes).map(Self::HandOver).map_err(|_| EtcdError::UnknownCommand)
+            }
             8 if bytes.len() == 16 => Ok(Self::Raise { id: bytes.get_u64_le(), by: bytes.get_u64_le() }),
             _ => Err(EtcdError::UnknownCommand),
         }
@@ -429,6 +440,7 @@ mod tests {
             Command::Restore(RestoreStep::Follow("changes".into())),
             Command::Restore(RestoreStep::Rewind(RewindStep { attempt: 7, ..Default::default() })),
             Command::Restore(RestoreStep::Raise { id: 7, by: 9 }),
+            Command::Restore(RestoreStep::HandOver(HandOverRequest { id: 1 << 63, ..Default::default() })),
         ] {
             assert_eq!(Command::decode(&command.encode()), Ok(command));
         }

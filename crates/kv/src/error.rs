@@ -176,7 +176,7 @@ pub enum EtcdError {
     RestoreGoesOn = 63,
     /// A restore step was rejected, because its restore has been aborted.
     RestoreGivenUp = 64,
-    /// The keyspace rejects the request, because a standby has taken it over.
+    /// The keyspace rejects the request, because another cluster has taken it over.
     Fenced = 65,
 }
 
@@ -336,7 +336,7 @@ impl EtcdError {
             Self::Restoring => {
                 "pontoon: the keyspace is being restored and is unavailable until that finishes; if the restore \
                  was interrupted, run `pontoon keyspace restore` again, or `pontoon keyspace import` if the \
-                 source is a running etcd; a standby serves it after `pontoon standby promote`"
+                 source is a running etcd; a copy is served after `pontoon standby promote` or `pontoon keyspace move`"
             }
             Self::NotEmpty => {
                 "pontoon: only a new keyspace can be restored into, and this one has been written to; choose another name"
@@ -351,7 +351,7 @@ impl EtcdError {
                 "pontoon: the restore was aborted by another restore into the same keyspace; check the result of that one"
             }
             Self::Fenced => {
-                "pontoon: the keyspace is fenced, because its standby was promoted; connect to that cluster"
+                "pontoon: the keyspace is fenced, because another cluster has taken it over; connect to that cluster"
             }
             Self::AnswerNotKept => {
                 "pontoon: the write was executed by an earlier attempt, whose response was too large to be stored"

@@ -231,7 +231,16 @@ impl Store {
             let (registry, session) = (runtime.registry.clone(), standby::session(&server));
             let task =
                 StandbyTask::new(node.clone(), engine.clone(), registry, session, of.bucket, of.history);
-            runtime.spawn(task.run(runtime.stop.clone().cancelled_owned()));
+            let task = task.keeping_closed(config.access.close_new_keyspaces);
+            let (audit_log, admin, stop) =
+                (Arc::clone(&self.audit_log), config.access.initial_admin.clone(), runtime.stop.clone());
+            runtime.spawn(async move {
+                // A cluster that has the primary's admins would never add its own first one.
+                if let Some(name) = admin {
+                    stop.run_until_cancelled(audit_log.add_first_admin(&name)).await;
+                }
+                task.run(stop.cancelled_owned()).await;
+            });
         }
         let page = self.console(&server, &tls);
         let server = if config.no_console {

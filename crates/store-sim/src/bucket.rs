@@ -75,10 +75,10 @@ impl Client {
         response
     }
 
-    async fn store_after(self, delay: Duration, location: Path, payload: PutPayload) {
+    async fn store_after(self, delay: Duration, location: Path, payload: PutPayload, options: PutOptions) {
         sleep(delay).await;
         self.service.world.event("late upload", format_args!("{location}"));
-        let _ = self.service.objects.put(&location, payload).await;
+        let _ = self.service.objects.put_opts(&location, payload, options).await;
     }
 }
 
@@ -95,7 +95,7 @@ impl ObjectStore for Client {
         if let Err(error) = self.transmit().await {
             if self.life.is_alive() && world.chance(300) {
                 let delay = world.millis(0, OUTAGE_DELAY_MS_MAX);
-                tokio::spawn(self.clone().store_after(delay, location.clone(), payload));
+                tokio::spawn(self.clone().store_after(delay, location.clone(), payload, options));
             }
             return Err(error);
         }

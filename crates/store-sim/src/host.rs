@@ -25,6 +25,6 @@ impl Environment for Host {
     }
 
     fn file_system(&self) -> Option<&dyn FileSystem> {
-        Some(&self.0.files)
+        Some(&*self.0.files)
     }
 }

@@ -36,9 +36,13 @@
 //! [`Scenario::Wipes`] wipes stores of a cluster that has grown from its founders. [`Scenario::MissedChanges`] keeps a
 //! store down while another is replaced, and then needs it for a quorum.
 //!
+//! [`Scenario::Switchover`] and [`Scenario::Moves`] pass a keyspace between clusters, with the real admin API. One cluster at a time
+//! acknowledges its writes, no revision is used twice, and the last owner has every acknowledged write. Only an operator who
+//! uses force may lose the former owner's last writes.
+//!
 //! # Limits
-//! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway, the admin API,
-//! authentication and rate limits do not run. The operator proposes registry changes directly. Stores start and stop
+//! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway,
+//! authentication and rate limits do not run. In one cluster, the operator proposes registry changes directly. Stores start and stop
 //! through `pontoon_cluster::runtime`, as in the server, but have no TLS, and all run the same build. The engine's cache
 //! never evicts. A restore is assembled and parsed, but not loaded into a cluster.
 //!
@@ -48,6 +52,7 @@
 //! No zone fails during a procedure that changes the number of voters of the registry by two. While a store joins, the
 //! registry need not survive the loss of a zone.
 
+mod admin;
 mod availability;
 mod backup;
 mod bucket;
@@ -65,6 +70,7 @@ mod mutation;
 mod nemesis;
 mod operator;
 mod outcome;
+mod ownership;
 mod permits;
 mod placement;
 mod procedures;

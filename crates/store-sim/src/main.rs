@@ -26,18 +26,29 @@ struct Arguments {
     /// Make the stores ignore stores that are not in their registries, to test the scenarios wipes and missed-changes.
     #[arg(long)]
     ignore_callers: bool,
+    /// Make the operators add --force to their commands, to test the scenarios switchover and moves.
+    #[arg(long)]
+    force_secretly: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { sweep, duration, scenario, discard_engines, trust_readiness, ignore_callers } =
-        Arguments::parse();
+    let Arguments {
+        sweep,
+        duration,
+        scenario,
+        discard_engines,
+        trust_readiness,
+        ignore_callers,
+        force_secretly,
+    } = Arguments::parse();
     sweep.run(|seed| {
         let simulation = Simulation::new(seed).seconds(duration).trace(sweep.trace);
         let simulation = simulation
             .scenario(scenario)
             .discard_engines(discard_engines)
             .trust_readiness(trust_readiness)
-            .ignore_callers(ignore_callers);
+            .ignore_callers(ignore_callers)
+            .force_secretly(force_secretly);
         simulation.run().map_err(|failure| (failure.at, format!("seed {seed}: {failure}")))
     })
 }

@@ -69,6 +69,11 @@ impl Process {
         self.stop.cancel();
     }
 
+    /// Waits until the process crashes, or begins to shut down.
+    pub(crate) async fn stopping(&self) {
+        self.stop.cancelled().await;
+    }
+
     pub(crate) async fn stopped(&self) {
         self.stopped.cancelled().await;
     }

@@ -30,6 +30,16 @@ pub enum Scenario {
     Wipes,
     /// Only a store that misses a replacement, and is then needed for a quorum.
     MissedChanges,
+    /// Random faults while two standbys of one primary are promoted, and their promotions are cancelled.
+    Switchover,
+    /// Random faults while a keyspace moves between two clusters, by commands that are killed and that overlap.
+    Moves,
+}
+
+impl Scenario {
+    pub(crate) fn has_several_clusters(self) -> bool {
+        matches!(self, Self::Switchover | Self::Moves)
+    }
 }
 
 #[derive(Debug)]
@@ -55,6 +65,7 @@ pub(crate) struct Profile {
     pub(crate) discovers_peers: bool,
     /// Whether the first start has the founding delay. The start of a wiped store always has it.
     pub(crate) delays_founding: bool,
+    pub(crate) has_admin_api: bool,
 }
 
 impl Profile {
@@ -85,6 +96,7 @@ impl Profile {
             has_zones: rng.chance(600) || scenario == Scenario::Procedures,
             discovers_peers: true,
             delays_founding: scenario == Scenario::Wipes,
+            has_admin_api: scenario.has_several_clusters(),
         };
         // As in the server.
         profile.runtime.log.repair = true;
@@ -100,6 +112,11 @@ impl Profile {
         if scenario == Scenario::MissedChanges {
             // The stopped store must keep its replicas.
             (profile.founders, profile.rebuild_after) = (3, Duration::from_secs(3600));
+        }
+        if scenario.has_several_clusters() {
+            // Without the gateway, a request needs a loaded replica on the store that it reaches.
+            (profile.founders, profile.dormant_above, profile.has_damage) =
+                (one_of(rng, [1, 3]), usize::MAX, false);
         }
         profile
     }

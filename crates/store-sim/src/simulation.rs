@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
-use futures_util::TryFutureExt as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use pontoon_node_sim::machines::Machines as _;
 use pontoon_node_sim::supervisor::{print_trace, supervise};
 use pontoon_node_sim::world::Violation;
 use pontoon_node_sim::{Report, panics};
 use pontoon_platform::simulation;
+use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,7 +24,7 @@ use crate::operator::Operator;
 use crate::outcome::Failure;
 use crate::profile::Scenario;
 use crate::site::Site;
-use crate::{damage, growth, mutation, nemesis, permits, procedures};
+use crate::{damage, growth, mutation, nemesis, ownership, permits, procedures};
 
 /// The number of procedures, or of rounds of damage, in a scenario that has nothing else.
 const ROUNDS: usize = 3;
@@ -39,6 +40,7 @@ pub struct Simulation {
     discards_engines: bool,
     trusts_readiness: bool,
     ignores_callers: bool,
+    forces_secretly: bool,
 }
 
 impl Simulation {
@@ -52,6 +54,7 @@ impl Simulation {
             discards_engines: false,
             trusts_readiness: false,
             ignores_callers: false,
+            forces_secretly: false,
         }
     }
 
@@ -60,8 +63,7 @@ impl Simulation {
         Self { seconds, ..self }
     }
 
-    /// Selects the phases of the run. Only [`Scenario::All`] has random faults; in the others, the clients first run
-    /// undisturbed.
+    /// Selects the phases of the run. In a scenario without random faults, the clients first run undisturbed.
     pub fn scenario(self, scenario: Scenario) -> Self {
         Self { scenario, ..self }
     }
@@ -84,6 +86,12 @@ impl Simulation {
         Self { ignores_callers, ..self }
     }
 
+    /// Makes the operators add `--force` to their commands. [`Scenario::Switchover`] and [`Scenario::Moves`] must then find two
+    /// owners, or a lost write.
+    pub fn force_secretly(self, forces_secretly: bool) -> Self {
+        Self { forces_secretly, ..self }
+    }
+
     /// Prints the run's events and the stores' log messages to standard output. The run itself does not change.
     pub fn trace(self, trace: bool) -> Self {
         Self { trace, ..self }
@@ -97,29 +105,51 @@ impl Simulation {
     /// # Panics
     /// The caller runs on a tokio runtime.
     pub fn run(self) -> Result<Report, Failure> {
-        let Self { seed, seconds, trace, scenario, discards_engines, trusts_readiness, ignores_callers } =
-            self;
+        let Self {
+            seed,
+            seconds,
+            trace,
+            scenario,
+            discards_engines,
+            trusts_readiness,
+            ignores_callers,
+            forces_secretly,
+        } = self;
         let mut site = Site::new(seed, scenario);
-        site.profile.discovers_peers = !ignores_callers;
+        Arc::get_mut(&mut site.profile).expect("no other cluster exists yet").discovers_peers =
+            !ignores_callers;
         let cluster = Cluster::new(site);
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
         let _subscriber = trace.then(|| print_trace(Arc::clone(world)));
-        simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
+        let run = async {
             world.event("seed", format_args!("{seed}"));
             tracing::info!(target: "sim", "{:?}", cluster.site.profile);
-            let phases = run_phases(Arc::clone(&cluster), self).map_err(|error| format!("{error:#}"));
+            let phases = if scenario.has_several_clusters() {
+                // The commands' futures are not `Send`.
+                let duration = Duration::from_secs(seconds);
+                let task =
+                    spawn_local(ownership::run(Arc::clone(&cluster), scenario, duration, forces_secretly));
+                AbortOnDropHandle::new(task).map(|ended| ended?).boxed()
+            } else {
+                run_phases(Arc::clone(&cluster), self).boxed()
+            };
+            let phases = phases.map_err(|error| format!("{error:#}"));
             let stores = cluster.site.drives.keys().copied();
             let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
             let scenario = scenario.to_possible_value().expect("no scenario is hidden");
             let replay = format!(
-                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
+                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
                 scenario.get_name(),
                 if discards_engines { " --discard-engines" } else { "" },
                 if trusts_readiness { " --trust-readiness" } else { "" },
                 if ignores_callers { " --ignore-callers" } else { "" },
+                if forces_secretly { " --force-secretly" } else { "" },
             );
             outcome.map_err(|Violation { property, detail, at }| Failure { property, detail, at, replay })
+        };
+        simulation::run(Rc::new(Host(Arc::clone(&cluster.site))), async {
+            LocalSet::new().run_until(run).await
         })
     }
 }
@@ -163,6 +193,7 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
         Scenario::DamagedValues => damage::check_values(&cluster, &operator).await?,
         Scenario::Wipes => growth::check_wipes(&cluster, &mut operator).await?,
         Scenario::MissedChanges => growth::check_missed_changes(&cluster, &mut operator).await?,
+        Scenario::Switchover | Scenario::Moves => unreachable!("these scenarios have their own phases"),
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The simulation state that survives the crashes and restarts of the stores' processes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use pontoon_node::StoreId;
@@ -14,16 +15,22 @@ use crate::bucket::ObjectService;
 use crate::impairments::Impairments;
 use crate::profile::{Profile, REPLACEMENT_STORES, SPARE_STORES, Scenario};
 
+/// The id of a run's first cluster, which has the continuous backup.
 pub(crate) const CLUSTER_ID: u64 = 1;
+/// The difference between the ids of the first stores of two clusters.
+const STORE_IDS_PER_CLUSTER: u64 = 100;
 pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 
 pub(crate) struct Site {
     pub(crate) world: Arc<World>,
-    pub(crate) profile: Profile,
+    pub(crate) profile: Arc<Profile>,
+    pub(crate) cluster: u64,
+    /// Whether the cluster follows the backup of the first one.
+    pub(crate) is_standby: bool,
     pub(crate) network: Arc<Network>,
     /// The drives of the founders and of the stores that may join.
     pub(crate) drives: BTreeMap<StoreId, Arc<Drive>>,
-    pub(crate) files: Files,
+    pub(crate) files: Arc<Files>,
     pub(crate) objects: Arc<ObjectService>,
     /// The stores that should be running: those that were started, and neither removed nor destroyed.
     pub(crate) stores: Mutex<BTreeSet<StoreId>>,
@@ -47,13 +54,42 @@ impl Site {
         let mut rng = Rng::new(seed);
         let profile = Profile::new(&mut rng, scenario);
         let world = Arc::new(World::new(rng));
+        let (network, objects) = (
+            Network::new(Arc::clone(&world), profile.runtime.latency_ms_max),
+            ObjectService::new(Arc::clone(&world)),
+        );
+        Self::with(CLUSTER_ID, Arc::new(profile), world, network, Arc::default(), objects)
+    }
+
+    /// Returns another cluster with the same settings, network and bucket.
+    pub(crate) fn neighbour(&self, cluster: u64, is_standby: bool) -> Self {
+        let Self { profile, world, network, files, objects, .. } = self;
+        let (network, files, objects) = (Arc::clone(network), Arc::clone(files), Arc::clone(objects));
+        Self {
+            is_standby,
+            ..Self::with(cluster, Arc::clone(profile), Arc::clone(world), network, files, objects)
+        }
+    }
+
+    fn with(
+        cluster: u64,
+        profile: Arc<Profile>,
+        world: Arc<World>,
+        network: Arc<Network>,
+        files: Arc<Files>,
+        objects: Arc<ObjectService>,
+    ) -> Self {
         let drive = |store| (StoreId(store), Drive::new(Arc::clone(&world), profile.runtime.sync_ms_max));
         Self {
-            network: Network::new(Arc::clone(&world), profile.runtime.latency_ms_max),
-            drives: (1..=profile.founders + SPARE_STORES + REPLACEMENT_STORES).map(drive).collect(),
-            files: Files::default(),
-            objects: ObjectService::new(Arc::clone(&world)),
-            stores: Mutex::new((1..=profile.founders).map(StoreId).collect()),
+            cluster,
+            is_standby: false,
+            network,
+            drives: store_ids(cluster, profile.founders + SPARE_STORES + REPLACEMENT_STORES)
+                .map(drive)
+                .collect(),
+            files,
+            objects,
+            stores: Mutex::new(store_ids(cluster, profile.founders).map(StoreId).collect()),
             leaving: Mutex::default(),
             damaged: Mutex::default(),
             damaged_log: Mutex::default(),
@@ -64,6 +100,11 @@ impl Site {
             world,
             profile,
         }
+    }
+
+    /// The ids of the stores that bootstrap the cluster.
+    pub(crate) fn founders(&self) -> RangeInclusive<u64> {
+        store_ids(self.cluster, self.profile.founders)
     }
 
     /// Returns the stores that should be running.
@@ -78,6 +119,11 @@ impl Site {
         }
         lock(&self.zones).get(&store).copied().unwrap_or(ZONES[(store.0 as usize - 1) % ZONES.len()])
     }
+}
+
+fn store_ids(cluster: u64, count: u64) -> RangeInclusive<u64> {
+    let before = (cluster - CLUSTER_ID) * STORE_IDS_PER_CLUSTER;
+    before + 1..=before + count
 }
 
 pub(crate) fn store_name(store: StoreId) -> String {

@@ -12,7 +12,7 @@ use pontoon_node::meta::{self, Registry};
 use pontoon_node::storage::Header;
 use pontoon_node::{NodeConfig, StoreId, TransportConfig};
 
-use crate::site::{CLUSTER_ID, Site, client_address, peer_address, store_name};
+use crate::site::{Site, client_address, peer_address, store_name};
 
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The server's default.
@@ -30,7 +30,7 @@ pub(crate) struct Startup {
 impl Startup {
     pub(crate) fn settings(&self) -> Settings {
         let (store, profile) = (self.store, &self.site.profile);
-        let mut transport = TransportConfig::new(CLUSTER_ID, store, store_name(store));
+        let mut transport = TransportConfig::new(self.site.cluster, store, store_name(store));
         transport.advertise = peer_address(store);
         transport.limits = profile.runtime.transport.clone();
         Settings {
@@ -57,7 +57,7 @@ impl Identity for Startup {
     }
 
     fn remotes(&self) -> Vec<String> {
-        if self.store.0 <= self.site.profile.founders {
+        if self.site.founders().contains(&self.store.0) {
             return Vec::new();
         }
         let others = self.site.started().into_iter().filter_map(|store| self.dial.get(&store_name(store)));
@@ -73,8 +73,8 @@ impl Identity for Startup {
             let address = peer_address(store).parse().map_err(anyhow::Error::msg)?;
             anyhow::Ok(InitialStore { store: store.0, name: store_name(store), address })
         };
-        let stores = (1..=self.site.profile.founders).map(StoreId).map(initial).collect::<Result<_, _>>()?;
-        Ok((Bootstrap { cluster: CLUSTER_ID, own: initial(self.store)?, stores }, ELECTION_TIMEOUT))
+        let stores = self.site.founders().map(StoreId).map(initial).collect::<Result<_, _>>()?;
+        Ok((Bootstrap { cluster: self.site.cluster, own: initial(self.store)?, stores }, ELECTION_TIMEOUT))
     }
 
     fn initial_registry(&self, _: &Header) -> anyhow::Result<Option<Registry>> {
@@ -83,7 +83,7 @@ impl Identity for Startup {
 
     fn check(&self, header: &Header, _: &Registry) -> anyhow::Result<()> {
         ensure!(
-            (header.cluster, header.store) == (CLUSTER_ID, self.store),
+            (header.cluster, header.store) == (self.site.cluster, self.store),
             "its log has the header {header:?}"
         );
         Ok(())

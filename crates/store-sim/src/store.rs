@@ -19,6 +19,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response, header};
+use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::site::{CLUSTER_ID, Site};
@@ -33,6 +34,8 @@ pub(crate) struct Services {
     pub(crate) etcd: EtcdServices<NodeConsensus>,
     /// The check behind `/readyz`.
     pub(crate) readiness: Arc<CatchUp>,
+    /// The admin API, in the scenarios that use it.
+    pub(crate) admin: Option<Routes>,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
@@ -49,15 +52,19 @@ impl Services {
             bucket: site.objects.bucket(life),
             keep: site.profile.backup_keep,
         };
-        runtime.background(archivist.run_every(site.profile.backup_interval));
+        if site.cluster == CLUSTER_ID {
+            runtime.background(archivist.run_every(site.profile.backup_interval));
+        }
         let schemes = Schemes { clients_encrypted: false, peers_encrypted: false };
         let consensus = NodeConsensus::new(node.clone(), registry.clone(), header, ELECTION_TIMEOUT, schemes);
-        let positions = Positions::new(node.clone(), registry.clone(), CLUSTER_ID, None);
+        let positions = Positions::new(node.clone(), registry.clone(), site.cluster, None);
+        let etcd = runtime.serve_keyspaces(consensus.with_standby(site.is_standby), Arc::default());
         Self {
             node: node.clone(),
             engine: engine.clone(),
             directory: Arc::clone(directory),
-            etcd: runtime.serve_keyspaces(consensus, Arc::default()),
+            admin: site.profile.has_admin_api.then(|| crate::admin::routes(runtime, site, &etcd)),
+            etcd,
             readiness: Arc::new(CatchUp::new(node.clone(), registry.clone()).with_dormant(positions)),
             registry: registry.clone(),
         }

@@ -68,3 +68,26 @@ fn the_availability_check_finds_a_store_that_rejects_members_that_joined_while_i
     let property = violation_by_ignoring_callers(Scenario::MissedChanges);
     assert_eq!(property, "a procedure keeps the tolerance of failures");
 }
+
+/// Checks that a hand-over passes and is deterministic, and that the checks notice an operator who adds `--force`.
+fn check_ownership(scenario: Scenario, event: &str) {
+    let simulation = |seed| Simulation::new(seed).seconds(15).scenario(scenario);
+    let [first, again] =
+        [1, 1].map(|seed| simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}")));
+    assert!(first == again && first.events.contains_key(event), "{first:?}\n{again:?}");
+    let failure = (1..=10)
+        .find_map(|seed| simulation(seed).force_secretly(true).run().err())
+        .expect("a check finds the fault");
+    let properties = ["one cluster at a time acknowledges writes", "no acknowledged write is lost"];
+    assert!(properties.contains(&failure.property), "{failure}");
+}
+
+#[test]
+fn one_of_a_primary_and_two_standbys_acknowledges_writes() {
+    check_ownership(Scenario::Switchover, "owner checked");
+}
+
+#[test]
+fn one_of_the_two_clusters_of_a_move_acknowledges_writes() {
+    check_ownership(Scenario::Moves, "keyspace moved");
+}

@@ -292,6 +292,56 @@ pub struct LookResponse {
     /// The keyspace rejects clients, because an announced restore has not begun.
     #[prost(bool, tag = "7")]
     pub awaits_restore: bool,
+    /// Present if the cluster version allows moves between clusters.
+    #[prost(message, optional, tag = "8")]
+    pub move_state: ::core::option::Option<MoveState>,
+    /// The keyspace rejects clients, because a move or a standby has fenced it.
+    #[prost(bool, tag = "9")]
+    pub fenced: bool,
+    /// The Raft term of its last applied entry.
+    #[prost(uint64, tag = "10")]
+    pub term: u64,
+    /// It is larger than its quota.
+    #[prost(bool, tag = "11")]
+    pub over_quota: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashCopyRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashCopyResponse {
+    /// The hash.
+    #[prost(fixed64, tag = "1")]
+    pub hash: u64,
+    /// The progress of the restore when the hash was complete.
+    #[prost(message, optional, tag = "2")]
+    pub restore: ::core::option::Option<UnfinishedRestore>,
+}
+/// This message is also stored in the keyspace's Raft log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandOverRequest {
+    /// The move's id. Its highest bit is set, and a later move has a greater one.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The step.
+    #[prost(enumeration = "HandOverAction", tag = "2")]
+    pub action: i32,
+    /// With HAND_OVER_ACTION_CANCEL: the number of revisions to skip, because the other cluster may have used them. The
+    /// keyspace is then compacted too.
+    #[prost(uint64, tag = "3")]
+    pub raise_by: u64,
+}
+/// A keyspace's moves to other clusters. This message is also stored in its state.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveState {
+    /// The id of the move that has fenced the keyspace; 0 if there is none.
+    #[prost(fixed64, tag = "1")]
+    pub fence: u64,
+    /// That move is finished.
+    #[prost(bool, tag = "2")]
+    pub finished: bool,
+    /// The greatest id of a cancelled move.
+    #[prost(fixed64, tag = "3")]
+    pub cancelled: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GiveUpRequest {
@@ -540,6 +590,39 @@ pub struct RewindState {
     #[prost(int64, tag = "8")]
     pub last_to_revision: i64,
 }
+/// The steps of `HandOverRequest`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HandOverAction {
+    /// Stops the keyspace, unless it is fenced already or the move was cancelled.
+    Fence = 0,
+    /// Records that the other cluster serves the keyspace.
+    Finish = 1,
+    /// Lifts the move's fence, and refuses that fence from then on. A finished move needs `raise_by`.
+    Cancel = 2,
+}
+impl HandOverAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Fence => "HAND_OVER_ACTION_FENCE",
+            Self::Finish => "HAND_OVER_ACTION_FINISH",
+            Self::Cancel => "HAND_OVER_ACTION_CANCEL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HAND_OVER_ACTION_FENCE" => Some(Self::Fence),
+            "HAND_OVER_ACTION_FINISH" => Some(Self::Finish),
+            "HAND_OVER_ACTION_CANCEL" => Some(Self::Cancel),
+            _ => None,
+        }
+    }
+}
 /// The kinds of `RewindStep`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -586,7 +669,8 @@ pub mod restore_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Like etcd's services, it is addressed to a keyspace (by host, metadata `pontoon-keyspace`, or
-    /// listener), and every store serves it.
+    /// listener), and every store serves it. With the metadata `pontoon-keyspace-id` (decimal), a call
+    /// fails with ABORTED if another keyspace has taken the name.
     #[derive(Debug, Clone)]
     pub struct RestoreClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -735,6 +819,24 @@ pub mod restore_client {
         > {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/Rewrite").await
         }
+        /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source. Since 0.3.0.
+        pub async fn hash_copy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HashCopyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HashCopyResponse>,
+            tonic::Status,
+        > {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/HashCopy").await
+        }
+        /// Records a step of the keyspace's move to another cluster, and returns the state after it. A step that the state
+        /// does not allow has no effect. Since 0.3.0.
+        pub async fn hand_over(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HandOverRequest>,
+        ) -> std::result::Result<tonic::Response<super::MoveState>, tonic::Status> {
+            crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Restore/HandOver").await
+        }
     }
 }
 /// Generated server implementations.
@@ -802,9 +904,24 @@ pub mod restore_server {
             let _ = request;
             Err(tonic::Status::unimplemented("not implemented"))
         }
+        /// Hashes a keyspace in the `Follow` phase, as `Keyspaces.Changes` does for its source. Since 0.3.0.
+        async fn hash_copy(
+            &self,
+            request: tonic::Request<super::HashCopyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HashCopyResponse>,
+            tonic::Status,
+        >;
+        /// Records a step of the keyspace's move to another cluster, and returns the state after it. A step that the state
+        /// does not allow has no effect. Since 0.3.0.
+        async fn hand_over(
+            &self,
+            request: tonic::Request<super::HandOverRequest>,
+        ) -> std::result::Result<tonic::Response<super::MoveState>, tonic::Status>;
     }
     /// Like etcd's services, it is addressed to a keyspace (by host, metadata `pontoon-keyspace`, or
-    /// listener), and every store serves it.
+    /// listener), and every store serves it. With the metadata `pontoon-keyspace-id` (decimal), a call
+    /// fails with ABORTED if another keyspace has taken the name.
     #[derive(Debug)]
     pub struct RestoreServer<T> {
         inner: Arc<T>,
@@ -996,6 +1113,30 @@ pub mod restore_server {
                     let inner = self.inner.clone();
                     crate::unary::answer(limits, req, move |request| async move {
                         <T as Restore>::rewrite(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Restore/HashCopy" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Restore>::hash_copy(&inner, request).await
+                    })
+                }
+                "/pontoon.v1.Restore/HandOver" => {
+                    let limits = crate::unary::Limits {
+                        accepted: self.accept_compression_encodings,
+                        sent: self.send_compression_encodings,
+                        decoded_bytes_max: self.max_decoding_message_size,
+                        encoded_bytes_max: self.max_encoding_message_size,
+                    };
+                    let inner = self.inner.clone();
+                    crate::unary::answer(limits, req, move |request| async move {
+                        <T as Restore>::hand_over(&inner, request).await
                     })
                 }
                 _ => {
@@ -1977,6 +2118,9 @@ pub struct HealthRequest {
     /// Let each store run its readiness probe, and report the result.
     #[prost(bool, tag = "4")]
     pub readiness: bool,
+    /// Report only each store's name, uptime, number of leaders and continuous backup.
+    #[prost(bool, tag = "5")]
+    pub backups_only: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HealthResponse {
@@ -2164,9 +2308,16 @@ pub struct StoreHealth {
     /// With `standby`: the reasons why keyspaces cannot be promoted.
     #[prost(message, optional, tag = "79")]
     pub promotion: ::core::option::Option<PromotionCheck>,
-    /// The number of its replicas that reject clients, because a standby has taken their keyspace over.
+    /// The number of its replicas that reject clients, because a standby has taken their keyspace over, or a move to another
+    /// cluster is handing it over.
     #[prost(uint64, tag = "41")]
     pub fenced_replicas: u64,
+    /// The number of its replicas whose keyspace has moved to another cluster.
+    #[prost(uint64, tag = "56")]
+    pub moved_replicas: u64,
+    /// Absent without a continuous backup, and from stores before 0.3.0.
+    #[prost(message, optional, tag = "57")]
+    pub upload_mark: ::core::option::Option<UploadMark>,
     /// Security warnings with their remedies, one per line: an open admin API or peer port, an expiring
     /// admin token.
     #[prost(string, tag = "27")]
@@ -2235,7 +2386,7 @@ pub struct FollowingBackup {
     /// The backup's location.
     #[prost(string, tag = "1")]
     pub place: ::prost::alloc::string::String,
-    /// The backup's lag: the age of the oldest change that it lacks, in milliseconds.
+    /// The backup's lag: the age of the oldest change that it lacks, in milliseconds. An upper bound if the lag is unknown.
     #[prost(uint64, tag = "2")]
     pub behind_ms: u64,
     /// The error that stalls the backup; empty if there is none.
@@ -2257,6 +2408,25 @@ pub struct PromotionCheck {
     /// The history of a cluster that was restored after the primary had stopped; empty if there is none.
     #[prost(string, tag = "3")]
     pub successor: ::prost::alloc::string::String,
+    /// The lag of each keyspace that the next two fields do not name, in milliseconds; absent if it is unknown.
+    #[prost(uint64, optional, tag = "4")]
+    pub behind_ms: ::core::option::Option<u64>,
+    /// The keyspaces with a greater lag, by name.
+    #[prost(btree_map = "string, uint64", tag = "5")]
+    pub lagging_ms: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
+    /// The keyspaces whose lag is unknown, because their copies are not loaded.
+    #[prost(string, repeated, tag = "6")]
+    pub unloaded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The progress of a store's continuous backup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UploadMark {
+    /// Changes whenever the store has added an object to the backup.
+    #[prost(fixed64, tag = "1")]
+    pub value: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupRate {
@@ -2446,7 +2616,7 @@ pub struct ReplicaHealth {
     pub size_bytes: u64,
     #[prost(uint64, tag = "13")]
     pub quota_bytes: u64,
-    /// The alarms that are raised: "NOSPACE", "CORRUPT", "FENCED".
+    /// The alarms that are raised: "NOSPACE", "CORRUPT", "FENCED", "MOVED".
     #[prost(string, repeated, tag = "14")]
     pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The quota raised NOSPACE, and clears it when space is free again. If false, a client raised it.
@@ -6196,6 +6366,53 @@ pub mod turns_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesRequest {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its id. ABORTED if another keyspace has taken the name.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// The revision that the caller has. If it is 0, or compaction has removed later changes, the response has all versions.
+    #[prost(int64, tag = "3")]
+    pub after_revision: i64,
+    /// End the stream with a hash of the keys, leases and users.
+    #[prost(bool, tag = "4")]
+    pub hash: bool,
+}
+/// The first message has `summary`, and the last one has `hash` if that was requested.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesResponse {
+    /// The state that the stream leads to.
+    #[prost(message, optional, tag = "1")]
+    pub summary: ::core::option::Option<ChangesSummary>,
+    /// The next bytes of an incremental or full backup. The encoding is private to `pontoon keyspace move`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
+    /// The hash that `Restore.HashCopy` returns for an equal copy.
+    #[prost(fixed64, optional, tag = "3")]
+    pub hash: ::core::option::Option<u64>,
+}
+/// A keyspace's state at one entry of its Raft log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesSummary {
+    /// The stream has all versions.
+    #[prost(bool, tag = "1")]
+    pub full: bool,
+    /// The keyspace's revision.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The term of the entry.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    /// The greatest id of a fence that stops the keyspace; 0 if it serves clients.
+    #[prost(fixed64, tag = "4")]
+    pub fence: u64,
+    /// The keyspace's size in bytes.
+    #[prost(uint64, tag = "5")]
+    pub size_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SaveRequest {
     /// The keyspace's name.
     #[prost(string, tag = "1")]
@@ -6683,6 +6900,32 @@ pub mod keyspaces_client {
             req.extensions_mut().insert(GrpcMethod::new("pontoon.v1.Keyspaces", "Save"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Streams the changes of a keyspace after a revision, with all its leases and users, for a move to another cluster. It works
+        /// while the keyspace is fenced. Permissions and errors are those of `Save`. Since 0.3.0.
+        pub async fn changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ChangesResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::StreamCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pontoon.v1.Keyspaces/Changes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pontoon.v1.Keyspaces", "Changes"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -6813,6 +7056,18 @@ pub mod keyspaces_server {
             &self,
             request: tonic::Request<super::SaveRequest>,
         ) -> std::result::Result<tonic::Response<Self::SaveStream>, tonic::Status>;
+        /// Server streaming response type for the Changes method.
+        type ChangesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ChangesResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams the changes of a keyspace after a revision, with all its leases and users, for a move to another cluster. It works
+        /// while the keyspace is fenced. Permissions and errors are those of `Save`. Since 0.3.0.
+        async fn changes(
+            &self,
+            request: tonic::Request<super::ChangesRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ChangesStream>, tonic::Status>;
     }
     /// Every store serves it on its client listeners, like `Admin`.
     #[derive(Debug)]
@@ -7136,6 +7391,52 @@ pub mod keyspaces_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SaveSvc(inner);
+                        let codec = crate::codec::StreamCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pontoon.v1.Keyspaces/Changes" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangesSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<
+                        T: Keyspaces,
+                    > tonic::server::ServerStreamingService<super::ChangesRequest>
+                    for ChangesSvc<T> {
+                        type Response = super::ChangesResponse;
+                        type ResponseStream = T::ChangesStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangesSvc(inner);
                         let codec = crate::codec::StreamCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -1,29 +1,31 @@
-//! `Keyspaces.Save`: reads a keyspace for a backup through the admin API, so the limits and logins of the
-//! keyspace's own clients do not apply.
+//! `Keyspaces.Save` and `Changes`: read a keyspace for a backup or a move through the admin API, so the limits and logins of
+//! the keyspace's own clients do not apply.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use pontoon_gateway::Caller;
-use pontoon_kv::Keyspace;
-use pontoon_kv::outcome;
+use pontoon_gateway::{Caller, StoreChannel};
+use pontoon_kv::archive::{Cut, KeyspaceMark};
+use pontoon_kv::{Keyspace, StoreError, outcome};
+use pontoon_measure::works::Work;
 use pontoon_node::meta::{GroupKind, GroupRecord, OperatorRole};
+use pontoon_platform::task::spawn_blocking;
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{SaveRequest, SaveResponse};
+use pontoon_proto::v1::{ChangesRequest, ChangesResponse, ChangesSummary, SaveRequest, SaveResponse};
 use pontoon_raft_core::types::StoreId;
 use pontoon_tls::ConnectionInfo;
 use prost::Message as _;
-use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tonic::{Request, Status};
 
 use crate::bulk::Answers;
 use crate::{AdminService, LEADER_TIMEOUT};
 
-/// Limits the keyspaces that are saved concurrently: each stream holds a thread and a snapshot of the
+/// Limits the keyspaces that are saved concurrently: each stream holds a snapshot of the
 /// key-value engine. Further calls wait.
 static STREAMS: Semaphore = Semaphore::const_new(4);
 /// A client that reads nothing of a keyspace's backup stream for this long is disconnected, which releases
@@ -36,26 +38,129 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// The caller name under which a request from the store's own Unix user is forwarded to another store.
 const OWN_USER: &str = "unix-socket";
 
+/// The result of [`AdminService::locate`].
+enum Located<T> {
+    /// A snapshot of the local replica, and a place among [`STREAMS`].
+    Here(T, Arc<Keyspace>, Option<SemaphorePermit<'static>>),
+    /// A store with a replica. The request is marked as forwarded.
+    Elsewhere(KeyspacesClient<StoreChannel>),
+}
+
+/// Returns whether the caller is a logged-in admin, and names the store's own user.
+fn is_admin<T>(request: &mut Request<T>) -> bool {
+    let is_own_user = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.is_own_user);
+    if let Some(caller) = request.extensions_mut().get_mut::<Caller>().filter(|_| is_own_user) {
+        caller.name = OWN_USER.into();
+    }
+    role(request) == Some(OperatorRole::Admin)
+}
+
+/// Returns the role of a caller that has a name. Until the first admin exists, anonymous callers have the admin role, but must
+/// not count as admins here.
+fn role<T>(request: &Request<T>) -> Option<OperatorRole> {
+    request.extensions().get::<Caller>().filter(|caller| !caller.name.is_empty()).map(|caller| caller.role)
+}
+
+/// Streams the messages that `read` returns until it returns `None` or fails. `read` runs on a blocking thread.
+fn stream_of<M: Send + 'static>(
+    permit: Option<SemaphorePermit<'static>>,
+    mut read: impl FnMut() -> io::Result<Option<M>> + Send + 'static,
+) -> Answers<M> {
+    let (sender, mut receiver) = mpsc::channel(2);
+    tokio::spawn(async move {
+        let _permit = permit;
+        loop {
+            let step = spawn_blocking(move || (read(), read)).await;
+            let Ok((message, reader)) = step else {
+                return drop(sender.try_send(Err(unreadable("the read was aborted"))));
+            };
+            read = reader;
+            let Some(message) = message.map_err(unreadable).transpose() else { return };
+            let is_error = message.is_err();
+            if sender.send_timeout(message, STALL_MAX).await.is_err() || is_error {
+                return;
+            }
+        }
+    });
+    stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()
+}
+
 impl AdminService {
     pub(super) async fn save_stream(
         &self,
         mut request: Request<SaveRequest>,
     ) -> Result<Answers<SaveResponse>, Status> {
-        let is_own_user = request.extensions().get::<ConnectionInfo>().is_some_and(|info| info.is_own_user);
-        if let Some(caller) = request.extensions_mut().get_mut::<Caller>().filter(|_| is_own_user) {
-            caller.name = OWN_USER.into();
-        }
-        // Ignore the role of a caller without a name. Until the first admin exists, anonymous callers have
-        // the admin role, but must not count as admins here.
-        let role =
-            request.extensions().get::<Caller>().filter(|c| !c.name.is_empty()).map(|caller| caller.role);
-        let is_admin = role == Some(OperatorRole::Admin);
         let SaveRequest { name, operators } = request.get_ref().clone();
         if operators {
-            return self.save_operators(is_admin).await;
+            return self.save_operators(is_admin(&mut request)).await;
         }
-        let record = self.group_of(request.extensions(), GroupKind::Kv, &name).await?;
-        if role.is_none() && self.registry().operators.ask_for_login() {
+        let (mut saved, keyspace, permit) = match self.locate(&mut request, &name, Keyspace::saved).await? {
+            Located::Here(saved, keyspace, permit) => (saved, keyspace, permit),
+            Located::Elsewhere(mut client) => return Ok(client.save(request).await?.into_inner().boxed()),
+        };
+        let (work, total_bytes, mut sent) = (self.begin_save(&keyspace), keyspace.size_bytes(), 0);
+        Ok(stream_of(permit, move || {
+            let data = saved.read()?;
+            sent += data.as_ref().map_or(0, |data| data.len() as u64);
+            work.at(sent, total_bytes.max(sent), "bytes");
+            Ok(data.map(|data| SaveResponse { data, total_bytes }))
+        }))
+    }
+
+    pub(super) async fn changes_stream(
+        &self,
+        mut request: Request<ChangesRequest>,
+    ) -> Result<Answers<ChangesResponse>, Status> {
+        let ChangesRequest { name, id, after_revision, hash } = request.get_ref().clone();
+        let (cut, keyspace, permit) = match self.locate(&mut request, &name, Keyspace::cut).await? {
+            Located::Here(cut, keyspace, permit) => (cut, keyspace, permit),
+            Located::Elsewhere(client) => {
+                let response = client.max_decoding_message_size(usize::MAX).changes(request).await?;
+                return Ok(response.into_inner().boxed());
+            }
+        };
+        if keyspace.group().0 != id {
+            return Err(Status::aborted(format!("another keyspace has taken the name {name:?}")));
+        }
+        let known = KeyspaceMark { revision: after_revision, others: None, ..cut.mark() };
+        let mut shipment =
+            cut.since(&known, None).filter(|_| after_revision > 0).unwrap_or_else(|| cut.full());
+        let summary = ChangesSummary {
+            full: shipment.is_whole,
+            revision: shipment.mark.revision,
+            term: shipment.mark.moment.term,
+            fence: cut.fence().unwrap_or(0),
+            size_bytes: keyspace.size_bytes(),
+        };
+        let (work, mut sent, mut to_hash) = (self.begin_save(&keyspace), 0, hash.then_some(cut));
+        let rest = stream_of(permit, move || {
+            if let Some(data) = shipment.read()? {
+                sent += data.len() as u64;
+                work.at(sent, if summary.full { summary.size_bytes.max(sent) } else { 0 }, "bytes");
+                return Ok(Some(ChangesResponse { data, ..ChangesResponse::default() }));
+            }
+            let hash = to_hash.take().map(Cut::hash).transpose().map_err(io::Error::other)?;
+            Ok(hash.map(|hash| ChangesResponse { hash: Some(hash), ..ChangesResponse::default() }))
+        });
+        let first = ChangesResponse { summary: Some(summary), ..ChangesResponse::default() };
+        Ok(stream::iter([Ok(first)]).chain(rest).boxed())
+    }
+
+    fn begin_save(&self, keyspace: &Keyspace) -> Work {
+        self.engine.works().begin("save", keyspace.group().0, "")
+    }
+
+    /// Checks that the caller may read all of a keyspace, and takes a snapshot with every acknowledged write. If this store
+    /// has no replica, returns a store that has one.
+    async fn locate<R: Send + Sync, T>(
+        &self,
+        request: &mut Request<R>,
+        name: &str,
+        snapshot: fn(&Keyspace) -> Result<T, StoreError>,
+    ) -> Result<Located<T>, Status> {
+        let is_admin = is_admin(request);
+        let record = self.group_of(request.extensions(), GroupKind::Kv, name).await?;
+        if role(request).is_none() && self.registry().operators.ask_for_login() {
             return Err(Status::unauthenticated(
                 "the cluster's first admin was added during this call; log in",
             ));
@@ -64,13 +169,16 @@ impl AdminService {
             if request.metadata().contains_key(FORWARDED) {
                 return Err(Status::unavailable(format!("the keyspace {name:?} is moving; try again")));
             }
-            let mut client =
-                KeyspacesClient::new(self.relay.bulk_channel(&self.dialer, self.voter(&record)?)?);
-            self.relay.pass_on(&mut request).await;
-            return Ok(client.save(request).await?.into_inner().boxed());
+            let channel = self.relay.bulk_channel(&self.dialer, self.voter(&record)?)?;
+            self.relay.pass_on(request).await;
+            return Ok(Located::Elsewhere(KeyspacesClient::new(channel)));
         }
         let keyspace = self.up_to_date(&record).await?;
-        let permit = STREAMS.acquire().await.map_err(|error| outcome::internal(error.to_string()))?;
+        // A fenced keyspace's clients wait for this stream, so it does not queue behind backups.
+        let permit = match keyspace.move_state() {
+            state if state.fence != 0 && !state.finished => None,
+            _ => Some(STREAMS.acquire().await.map_err(|error| outcome::internal(error.to_string()))?),
+        };
         let check = || {
             if keyspace.is_auth_enabled() && !is_admin {
                 return Err(Status::permission_denied(format!(
@@ -87,24 +195,9 @@ impl AdminService {
         // Check before and after taking the snapshot, because authentication may be enabled or disabled, and
         // a restore may begin or end, concurrently.
         check()?;
-        let mut saved = keyspace.saved().map_err(unreadable)?;
+        let snapshot = snapshot(&keyspace).map_err(unreadable)?;
         check()?;
-        let (sender, mut receiver) = mpsc::channel(2);
-        let work = self.engine.works().begin("save", record.group, "");
-        let (runtime, total_bytes) = (Handle::current(), keyspace.size_bytes());
-        tokio::task::spawn_blocking(move || {
-            let (_permit, mut sent) = (permit, 0);
-            while let Some(read) = saved.read().transpose() {
-                sent += read.as_ref().map_or(0, |data| data.len() as u64);
-                work.at(sent, total_bytes.max(sent), "bytes");
-                let response = read.map(|data| SaveResponse { data, total_bytes }).map_err(unreadable);
-                let is_error = response.is_err();
-                if runtime.block_on(sender.send_timeout(response, STALL_MAX)).is_err() || is_error {
-                    break;
-                }
-            }
-        });
-        Ok(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed())
+        Ok(Located::Here(snapshot, keyspace, permit))
     }
 
     async fn save_operators(&self, is_admin: bool) -> Result<Answers<SaveResponse>, Status> {

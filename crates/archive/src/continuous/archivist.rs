@@ -12,7 +12,7 @@ use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::time::Instant;
-use pontoon_proto::v1::HealthResponse;
+use pontoon_proto::v1::{HealthResponse, UploadMark};
 use tokio::sync::watch;
 
 use crate::format::history;
@@ -21,6 +21,7 @@ use uploader::Uploader;
 
 mod catalogues;
 mod fencing;
+mod peers;
 mod segments;
 mod uploader;
 
@@ -97,11 +98,12 @@ impl Archivist {
         loop {
             let bucket = self.attach(&work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
+            self.count_upload(&work);
             let trouble = SharedError::default();
             pontoon_platform::select! {
                 () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
-                () = self.maintain_catalogues(&bucket, &trouble) => {}
-                () = self.serve_standby(&bucket, &health) => {}
+                () = self.maintain_catalogues(&bucket, &work, &trouble) => {}
+                () = self.serve_standby(&bucket, &work, &health) => {}
                 () = self.until_emptied(&bucket) => {}
             }
             tracing::error!(
@@ -109,6 +111,14 @@ impl Archivist {
                 "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
             );
         }
+    }
+
+    /// Publishes that this store may have added an object, which wakes an idle standby.
+    fn count_upload(&self, work: &Work) {
+        // Begin at the time, so that a restarted store repeats no value.
+        let value =
+            self.engine.works().details().map_or_else(|| now_ms() << 16, |mark: UploadMark| mark.value + 1);
+        work.details(UploadMark { value });
     }
 
     /// Finds this cluster's history (its backup directory in the bucket). Waits until the leader of the

@@ -7,7 +7,7 @@
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
-use pontoon_node::meta::{self, GroupRecord, Operators, Registry};
+use pontoon_node::meta::{self, GroupRecord, Operators, Registry, Retirement};
 use pontoon_proto::v1::{KeyspaceCertificate, KeyspaceLimits, KeyspaceSettings, NewKeyspace};
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
@@ -87,6 +87,19 @@ impl SavedGroup {
         Self { id, name, is_log: false, replicas, limits, is_closed: closed, settings, certificates }
     }
 
+    pub(crate) fn of_record(registry: &Registry, record: &GroupRecord) -> Self {
+        Self {
+            id: record.group,
+            name: record.name.clone(),
+            is_log: record.kind() == meta::GroupKind::Log,
+            replicas: record.wished,
+            limits: record.limits,
+            is_closed: registry.is_closed(record.id()),
+            settings: record.settings.as_deref().cloned(),
+            certificates: registry.credentials.of_group(record.group),
+        }
+    }
+
     /// Applies the access rules of a later definition. Old data must not be restored as public if the
     /// keyspace has since been made private, or with a certificate that has since been revoked.
     pub(crate) fn tighten_access(&mut self, later: Self) {
@@ -138,12 +151,32 @@ pub(crate) struct Extras {
     /// The ids of the keyspaces that a restore or an import fills. They have no backup until that has finished.
     #[prost(uint64, repeated, tag = "5")]
     pub(crate) restored: Vec<u64>,
+    /// The keyspaces that can still be undeleted. A standby keeps them too.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) deleted: Vec<DeletedGroup>,
+}
+
+/// A soft-deleted keyspace.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct DeletedGroup {
+    #[prost(message, required, tag = "1")]
+    pub(crate) group: SavedGroup,
+    #[prost(message, required, tag = "2")]
+    pub(crate) retirement: Retirement,
 }
 
 impl Extras {
     pub(crate) fn new(registry: &Registry) -> Self {
         let restored = registry.groups.keys().copied().filter(|id| registry.restore_source(*id).is_some());
-        Self { revoked: registry.orphaned_revocations(), restored: restored.collect() }
+        let deleted = registry.retired_groups().map(|(record, retirement)| DeletedGroup {
+            group: SavedGroup::of_record(registry, record),
+            retirement,
+        });
+        Self {
+            revoked: registry.orphaned_revocations(),
+            restored: restored.collect(),
+            deleted: deleted.collect(),
+        }
     }
 }
 
@@ -158,21 +191,8 @@ impl Catalogue {
         // A deleted keyspace is not listed, even while it can still be undeleted. Its backup data stays until
         // the registry drops it.
         let is_live = |record: &&GroupRecord| record.retired.is_none();
-        let mut groups: Vec<_> = registry
-            .groups
-            .values()
-            .filter(is_live)
-            .map(|record| SavedGroup {
-                id: record.group,
-                name: record.name.clone(),
-                is_log: record.kind() == meta::GroupKind::Log,
-                replicas: record.wished,
-                limits: record.limits,
-                is_closed: registry.is_closed(record.id()),
-                settings: record.settings.as_deref().cloned(),
-                certificates: registry.credentials.of_group(record.group),
-            })
-            .collect();
+        let live = registry.groups.values().filter(is_live);
+        let mut groups: Vec<_> = live.map(|record| SavedGroup::of_record(registry, record)).collect();
         groups.sort_unstable_by_key(|group| group.id);
         Self { groups, gone: Vec::new(), operators: Some(registry.operators.clone()) }
     }

@@ -184,6 +184,12 @@ pub(crate) struct Heartbeat {
     /// The newest catalogue has all definitions from before the fence with this id.
     #[prost(uint64, tag = "2")]
     pub(crate) fence: u64,
+    /// Changes whenever a store has added an object to the history; 0 if that is unknown.
+    #[prost(fixed64, tag = "3")]
+    pub(crate) mark: u64,
+    /// The time as of which `mark` covers all stores.
+    #[prost(uint64, tag = "4")]
+    pub(crate) checked_ms: u64,
 }
 
 impl Heartbeat {
@@ -266,7 +272,7 @@ mod tests {
     #[tokio::test]
     async fn a_heartbeat_that_cannot_be_replaced_is_superseded_by_new_objects() {
         let history = bucket();
-        let at = |uploaded_ms| Heartbeat { uploaded_ms, fence: 0 };
+        let at = |uploaded_ms| Heartbeat { uploaded_ms, ..Heartbeat::default() };
         at(10).write(&history).await.unwrap();
         for ms in [20, 30] {
             put_message(&history, &object(HEARTBEATS, ms), &at(ms)).await.unwrap();

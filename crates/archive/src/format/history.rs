@@ -44,6 +44,13 @@ pub struct History {
     sha256: Option<String>,
 }
 
+/// Returns the creation time that a history's name begins with, in milliseconds since 1970.
+pub(crate) fn began_ms(name: &str) -> Option<u64> {
+    let (date, time) = name.rsplit_once('-')?.0.split_once('T')?;
+    let began = humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()?;
+    u64::try_from(began.duration_since(std::time::UNIX_EPOCH).ok()?.as_millis()).ok()
+}
+
 impl History {
     /// Whether this history (backup directory) is a one-off backup from `pontoon backup`. It then has a
     /// single restore point, and no store ever adds to it.

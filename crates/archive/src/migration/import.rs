@@ -159,6 +159,11 @@ impl<'a> Import<'a> {
             Some(found) if found.restore.is_none() && !found.empty => {
                 bail!("the keyspace {name} exists already; choose another name, or delete it first")
             }
+            Some(found) if is_following(&found) && found.source > 1 => {
+                bail!(
+                    "the keyspace {name} is a copy from another cluster; choose another name, or delete it first"
+                )
+            }
             Some(found) if is_following(&found) => {
                 self.check_source(&etcd, &found).await?;
                 check_definition(&store, &self.options.overrides.apply(name, None)).await?;

@@ -1,4 +1,4 @@
-//! Gives an existing keyspace a saved definition.
+//! Gives an existing keyspace a saved definition, and compares two definitions.
 
 use anyhow::Context as _;
 use pontoon_node::meta::missing_settings;
@@ -7,10 +7,11 @@ use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
 use pontoon_proto::v1::placement_client::PlacementClient;
 use pontoon_proto::v1::{
-    AddCertificatesRequest, CloseKeyspaceRequest, KeyspaceLimits, NewKeyspace, SetKeyspaceRequest,
-    SetLimitsRequest,
+    AddCertificatesRequest, CloseKeyspaceRequest, KeyspaceCertificate, KeyspaceLimits, NewKeyspace,
+    SetKeyspaceRequest, SetLimitsRequest,
 };
 
+use crate::now_ms;
 use crate::session::Store;
 use crate::snapshot::definition::describe;
 
@@ -35,7 +36,9 @@ impl Definer<'_> {
             added.map_err(|status| store.refusal(&status))?;
         }
         if closed && !existing.closed {
-            self.close(&name).await.context("the keyspace must be closed, or restored with --open")?;
+            self.set_open(&name, false)
+                .await
+                .context("the keyspace must be closed, or restored with --open")?;
         }
         if let Some(settings) = settings {
             for change in missing_settings(settings, &existing.settings.clone().unwrap_or_default()) {
@@ -87,8 +90,8 @@ impl Definer<'_> {
         self.extend(&NewKeyspace { limits, settings: Some(wanted), ..definition.clone() }, &existing).await
     }
 
-    async fn close(&self, name: &str) -> anyhow::Result<()> {
-        let request = CloseKeyspaceRequest { name: name.to_owned(), open: false };
+    pub(crate) async fn set_open(&self, name: &str, open: bool) -> anyhow::Result<()> {
+        let request = CloseKeyspaceRequest { name: name.to_owned(), open };
         let closed =
             self.0.in_time(OperatorsClient::new(self.0.channel.clone()).close_keyspace(request)).await;
         closed.map(drop).map_err(|status| self.0.refusal(&status))
@@ -105,6 +108,33 @@ impl Definer<'_> {
             set => set.map(drop).map_err(|status| self.0.refusal(&status)),
         }
     }
+}
+
+/// Describes the first way in which clients would find a copy different from its original. The replica count and the leader zone
+/// depend on each cluster's stores, and are not compared.
+pub(crate) fn difference(original: &NewKeyspace, copy: &NewKeyspace) -> Option<String> {
+    let NewKeyspace { name: _, replicas: _, limits, closed, settings, certificates } = original;
+    let [wanted, own] = [settings, &copy.settings].map(|it| it.clone().unwrap_or_default());
+    let is_listed = |wanted: &&KeyspaceCertificate| {
+        let is_same = |own: &KeyspaceCertificate| {
+            own.key_sha256 == wanted.key_sha256 && (own.revoked || own == *wanted)
+        };
+        wanted.ends_ms <= now_ms() || copy.certificates.iter().any(is_same)
+    };
+    Some(if *closed != copy.closed {
+        if *closed { "the copy is not closed" } else { "the copy is closed, and the original is open" }
+            .to_owned()
+    } else if let Some(alias) = wanted.aliases.iter().find(|alias| !own.aliases.contains(alias)) {
+        format!("the copy lacks the alias {alias}, which another keyspace or a store may have")
+    } else if let Some(certificate) = certificates.iter().find(|it| !is_listed(it)) {
+        format!("the copy lacks the certificate {:?} or its revocation", certificate.common_name)
+    } else if (&wanted.aliases, wanted.auto_compaction) != (&own.aliases, own.auto_compaction) {
+        "the copy has other settings".to_owned()
+    } else if replacing(limits.unwrap_or_default()) != replacing(copy.limits.unwrap_or_default()) {
+        "the copy has other limits".to_owned()
+    } else {
+        return None;
+    })
 }
 
 /// Returns the change that sets exactly these limits. In a change, an unset limit stays as it is, and 0 removes it.

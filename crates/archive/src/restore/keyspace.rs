@@ -17,14 +17,16 @@
 //! The keyspace gets its definition before any data, so a closed keyspace is never readable by unauthorised clients.
 
 use std::io::Write as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use pontoon_cluster::random_id;
 use pontoon_kv::EtcdError;
+use pontoon_kv::archive::Joined;
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::RestoreCommand;
+use pontoon_platform::time::Instant;
 use pontoon_proto::metadata::ALLOW_FEWER_STORES;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
@@ -45,7 +47,7 @@ use tonic::{Code, Request, Response, Status};
 use super::definition::Definer;
 use crate::error::Error;
 use crate::format::{Hex, SAFE_BUMP};
-use crate::session::{Channel, Session, Store, addressed, is_denied};
+use crate::session::{Channel, Session, Store, addressed, addressed_by_id, is_denied};
 use crate::snapshot::definition::{KeyspaceSpec, Overrides, describe};
 use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
@@ -99,7 +101,7 @@ pub(crate) struct Attempt {
     /// The id of the data, which the registry records. A later run recognises its own work by it.
     pub(crate) source: u64,
     pub(crate) bump: RevisionBump,
-    /// The id of an import or of a standby's copy. The keyspace then serves no clients yet, and accepts further changes.
+    /// The id of an import or of a copy. The keyspace then serves no clients yet, and accepts further changes.
     pub(crate) follows_as: Option<u64>,
 }
 
@@ -183,6 +185,24 @@ pub async fn clone_keyspace(
 pub(crate) async fn create_empty(wanted: &KeyspaceSpec, session: &Session) -> anyhow::Result<()> {
     let attempt = Attempt { source: 0, ..Attempt::new(RevisionBump::default(), None) };
     Restore::new(wanted, attempt, 0, session).await?.claim().await.map(drop)
+}
+
+/// Creates a blank keyspace that takes pieces (`copy.rs`). Unlike a snapshot, pieces can be resumed after an interruption.
+pub(crate) async fn begin_copy(
+    wanted: &KeyspaceSpec,
+    source: u64,
+    attempt: u64,
+    session: &Session,
+) -> anyhow::Result<()> {
+    let parameters = Attempt { source, ..Attempt::new(RevisionBump::default(), Some(attempt)) };
+    let (restore, failures) = (Restore::new(wanted, parameters, attempt, session).await?, &session.failures);
+    let (id, _) = failures.around_async(DriverStep::ClaimKeyspace, restore.claim()).await?;
+    let data = Joined::new(Vec::new(), 1, -1).finish()?.into();
+    let blank = tokio_stream::once(FillRequest { data, attempt, goes_on: true, ..FillRequest::default() });
+    let mut client = restore.client();
+    let filled = restore.store.in_time(client.fill(addressed_by_id(blank, restore.name, id)?));
+    let filled = failures.around_async(DriverStep::FillKeyspace, filled).await;
+    filled.map(drop).map_err(|status| restore.store.refusal(&status))
 }
 
 /// Creates a keyspace from a snapshot.
@@ -344,8 +364,8 @@ impl<'a> Restore<'a> {
             };
             if unfinished.follows && !unfinished.given_up {
                 bail!(
-                    "the keyspace {} is being imported from an etcd, or is a standby's copy; continue with `pontoon keyspace \
-                     import` or `pontoon standby promote`, or delete it first",
+                    "the keyspace {} is being imported from an etcd, or is a copy from another cluster; continue with `pontoon keyspace \
+                     import`, `pontoon keyspace move` or `pontoon standby promote`, or delete it first",
                     self.name
                 );
             }

@@ -4,16 +4,20 @@
 //! token the caller uses, if any, is promoted before the others. Owners are added last, after their keyspaces and logs exist.
 
 use std::collections::HashMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures_util::TryStreamExt as _;
 use pontoon_cluster::UsageError;
 use pontoon_node::meta::{OperatorRecord, OperatorRole as Role, Operators};
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::operators_client::OperatorsClient;
-use pontoon_proto::v1::{AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, NewToken, OperatorRole};
-use tonic::Code;
+use pontoon_proto::v1::{
+    AddOperatorRequest, AddTokenRequest, ListOperatorsRequest, NewToken, OperatorRole, SaveRequest,
+};
+use prost::Message as _;
+use tonic::{Code, Status};
 
 use crate::error::Error;
-use crate::session::{Retry, Session};
+use crate::session::{Retry, Session, Store, is_denied, require_current};
 
 /// Whether the cluster has an admin, which closed keyspaces require.
 pub(crate) async fn has_admin(session: &Session) -> anyhow::Result<bool> {
@@ -22,6 +26,27 @@ pub(crate) async fn has_admin(session: &Session) -> anyhow::Result<bool> {
         Ok(listed) => Ok(listed.into_inner().login_needed),
         Err(status) if status.code() == Code::PermissionDenied => Ok(true),
         Err(status) => Err(store.refusal(&status)),
+    }
+}
+
+/// Reads the operators; `None` if the caller may not.
+pub(crate) async fn read_operators(store: Store) -> anyhow::Result<Option<Operators>> {
+    read_operators_at(&store).await.map_err(|status| store.refusal(&status))
+}
+
+pub(super) async fn read_operators_at(store: &Store) -> Result<Option<Operators>, Status> {
+    let read = async {
+        let request = SaveRequest { name: String::new(), operators: true };
+        let chunks =
+            require_current(KeyspacesClient::new(store.channel.clone()).save(request).await?)?.into_inner();
+        chunks.map_ok(|chunk| chunk.data.to_vec()).try_concat().await
+    };
+    match read.await {
+        Ok(bytes) => Operators::decode(&bytes[..])
+            .map(Some)
+            .map_err(|_| Status::data_loss("the operators cannot be decoded")),
+        Err(status) if is_denied(&status) => Ok(None),
+        Err(status) => Err(status),
     }
 }
 
@@ -151,8 +176,7 @@ impl OperatorRestore {
         request: AddOperatorRequest,
         session: &Session,
     ) -> anyhow::Result<bool> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let now_ms = crate::now_ms();
         let own =
             self.operators.tokens.iter().filter(|(_, t)| t.operator == record.name && t.is_good(now_ms));
         let mut tokens =

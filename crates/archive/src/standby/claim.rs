@@ -2,11 +2,12 @@
 //! cancelled.
 
 use std::cell::RefCell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use pontoon_cluster::one_line;
 use pontoon_node::meta::{META_GROUP, RestoreCommand, Standby};
+use pontoon_platform::time::Instant;
 
 use super::state::{Cluster, Primary};
 use crate::format::fence::{Fence, Ownership};
@@ -90,9 +91,7 @@ impl<'a> Claim<'a> {
     pub(super) async fn update(&mut self, primary: &RefCell<Primary>) -> anyhow::Result<()> {
         let is_checked = self.checked_at.is_some_and(|at| at.elapsed() < FENCE_CHECK_INTERVAL);
         // A promotion is decided by a fresh record, which `standby unfence` may have replaced.
-        let is_pending = self.cluster.registry().standby().is_some_and(|standby| {
-            !standby.is_complete && standby.requests.keys().any(|name| !standby.promoted.contains_key(name))
-        });
+        let is_pending = self.cluster.registry().standby().is_some_and(Standby::is_promoting);
         if is_checked && !is_pending && self.due(&primary.borrow()).is_none() {
             return Ok(());
         }

@@ -7,14 +7,16 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream};
-use pontoon_node::meta::{OperatorRecord, OperatorRole, Promotion, RestoreCommand, Standby};
+use pontoon_node::meta::{ClusterVersion, Promotion, RestoreCommand, Standby};
+use pontoon_platform::time::Instant;
 
-use super::copy::StandbyCopy;
-use super::state::{Cluster, Primary, is_followed};
+use super::operators;
+use super::state::{Cluster, Followed, Primary, is_followed};
+use crate::copy::KeyspaceCopy;
 use crate::format::catalogue::{Catalogue, SavedGroup};
 use crate::reader::selection::Data;
 use crate::restore::keyspace::RevisionBump;
@@ -55,7 +57,7 @@ impl<'a> Promoter<'a> {
         let (cluster, ready) = (self.cluster, self.ready(standby, &primary.borrow()));
         let check = async |(name, fence, is_lossless): (String, u64, bool)| {
             let is_consistent = is_lossless
-                || StandbyCopy::find(cluster, &name)
+                || KeyspaceCopy::find(cluster.session, &name)
                     .await
                     .is_ok_and(|(_, copy)| copy.is_some_and(|it| it.is_consistent()));
             is_consistent.then_some((name, fence, is_lossless))
@@ -65,7 +67,7 @@ impl<'a> Promoter<'a> {
         if ready.iter().any(Option::is_some) {
             cluster.change(&RestoreCommand::detach(ready.into_iter().flatten())).await?;
         }
-        self.open_promoted(standby, primary).await?;
+        self.open_promoted().await?;
         let catalogue = self.finished_catalogue(standby, &primary.borrow());
         if let Some(catalogue) = catalogue {
             self.restore_rest(catalogue).await.context("the logs and operators")?;
@@ -85,6 +87,9 @@ impl<'a> Promoter<'a> {
         let ready =
             copies.filter(|record| !standby.promoted.contains_key(&record.name)).filter_map(|record| {
                 let request = standby.request(&record.name)?;
+                if primary.draining.iter().any(|deleted| deleted.name == record.name) {
+                    return None;
+                }
                 let group = registry.restore_source(record.group).and_then(|source| saved.get(&source));
                 // Without a catalogue the bucket has been unreachable since this store took over.
                 let Some((group, followed)) =
@@ -92,6 +97,11 @@ impl<'a> Promoter<'a> {
                 else {
                     return request.force.then(|| (record.name.clone(), request.fence, false));
                 };
+                // Another cluster may serve the keyspace, so only a request that names it promotes it.
+                let is_named = standby.requests.get(&record.name).is_some_and(|own| own.force);
+                if record.name != group.name || (followed.has_moved() && !is_named) {
+                    return None;
+                }
                 let is_lossless = !followed.has_work(group)
                     && followed.applied.is_some_and(|(_, fence)| fence == Some(request.fence))
                     && primary.heartbeat.is_some_and(|heartbeat| heartbeat.fence >= request.fence);
@@ -106,7 +116,7 @@ impl<'a> Promoter<'a> {
         ready.collect()
     }
 
-    async fn open_promoted(&self, standby: &Standby, primary: &RefCell<Primary>) -> anyhow::Result<()> {
+    async fn open_promoted(&self) -> anyhow::Result<()> {
         let (cluster, registry) = (self.cluster, self.cluster.registry());
         let closed = registry
             .standby()
@@ -115,7 +125,7 @@ impl<'a> Promoter<'a> {
             .filter(|(_, it)| !it.is_open);
         let open = async |(name, promoted): (&String, &pontoon_node::meta::Promoted)| {
             let bump = if promoted.is_lossless { 0 } else { RevisionBump::SAFE.bump_revision };
-            if let (_, Some(copy)) = StandbyCopy::find(cluster, name).await? {
+            if let (_, Some(copy)) = KeyspaceCopy::find(cluster.session, name).await? {
                 copy.open(bump).await.with_context(|| format!("keyspace {name}"))?;
             }
             anyhow::Ok(name.clone())
@@ -124,36 +134,29 @@ impl<'a> Promoter<'a> {
             stream::iter(closed).map(open).buffer_unordered(CONCURRENT_KEYSPACES).collect().await;
         let opened: Vec<_> = results.iter().flatten().cloned().collect();
         if !opened.is_empty() {
-            // A promotion of all keyspaces restores the owners at its end, so that they delay no keyspace.
-            let is_partial = standby.request_for_all().is_none();
-            let catalogue =
-                primary.borrow().catalogue.as_ref().filter(|_| is_partial).map(|(_, it, _)| it.clone());
-            if let Some(catalogue) = catalogue {
-                skip_conflict(
-                    "owners",
-                    self.restore_owners(&catalogue, |it| opened.contains(&it.name)).await,
-                )?;
-            }
             cluster.change(&RestoreCommand::opened(opened)).await?;
         }
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     /// Returns the catalogue if all keyspaces were to be promoted, and are. A forced promotion skips those of which the backup
-    /// has nothing.
+    /// has nothing, and those that a move has fenced.
     fn finished_catalogue(&self, standby: &Standby, primary: &Primary) -> Option<Catalogue> {
         let (request, (_, catalogue, _)) = (standby.request_for_all()?, primary.catalogue.as_ref()?);
         let registry = self.cluster.registry();
         let promoted = &registry.standby()?.promoted;
-        let has_nothing = |id| {
-            let followed = primary.groups.get(&id);
-            followed.is_some_and(|it| {
-                it.is_located && it.applied.is_none() && it.pending.is_empty() && it.trouble.is_none()
-            })
-        };
+        let is =
+            |group: &SavedGroup, test: fn(&Followed) -> bool| primary.groups.get(&group.id).is_some_and(test);
         let is_finished = catalogue.groups.iter().filter(|group| is_followed(group)).all(|group| {
-            promoted.get(&group.name).is_some_and(|it| it.is_open) || (request.force && has_nothing(group.id))
+            promoted.get(&group.name).is_some_and(|it| it.is_open)
+                || (request.force && is(group, |it| it.has_nothing() || it.has_moved()))
         });
+        // The copy of a deleted keyspace is deleted in turn, unless it could not be created.
+        let is_finished = is_finished
+            && primary.draining.iter().all(|group| {
+                registry.group_named(&group.name).is_none()
+                    && is(group, |it| it.has_nothing() || it.trouble.is_some())
+            });
         let is_current =
             request.force || primary.heartbeat.is_some_and(|heartbeat| heartbeat.fence >= request.fence);
         (is_finished && is_current).then(|| catalogue.clone())
@@ -161,15 +164,11 @@ impl<'a> Promoter<'a> {
 
     /// Restores the operators, the logs and the audit log.
     async fn restore_rest(&mut self, catalogue: Catalogue) -> anyhow::Result<()> {
-        let Cluster { session, bucket, .. } = self.cluster;
+        let Cluster { session, bucket, node, .. } = self.cluster;
+        let are_copied = node.require(&self.cluster.registry(), ClusterVersion::V0_3).is_ok();
         // The operators come first, because they do not need the bucket.
-        if !self.has_operators {
-            let restored = async {
-                let operators = catalogue.operators.clone().unwrap_or_default();
-                OperatorRestore::new(operators, session).await?.add_all_but_owners(session).await
-            };
-            skip_conflict("operators", restored.await)?;
-            skip_conflict("owners", self.restore_owners(&catalogue, |_| true).await)?;
+        if !are_copied && !self.has_operators {
+            skip_conflict("operators", self.restore_operators(&catalogue).await)?;
             self.has_operators = true;
         }
         let rest: Vec<_> = catalogue.groups.iter().filter(|group| !is_followed(group)).collect();
@@ -186,48 +185,21 @@ impl<'a> Promoter<'a> {
             };
             skip_conflict(&group.name, restored.await)?;
         }
-        Ok(skip_conflict("owners", self.restore_owners(&catalogue, |group| group.is_log).await)?)
+        let owners_of_logs = match operators::changes(self.cluster, &catalogue, true) {
+            Some(command) => self.cluster.change(&command).await,
+            None if are_copied => Ok(()),
+            None => self.restore_operators(&catalogue).await,
+        };
+        Ok(skip_conflict("the owners of logs", owners_of_logs)?)
     }
 
-    /// Gives the selected groups their owners, if this cluster has these groups.
-    async fn restore_owners(
-        &self,
-        catalogue: &Catalogue,
-        is_selected: impl Fn(&SavedGroup) -> bool,
-    ) -> anyhow::Result<()> {
+    /// Restores the operators through the admin API, for a cluster whose version does not let the follower copy them.
+    async fn restore_operators(&self, catalogue: &Catalogue) -> anyhow::Result<()> {
         let (session, registry) = (self.cluster.session, self.cluster.registry());
-        let groups =
-            catalogue.groups.iter().filter(|it| is_selected(it) && registry.group_named(&it.name).is_some());
-        let names: HashMap<_, _> = groups.map(|group| (group.id, group.name.clone())).collect();
-        let (mut saved, own) = (catalogue.operators.clone().unwrap_or_default(), &registry.operators);
-        for (name, record) in std::mem::take(&mut saved.by_name) {
-            let owned: Vec<_> = record.owns.iter().filter_map(|id| names.get(id)).collect();
-            if record.role() != OperatorRole::Owner || owned.is_empty() {
-                continue;
-            }
-            // An operator of this cluster is the saved one only if they share a credential.
-            let shares_token = saved.tokens.iter().any(|(id, token)| {
-                token.operator == name
-                    && own.tokens.get(id).is_some_and(|it| it.operator == name && it.sha256 == token.sha256)
-            });
-            let is_same = |it: &&OperatorRecord| {
-                shares_token || it.certificates.iter().any(|it| record.certificates.contains(it))
-            };
-            let Some(existing) = own.by_name.get(&name).filter(is_same) else {
-                saved.by_name.insert(name, record);
-                continue;
-            };
-            for group in owned
-                .into_iter()
-                .filter_map(|name| registry.group_named(name))
-                .filter(|it| !existing.owns(it.id()))
-            {
-                let store = session.connect().await?;
-                let assigned = owners::assign(&store, &group.name, std::slice::from_ref(&name)).await;
-                assigned.map_err(|status| store.refusal(&status))?;
-            }
-        }
-        OperatorRestore::new(saved, session).await?.add_owners(&names, session).await
+        let saved = catalogue.operators.clone().unwrap_or_default();
+        OperatorRestore::new(saved.clone(), session).await?.add_all_but_owners(session).await?;
+        let groups = catalogue.groups.iter().filter(|it| registry.group_named(&it.name).is_some());
+        owners::adopt(session, saved, &groups.map(|group| (group.id, group.name.clone())).collect()).await
     }
 }
 

@@ -1,13 +1,16 @@
 //! The state of a standby's follower, and the choice of the pieces that a keyspace gets next.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use pontoon_bucket::Bucket;
 use pontoon_cluster::change_restores;
+use pontoon_kv::archive::MOVE_FENCE;
+use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::Node;
 use pontoon_node::meta::{AUDIT_NAME, Registry, RestoreCommand, Standby};
+use pontoon_platform::time::Instant;
 use tokio::sync::watch;
 
 use crate::format::catalogue::{Catalogue, Extras, SavedGroup};
@@ -16,6 +19,10 @@ use crate::format::piece::{Kind, Piece};
 use crate::reader::stored::Locations;
 use crate::restore::keyspace::fingerprint;
 use crate::session::Session;
+
+/// The time for which a new keyspace's first full copy is awaited, before the indexes are searched for it. A piece that cannot
+/// be applied counts as a gap after the same time.
+pub(super) const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The standby cluster, and the history that it follows.
 pub(super) struct Cluster<'a> {
@@ -27,6 +34,8 @@ pub(super) struct Cluster<'a> {
     pub(super) bucket: Bucket,
     /// The registry's record when the follower began. Only its history and its id stay current.
     pub(super) standby: Standby,
+    /// Whether this cluster closes all new keyspaces.
+    pub(super) keeps_closed: bool,
 }
 
 impl Cluster<'_> {
@@ -37,6 +46,11 @@ impl Cluster<'_> {
     /// The source that the registry records for the copy of the primary's group `id`.
     pub(super) fn source(&self, id: u64) -> u64 {
         fingerprint(&[self.standby.history.as_bytes(), &id.to_le_bytes()]) | RestoreCommand::STANDBY_SOURCE
+    }
+
+    /// Whether a closed copy is opened if its original is open. A cluster closes `default` when it gets its first admin.
+    pub(super) fn may_open(&self, name: &str) -> bool {
+        !self.keeps_closed && name != DEFAULT_KEYSPACE
     }
 
     pub(super) async fn change(&self, command: &RestoreCommand) -> anyhow::Result<()> {
@@ -63,6 +77,10 @@ pub(super) struct Followed {
     pub(super) applied: Option<(Piece, Option<u64>)>,
     /// The definition that the copy was last given.
     pub(super) defined: Option<SavedGroup>,
+    /// The registry with which that definition was last compared.
+    pub(super) compared: Weak<Registry>,
+    /// The way in which the copy's definition differs, and the time at which it was last applied again for that.
+    pub(super) difference: Option<(String, Instant)>,
     /// Whether the pieces from before the follower began were looked up.
     pub(super) is_located: bool,
     pub(super) is_busy: bool,
@@ -78,6 +96,8 @@ impl Default for Followed {
             pending,
             applied: None,
             defined: None,
+            compared: Weak::new(),
+            difference: None,
             is_located: false,
             is_busy: false,
             trouble: None,
@@ -108,6 +128,16 @@ impl Followed {
     pub(super) fn has_work(&self, group: &SavedGroup) -> bool {
         (self.applied.is_some() && self.defined.as_ref() != Some(group)) || !self.next_pieces().is_empty()
     }
+
+    /// Whether the backup has no piece of the keyspace.
+    pub(super) fn has_nothing(&self) -> bool {
+        self.is_located && self.applied.is_none() && self.pending.is_empty() && self.trouble.is_none()
+    }
+
+    /// Whether a move has fenced the keyspace at the primary, so that a third cluster may serve it.
+    pub(super) fn has_moved(&self) -> bool {
+        self.applied.and_then(|(_, fence)| fence).is_some_and(|fence| fence & MOVE_FENCE != 0)
+    }
 }
 
 /// Everything that the follower knows of the primary.
@@ -117,8 +147,20 @@ pub(super) struct Primary {
     pub(super) catalogue: Option<(u64, Catalogue, Extras)>,
     /// A heartbeat that was read before `catalogue`.
     pub(super) heartbeat: Option<Heartbeat>,
+    /// Whether that heartbeat was recent when it was read.
+    pub(super) is_alive: bool,
+    /// The time up to which the follower has found all of the primary's writes, by the primary's clock.
+    pub(super) found_until_ms: Option<u64>,
+    /// The greatest group id in the first catalogue. Groups with greater ids were created while the follower ran.
+    pub(super) last_initial_id: u64,
+    /// The deleted keyspaces whose copies are still being loaded, under the names of those copies.
+    pub(super) draining: Vec<SavedGroup>,
+    /// The groups whose copies wait for another one to be deleted or undeleted.
+    pub(super) blocked: BTreeSet<u64>,
     /// The groups, by their ids at the primary.
     pub(super) groups: BTreeMap<u64, Followed>,
+    /// The reason why the operators could not be copied.
+    pub(super) operators_trouble: Option<String>,
     /// The history of a cluster that has replaced the primary.
     pub(super) successor: Option<String>,
     /// The reasons why keyspaces are not ready for a planned promotion, by name; `None` before the first check. The empty name
@@ -127,6 +169,32 @@ pub(super) struct Primary {
 }
 
 impl Primary {
+    /// Calls `visit` for each keyspace of the catalogue that is not promoted.
+    pub(super) fn each_live(
+        &mut self,
+        registry: &Registry,
+        mut visit: impl FnMut(&SavedGroup, &mut Followed),
+    ) {
+        let is_promoted =
+            |group: &SavedGroup| registry.standby().is_some_and(|it| it.promoted.contains_key(&group.name));
+        let groups = self.catalogue.iter().flat_map(|(_, catalogue, _)| &catalogue.groups);
+        for group in groups.filter(|group| is_followed(group) && !is_promoted(group)) {
+            visit(group, self.groups.entry(group.id).or_default());
+        }
+    }
+
+    /// Calls `visit` for each keyspace whose copy takes pieces.
+    pub(super) fn each_followed(
+        &mut self,
+        registry: &Registry,
+        mut visit: impl FnMut(&SavedGroup, &mut Followed),
+    ) {
+        self.each_live(registry, &mut visit);
+        for group in &self.draining {
+            visit(group, self.groups.entry(group.id).or_default());
+        }
+    }
+
     /// Whether this cluster could serve a keyspace, or all keyspaces if `name` is empty.
     pub(super) fn is_ready(&self, name: &str) -> bool {
         let applies = |other: &String| name.is_empty() || other.is_empty() || other == name;

@@ -8,7 +8,6 @@ use pontoon_bucket::{Bucket, BucketError};
 
 use super::state::{Cluster, Primary, is_followed};
 use crate::format::catalogue::Catalogue;
-use crate::format::fence::Heartbeat;
 use crate::{Inventory, histories};
 
 /// The interval at which the bucket is searched while the primary sends no heartbeats.
@@ -18,7 +17,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn watch(cluster: &Cluster<'_>, primary: &RefCell<Primary>) {
     loop {
         tokio::time::sleep(SEARCH_INTERVAL).await;
-        if !primary.borrow().heartbeat.is_none_or(Heartbeat::is_stale) {
+        if primary.borrow().is_alive {
             primary.borrow_mut().successor = None;
         } else if primary.borrow().successor.is_none() {
             // Ignore errors: the follower reports an unreachable bucket.

@@ -28,6 +28,8 @@ const OTHER_OWNER: &str =
 /// The subcommands of `standby`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StandbyCommand {
+    /// Show the lag of each keyspace, and whether it is ready for a planned promotion
+    Status,
     /// Fence keyspaces at the primary, and serve them from this standby
     Promote(PromoteArgs),
     /// Withdraw the promotions that have not taken effect, so that the primary serves those keyspaces again
@@ -129,6 +131,9 @@ async fn describe(global: &Global) -> anyhow::Result<DescribeRecoveryResponse> {
 /// Runs a subcommand of `standby`.
 pub(crate) async fn standby(command: StandbyCommand, global: &Global) -> anyhow::Result<()> {
     match command {
+        StandbyCommand::Status => {
+            super::standby_status::print(describe(global).await?, promotion_check(global).await, global)
+        }
         StandbyCommand::Promote(args) => promote(args, global).await,
         StandbyCommand::Cancel => {
             let cancel = async |channel| {
@@ -226,7 +231,14 @@ async fn promote(args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
         // The stores continue through an election or a restart, so one failed call does not end the wait.
         state = describe(global).await.unwrap_or(state);
         let pending = waiting(&state);
-        if pending.is_empty() && (state.complete || !names.is_empty()) {
+        if names.is_empty() && state.complete && !pending.is_empty() {
+            note(&format!(
+                "warning: left out {}, which another cluster may serve after a move; delete them, or promote them by name with --force",
+                listed(&pending)
+            ));
+        }
+        let is_done = if names.is_empty() { state.complete } else { pending.is_empty() };
+        if is_done {
             return print(state, global);
         }
         if checked.elapsed() > CHECK_INTERVAL {

@@ -1,8 +1,7 @@
-//! `pontoon keyspace move`.
+//! `pontoon keyspace move` to a store of the same cluster.
 
 use std::time::Duration;
 
-use clap::Args;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{DescribeKeyspaceRequest, MoveRequest};
 use serde::Serialize;
@@ -17,19 +16,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of polls after which the command reports that the move is still running.
 const POLLS_BEFORE_NOTE: u32 = 25;
 
-/// Flags of `move`.
-#[derive(Args, Debug)]
-pub(crate) struct MoveArgs {
-    /// The keyspace's name
-    name: String,
-    /// The destination store: its name, its peer address or the first digits of its id
-    #[arg(long, value_name = "STORE")]
-    to: String,
-    /// The source store [default: the store with the most replicas among those that hold the keyspace]
-    #[arg(long, value_name = "STORE", default_value = "", hide_default_value = true)]
-    from: String,
-}
-
 #[derive(Serialize)]
 struct Moved {
     name: String,
@@ -38,8 +24,7 @@ struct Moved {
 }
 
 /// Moves a replica, and waits for the move to complete.
-pub(crate) async fn run(args: MoveArgs, global: &Global) -> anyhow::Result<()> {
-    let MoveArgs { name, to, from } = args;
+pub(crate) async fn run(name: String, to: String, from: String, global: &Global) -> anyhow::Result<()> {
     let request = MoveRequest { name: name.clone(), to, from };
     let decided = ask_any(global, Retry::Always, async |channel| {
         KeyspacesClient::new(channel).r#move(request.clone()).await

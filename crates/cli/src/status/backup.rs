@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
+use pontoon_cluster::diagnosis::is_lag_known;
 use pontoon_proto::v1::HealthResponse;
 use serde::Serialize;
 
@@ -53,6 +54,8 @@ pub(super) struct StandbyStatus {
     source: String,
     /// The age of the primary's oldest write that the standby may lack.
     behind_ms: u64,
+    /// If `false`, `behind_ms` is only an upper bound: a copy is not loaded, or the primary has sent no heartbeat.
+    lag_is_known: bool,
     /// The error that delays the standby; `None` if there is none.
     error: Option<String>,
 }
@@ -60,15 +63,24 @@ pub(super) struct StandbyStatus {
 impl StandbyStatus {
     /// Returns `None` if the cluster follows no backup.
     pub(super) fn new(health: &HealthResponse) -> Option<Self> {
-        let standby = health.reports.iter().find_map(|report| report.standby.clone())?;
+        let (report, standby) =
+            health.reports.iter().find_map(|report| Some((report, report.standby.clone()?)))?;
         let error = Some(standby.trouble).filter(|trouble| !trouble.is_empty());
-        Some(Self { source: standby.place, behind_ms: standby.behind_ms, error })
+        Some(Self {
+            source: standby.place,
+            behind_ms: standby.behind_ms,
+            lag_is_known: is_lag_known(report),
+            error,
+        })
     }
 }
 
 impl fmt::Display for StandbyStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "standby of {}: {:.1} s behind", self.source, self.behind_ms as f64 / 1000.0)?;
+        match self.lag_is_known {
+            true => write!(f, "standby of {}: {:.1} s behind", self.source, self.behind_ms as f64 / 1000.0)?,
+            false => write!(f, "standby of {}: the lag is unknown", self.source)?,
+        }
         self.error.iter().try_for_each(|error| write!(f, "; {error}"))
     }
 }

@@ -8,8 +8,10 @@ use super::{Problem, Severity, Verdict, damage};
 
 /// A keyspace is reported as nearly full from this percentage of its quota.
 const NEARLY_FULL_PERCENT: u128 = 80;
-/// The entry of `ReplicaHealth.alarms` for a keyspace that a standby has taken over.
+/// The entry of `ReplicaHealth.alarms` for a keyspace that another cluster has taken over.
 pub const FENCED_ALARM: &str = "FENCED";
+/// The additional entry for a keyspace whose move to another cluster is finished.
+pub const MOVED_ALARM: &str = "MOVED";
 
 pub(super) fn diagnose(facts: &Facts<'_>, Verdict { cluster, tenants }: &mut Verdict) {
     let groups = &facts.health.unwell;
@@ -192,9 +194,16 @@ pub(super) fn failed(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem> 
 }
 
 pub(super) fn fenced(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
-    representative(group).filter(|replica| has_alarm(replica, FENCED_ALARM))?;
-    let what = format!("{} is fenced, and rejects its clients: a standby has taken it over", titled(group));
-    let next = "point its clients at the standby; `pontoon standby cancel` at the standby ends an unfinished promotion";
+    let replica = representative(group).filter(|replica| has_alarm(replica, FENCED_ALARM))?;
+    if has_alarm(replica, MOVED_ALARM) {
+        let what = format!("{} has moved to another cluster, and sends its clients away", titled(group));
+        let next = "point its clients at that cluster, and then delete it here";
+        return Some(Problem::new("keyspaces-moved", Severity::Down, what, next).of([&group.group]));
+    }
+    let what =
+        format!("{} is fenced, and rejects its clients: another cluster has taken it over", titled(group));
+    let next = "point its clients at the standby; `pontoon standby cancel` at the standby ends an unfinished promotion; run an \
+                interrupted `pontoon keyspace move` again";
     Some(Problem::new("keyspaces-fenced", Severity::Down, what, next).of([&group.group]))
 }
 
@@ -220,6 +229,9 @@ pub(super) fn restored(_: &Facts<'_>, group: &GroupHealth) -> Option<Problem> {
         true => "the restore was aborted".to_owned(),
         false => format!("{} have been loaded", counted(restore.pieces, "piece")),
     };
-    let next = "wait while the number grows; if it has stopped, run `pontoon keyspace restore` again";
+    let next = match restore.follows {
+        true => "finish it with `pontoon keyspace move` or `pontoon keyspace import`, whichever began it",
+        false => "wait while the number grows; if it has stopped, run `pontoon keyspace restore` again",
+    };
     Some(Problem::new("restore-unfinished", Severity::Risk, what, next).because([evidence]).of([name]))
 }

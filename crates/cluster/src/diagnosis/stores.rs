@@ -57,7 +57,7 @@ pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
             problems.push(problem.because([report.restart_reason.clone()]).at([&report.name]));
         }
     }
-    problems.extend(fenced(facts));
+    problems.extend(fenced(facts).into_iter().chain(moved(facts)));
     lags(facts, problems);
     clocks(facts, problems);
     versions(facts, problems);
@@ -162,24 +162,45 @@ pub(super) fn latency<'a>(report: &'a StoreHealth, what: &str) -> Option<&'a Lat
     report.latencies.iter().find(|latency| latency.what == what)
 }
 
+/// Whether a standby's reported lag is measured. Otherwise it is an upper bound.
+#[doc(hidden)]
+#[must_use]
+pub fn is_lag_known(report: &StoreHealth) -> bool {
+    report.promotion.as_ref().is_none_or(|check| check.behind_ms.is_some() && check.unloaded.is_empty())
+}
+
 /// Reports a standby that lags, so that a forced promotion would lose recent writes.
 fn standby_behind(report: &StoreHealth) -> Option<Problem> {
     let standby =
         report.standby.as_ref().filter(|it| it.behind_ms >= BACKUP_BEHIND_MS || !it.trouble.is_empty())?;
-    let what =
-        format!("this standby is {} behind its primary, in {}", time(standby.behind_ms), standby.place);
+    let what = match is_lag_known(report) {
+        true => {
+            format!("this standby is {} behind its primary, in {}", time(standby.behind_ms), standby.place)
+        }
+        false => format!("this standby has not loaded all keyspaces of its primary, in {}", standby.place),
+    };
     let next = "check the primary's backup and the bucket; if the primary is lost, run `pontoon standby promote --force`";
     let evidence = Some(standby.trouble.clone()).filter(|trouble| !trouble.is_empty());
     Some(Problem::new("standby-behind", Severity::Risk, what, next).because(evidence).at([&report.name]))
 }
 
-/// Reports keyspaces that reject their clients, because a standby has taken them over.
+/// Reports keyspaces that have moved to another cluster, and whose old data is not deleted yet.
+fn moved(facts: &Facts<'_>) -> Option<Problem> {
+    let stores: Vec<_> =
+        facts.health.reports.iter().filter(|it| it.moved_replicas > 0).map(|it| &it.name).collect();
+    let what = "keyspaces have moved to another cluster, and send their clients away".to_owned();
+    let next = "delete them here once their clients have left; `pontoon explain NAME` tells whether a keyspace has moved";
+    (!stores.is_empty()).then(|| Problem::new("keyspaces-moved", Severity::Note, what, next).at(stores))
+}
+
+/// Reports keyspaces that reject their clients, because a standby has taken them over or a move is unfinished.
 fn fenced(facts: &Facts<'_>) -> Option<Problem> {
     let stores: Vec<_> =
         facts.health.reports.iter().filter(|it| it.fenced_replicas > 0).map(|it| &it.name).collect();
-    let what = "keyspaces are fenced, and reject their clients: a standby has taken them over".to_owned();
+    let what =
+        "keyspaces are fenced, and reject their clients: another cluster has taken them over".to_owned();
     let next = "point their clients at the standby, and delete them here; `pontoon standby cancel` at the standby ends an \
-                unfinished promotion";
+                unfinished promotion; run an interrupted `pontoon keyspace move` again";
     (!stores.is_empty()).then(|| Problem::new("keyspaces-fenced", Severity::Down, what, next).at(stores))
 }
 

@@ -24,11 +24,11 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Service, ServiceExt as _};
 
-use super::grant::{PREFIX_BYTES, message_bytes, trailers};
+use super::grant::{Grant, PREFIX_BYTES, message_bytes, trailers};
 use super::policy::Policy;
 use crate::access::audit::{self, Audited, Auditor, Record};
 use crate::access::callers::{Caller, remove_tokens};
-use crate::access::recheck::takes_stream;
+use crate::access::recheck::{is_long_lived, takes_stream};
 use crate::access::rights::{MinRole, Right};
 use crate::admission::receiving::ReceivingLayer;
 
@@ -42,6 +42,14 @@ const CHANGES_MAX: usize = 1024;
 /// The most messages of a bulk call's request stream that are executed concurrently. With two, the next
 /// message is replicated while the keyspaces that the previous one created are still being opened.
 const STREAM_MESSAGES_MAX: usize = 2;
+
+/// The successful result of one request message.
+enum Reply {
+    /// The response message, with its gRPC prefix.
+    Message(Bytes),
+    /// The response of a call that streams a keyspace. It can be of any size, so it is not buffered.
+    Stream(Box<Response<Body>>),
+}
 
 /// Executes the calls that change the cluster, and records them in the audit log.
 #[derive(Debug)]
@@ -121,7 +129,8 @@ impl Changes {
                 message.ok_or_else(|| Status::invalid_argument("pontoon: the request has no message"))
             });
             return match self.spawn(inner, head, right, message).await {
-                Ok(reply) => response(stream::iter([Ok(reply)]).boxed()),
+                Ok(Reply::Message(reply)) => response(stream::iter([Ok(reply)]).boxed()),
+                Ok(Reply::Stream(response)) => *response,
                 Err(status) => status.into_http(),
             };
         }
@@ -133,7 +142,13 @@ impl Changes {
         });
         let replies =
             messages.map(move |message| Arc::clone(&self).spawn(inner.clone(), head.clone(), right, message));
-        response(replies.buffered(STREAM_MESSAGES_MAX).boxed())
+        let message = |reply| match reply? {
+            Reply::Message(message) => Ok(message),
+            Reply::Stream(_) => {
+                Err(outcome::internal("pontoon: a bulk call has returned a stream for one message"))
+            }
+        };
+        response(replies.buffered(STREAM_MESSAGES_MAX).map(message).boxed())
     }
 
     /// Runs [`Self::execute`] in a task of its own, so that the change and its audit record complete even if
@@ -144,7 +159,7 @@ impl Changes {
         head: Request<()>,
         right: Right,
         message: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status>
+    ) -> Result<Reply, Status>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
         S::Future: Send,
@@ -161,14 +176,14 @@ impl Changes {
             .unwrap_or_else(|error| Err(outcome::internal(format!("pontoon: the call failed: {error}"))))
     }
 
-    /// Executes and audits one request message, and returns the response message with its gRPC prefix.
+    /// Executes and audits one request message. A streamed response is recorded when it begins.
     async fn execute<S>(
         &self,
         inner: S,
         mut head: Request<()>,
         right: Right,
         message: Bytes,
-    ) -> Result<Bytes, Status>
+    ) -> Result<Reply, Status>
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     {
@@ -192,15 +207,23 @@ impl Changes {
                 }
             }
             // Authorize again, because writing the `Pending` audit record may have taken seconds.
+            let decided_by = Arc::downgrade(&self.policy.registry.borrow());
             let caller = self.policy.admit(&head, right)?;
+            let streams = is_long_lived(head.uri().path()) && !is_bulk;
+            let grant = streams.then(|| Grant::new(Arc::clone(&self.policy), decided_by, &head));
             set_caller(&mut head, caller);
             let body = Body::new(Frames(stream::iter([Ok(Frame::data(message))]).boxed()));
             let Ok(response) = inner.oneshot(head.map(|()| body)).await;
-            collect(response).await
+            match grant.filter(|_| !response.headers().contains_key(Status::GRPC_STATUS)) {
+                Some(grant) => Ok(Reply::Stream(Box::new(response.map(|body| grant.check_responses(body))))),
+                None => collect(response).await.map(Reply::Message),
+            }
         };
         let reply = executed.await;
         match &reply {
-            Ok(reply) if is_bulk => record.response = Some(reply.slice(PREFIX_BYTES.min(reply.len())..)),
+            Ok(Reply::Message(reply)) if is_bulk => {
+                record.response = Some(reply.slice(PREFIX_BYTES.min(reply.len())..));
+            }
             Ok(_) => {}
             Err(status) => record.audited.end(status),
         }

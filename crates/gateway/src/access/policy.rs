@@ -285,7 +285,8 @@ fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right
     };
     // Never restore into the audit log: a restore would replace its records, and block writes until it
     // finishes.
-    let restores = right.owners == Owners::Addressed && head.uri().path() != "/pontoon.v1.Restore/Look";
+    let path = head.uri().path();
+    let restores = path.starts_with("/pontoon.v1.Restore/") && path != "/pontoon.v1.Restore/Look";
     if restores && addresses(&|name| name == AUDIT_NAME) {
         return Err(Status::permission_denied(
             "pontoon: only stores write the audit log; restore it under another name",
@@ -295,7 +296,11 @@ fn permit(registry: &Registry, head: &Request<()>, caller: &Caller, right: Right
         return Ok(());
     }
     let is_owner = caller.role == OperatorRole::Owner;
-    let owns = |name: &str| registry.group_named(name).is_some_and(|group| caller.owns(group.group));
+    // An owner must not open or change a standby's copy, because the primary still serves the keyspace.
+    let owns = |name: &str| {
+        let group = registry.group_named(name).map(|record| record.group);
+        group.is_some_and(|group| caller.owns(group) && !(restores && registry.is_standby_copy(group)))
+    };
     match right.owners {
         Owners::Own if is_owner => Ok(()),
         Owners::Addressed if is_owner && addresses(&owns) => Ok(()),

@@ -17,10 +17,11 @@ const REQUEST_STREAMS: [&str; 5] = [
 
 /// The calls that have a single request but no bound on their duration: the response is a stream, or waits
 /// for another client.
-const LONG_RESPONSES: [&str; 8] = [
+const LONG_RESPONSES: [&str; 9] = [
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.Maintenance/Snapshot",
     "/pontoon.v1.Admin/TailLog",
+    "/pontoon.v1.Keyspaces/Changes",
     "/pontoon.v1.Keyspaces/DescribeMany",
     "/pontoon.v1.Keyspaces/Save",
     "/v3electionpb.Election/Campaign",

@@ -17,9 +17,11 @@ use crate::mvcc::control::{Control, auth_records};
 use crate::mvcc::frames::{
     Header, Parser, Put, SnapshotEncoder, Source, TAG_CONTROL, TAG_LEASE, TAG_REMOVED, TAG_VERSION, bad,
 };
+use crate::mvcc::hash::current_versions;
 use crate::mvcc::keys;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Revision, Version};
+use crate::mvcc::slot::SlotMeta;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::writer::{lease_of_record, lease_record};
 
@@ -139,6 +141,7 @@ pub struct Cut {
     tables: Arc<Tables>,
     snapshot: Snapshot,
     slot: u64,
+    meta: SlotMeta,
     header: Header,
     mark: KeyspaceMark,
     side: SideRecords,
@@ -168,6 +171,16 @@ impl Cut {
     #[must_use]
     pub fn fence(&self) -> Option<u64> {
         self.fence
+    }
+
+    /// Hashes the revision, the current keys, the leases and the users. An equal copy has the same hash.
+    ///
+    /// # Errors
+    /// The engine fails.
+    #[doc(hidden)]
+    pub fn hash(self) -> Result<u64, StoreError> {
+        let Self { tables, snapshot, slot, meta, side, .. } = self;
+        Ok(current_versions(&ReadSnapshot { tables: &tables, snapshot, slot, meta })? ^ hash(&side.0))
     }
 
     /// Returns a full backup of the snapshot.
@@ -291,7 +304,7 @@ impl Keyspace {
     }
 
     /// Takes a read snapshot for backups. Also returns whether a restore into the keyspace is unfinished.
-    fn unchecked_cut(&self) -> Result<(Cut, bool), StoreError> {
+    pub(crate) fn unchecked_cut(&self) -> Result<(Cut, bool), StoreError> {
         let read_snapshot = self.read_snapshot()?;
         let control = Control::open(&read_snapshot.snapshot, read_snapshot.slot)?;
         let others = others(&read_snapshot, &control)?;
@@ -313,6 +326,7 @@ impl Keyspace {
             tables: Arc::clone(tables),
             snapshot,
             slot,
+            meta,
             header,
             mark,
             side,

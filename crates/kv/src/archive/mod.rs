@@ -24,6 +24,9 @@ pub use replay::Replayer;
 pub use revision_at::RevisionAt;
 pub use saved::SavedState;
 
+#[doc(hidden)]
+pub use crate::mvcc::hand_over::MOVE_FENCE;
+
 /// A position in a group's history. Later positions compare greater across leader changes, and also after a forced recovery that
 /// lost entries, because recovery raises the term by a large amount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

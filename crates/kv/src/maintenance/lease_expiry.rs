@@ -42,7 +42,8 @@ pub async fn expire_leases<C: Consensus>(engine: Engine, consensus: Arc<C>) {
         let may_announce = consensus.all_run_0_3().is_ok();
         for keyspace in engine.leased() {
             let status = consensus.status(keyspace.group());
-            let status = status.filter(|status| status.leader.is_some() && !keyspace.is_frozen());
+            let accepts_renewals = !keyspace.is_frozen() && keyspace.fence().is_none();
+            let status = status.filter(|status| status.leader.is_some() && accepts_renewals);
             let mut leases = keyspace.leases();
             if status.is_none() || !late.is_zero() {
                 leases.note_outage(before, now);

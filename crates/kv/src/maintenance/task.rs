@@ -119,6 +119,10 @@ pub async fn run_maintenance<C: Consensus>(
             {
                 due.push((*group, Command::Quota { over: false, member: consensus.store_id().0 }));
             }
+            // A fence would reject the commands below.
+            if keyspace.fence().is_some() {
+                return true;
+            }
             if let Some(keep) = keep
                 && control.restore().is_none()
                 && let Some(revision) = watched.rule.due_revision(keep, now, keyspace.revision(), leads())

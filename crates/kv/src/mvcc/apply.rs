@@ -29,6 +29,7 @@ use crate::idempotency_key::IdempotencyKey;
 use crate::leases::LeaseNote;
 use crate::mvcc::compaction::{self, Removal};
 use crate::mvcc::edit::{delete_range, header, put};
+use crate::mvcc::hand_over;
 use crate::mvcc::once::Verdict;
 use crate::mvcc::restore;
 use crate::mvcc::rewind;
@@ -359,6 +360,14 @@ impl KeyspaceMachine {
                 }
                 self.reply_done(wants_reply)
             }
+            Command::Restore(RestoreStep::HandOver(step)) => {
+                // The leases restart, because the fence has rejected their renewals.
+                if hand_over::execute(&mut self.writer, &step)? {
+                    self.restored = Some(entry.term);
+                    self.compacted |= step.raise_by > 0;
+                }
+                self.reply(wants_reply, &Ok::<_, EtcdError>(self.writer.control.moves()))
+            }
             Command::Restore(step) => match settle(restore::execute(&mut self.writer, &step))? {
                 Ok(complete) => {
                     if complete {
@@ -379,14 +388,17 @@ impl KeyspaceMachine {
     /// Checks the caller's permissions, the alarms, and that no restore is in progress.
     fn check_command(&mut self, caller: &Caller, command: &Command) -> Result<(), Fault> {
         let control = Arc::clone(&self.writer.control);
-        let is_raise = matches!(command, Command::Restore(RestoreStep::Raise { .. }));
+        let changes_owner =
+            matches!(command, Command::Restore(RestoreStep::Raise { .. } | RestoreStep::HandOver(_)));
         let is_rewind = matches!(command, Command::Restore(RestoreStep::Rewind(_)));
-        if control.restore().is_some() && (is_raise || is_rewind || !matches!(command, Command::Restore(_))) {
+        if control.restore().is_some()
+            && (changes_owner || is_rewind || !matches!(command, Command::Restore(_)))
+        {
             return Err(EtcdError::Restoring.into());
         }
         // A write that was in flight when the keyspace was fenced.
         if control.fences().next().is_some()
-            && !(is_raise || matches!(command, Command::Alarm(_) | Command::Quota { .. }))
+            && !(changes_owner || matches!(command, Command::Alarm(_) | Command::Quota { .. }))
         {
             return Err(EtcdError::Fenced.into());
         }
@@ -500,6 +512,8 @@ fn frees_space(command: &Bytes) -> bool {
     match decode_wrapped(&IdempotencyKey::split(command).1).map(|(_, _, command)| command) {
         Ok(Command::Txn(r)) => !txn::puts(&r),
         Ok(Command::Restore(RestoreStep::Rewind(step))) => step.action() == RewindAction::Discard,
+        // A keyspace can move away from a full disk.
+        Ok(Command::Restore(RestoreStep::HandOver(_))) => true,
         Ok(Command::Put(_) | Command::LeaseGrant(_) | Command::Auth(_) | Command::Restore(_)) => false,
         // Renewals need notes, and a full disk must not end leases.
         Err(_) => LeaseNote::of_command(command).is_some(),

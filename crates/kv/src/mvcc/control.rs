@@ -12,6 +12,7 @@
 //! | slot, `i` | [`Restore`] |
 //! | slot, `o` | the last revision of a restored file that contained authors |
 //! | slot, `b` | the id of the last raise of the revision |
+//! | slot, `m` | [`MoveState`] |
 //! | slot, `v` | [`RewindState`] |
 //! | slot, `w`, number | a staged chunk of a rewind; these records are not kept in memory |
 
@@ -19,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use pontoon_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction};
-use pontoon_proto::v1::RewindState;
+use pontoon_proto::v1::{MoveState, RewindState};
 use prost::Message as _;
 
 use crate::auth::{AuthChange, AuthRecord, AuthStore};
@@ -35,6 +36,7 @@ const KIND_ROLE: u8 = b'r';
 const KIND_RESTORE: u8 = b'i';
 const KIND_RESTORED_AUTHORS: u8 = b'o';
 const KIND_RAISED: u8 = b'b';
+const KIND_MOVES: u8 = b'm';
 const KIND_REWIND: u8 = b'v';
 /// The kind of the staged chunks. It sorts last, so that [`Control::open`] does not read them.
 const KIND_STAGED: u8 = b'w';
@@ -133,6 +135,7 @@ pub(crate) struct Control {
     restore: Option<Restore>,
     restored_authors: i64,
     raised: u64,
+    moves: MoveState,
     rewind: RewindState,
 }
 
@@ -209,6 +212,7 @@ impl Control {
             KIND_RAISED if name.is_empty() => {
                 self.raised = u64::from_le_bytes(value.try_into().map_err(|_| damaged())?);
             }
+            KIND_MOVES if name.is_empty() => self.moves = MoveState::decode(value).map_err(|_| damaged())?,
             KIND_REWIND if name.is_empty() => {
                 self.rewind = RewindState::decode(value).map_err(|_| damaged())?;
             }
@@ -272,6 +276,24 @@ impl Control {
     pub(crate) fn set_raised(&mut self, id: u64) -> Write {
         self.raised = id;
         (vec![KIND_RAISED], Some(id.to_le_bytes().to_vec()))
+    }
+
+    pub(crate) fn moves(&self) -> MoveState {
+        self.moves
+    }
+
+    /// Records the state of the keyspace's moves, and sets or removes the alarm that is a move's fence.
+    pub(crate) fn set_moves(&mut self, moves: MoveState) -> Vec<Write> {
+        let before = std::mem::replace(&mut self.moves, moves);
+        let mut writes = vec![(vec![KIND_MOVES], Some(moves.encode_to_vec()))];
+        if before.fence != moves.fence && self.alarms.remove(&(FENCE_ALARM, before.fence)).is_some() {
+            writes.push((alarm_key((FENCE_ALARM, before.fence)), None));
+        }
+        if before.fence != moves.fence && moves.fence != 0 {
+            self.alarms.insert((FENCE_ALARM, moves.fence), AlarmOrigin::ByClient);
+            writes.push((alarm_key((FENCE_ALARM, moves.fence)), Some(vec![0])));
+        }
+        writes
     }
 
     pub(crate) fn rewind(&self) -> &RewindState {

@@ -129,6 +129,21 @@ pub(crate) fn versions(
     Ok(hash)
 }
 
+/// Hashes the current version of each key, without the fields that depend on the history that the keyspace has kept.
+pub(crate) fn current_versions(read_snapshot: &ReadSnapshot<'_>) -> Result<u64, StoreError> {
+    let ReadSnapshot { snapshot, slot, .. } = read_snapshot;
+    let (mut hash, mut encoded) = (0u64, Vec::new());
+    for item in snapshot.prefix(Table::Current, keys::slot_prefix(*slot)) {
+        let revision = Current::decode(&item?.1)?.revision;
+        encoded.clear();
+        if let Some(record) = snapshot.get(Table::History, keys::history_key(*slot, revision))? {
+            Version { superseded: None, author: &[], ..Version::decode(&record)? }.encode(&mut encoded);
+        }
+        hash = hash.wrapping_add(version_hash(revision, &encoded));
+    }
+    Ok(mix(hash, read_snapshot.meta.revision.cast_unsigned()))
+}
+
 /// Hashes a keyspace's whole state.
 pub(crate) fn everything(read_snapshot: &ReadSnapshot<'_>) -> Result<u64, StoreError> {
     let mut hash = versions(read_snapshot, read_snapshot.meta.revision, &mut Throttle::quick())?;

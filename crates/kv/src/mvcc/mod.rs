@@ -20,6 +20,7 @@ pub(crate) mod edit;
 pub(crate) mod events;
 mod follow;
 pub(crate) mod frames;
+pub(crate) mod hand_over;
 pub(crate) mod hash;
 pub(crate) mod hub;
 pub(crate) mod interest;

@@ -64,14 +64,20 @@ pub(crate) fn raise(w: &mut Writer, id: u64, by: u64) -> Result<bool, StoreError
     if id <= w.control.raised() {
         return Ok(false);
     }
+    skip_revisions(w, by)?;
+    let write = w.control_mut().set_raised(id);
+    w.write_control(vec![write]);
+    Ok(true)
+}
+
+/// Raises the revision by `by`, and compacts to it.
+pub(super) fn skip_revisions(w: &mut Writer, by: u64) -> Result<(), StoreError> {
     w.commit()?;
     // Leave revisions for the keyspace's later writes.
     let revision = w.meta.revision.saturating_add_unsigned(by).min(i64::MAX / 2).max(w.meta.revision);
     (w.meta.revision, w.meta.compact_revision) = (revision, revision);
-    let write = w.control_mut().set_raised(id);
-    w.write_control(vec![write]);
     w.commit_soon = true;
-    Ok(true)
+    Ok(())
 }
 
 /// Executes the first step of a restore. Only a keyspace that has never been written to accepts it.

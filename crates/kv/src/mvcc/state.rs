@@ -72,7 +72,7 @@ pub struct Keyspace {
     /// The cached key counts of paginated lists.
     counts: LazyLock<Box<Counts>>,
     ended: Observable<bool>,
-    /// Whether a standby has taken the keyspace over.
+    /// Whether another cluster has taken the keyspace over.
     pub(crate) fenced: Observable<bool>,
     /// The keyspace is soft-deleted: clients cannot reach it, and its state is frozen.
     is_frozen: AtomicBool,

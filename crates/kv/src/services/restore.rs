@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use pontoon_proto::etcdserverpb::{AuthDisableResponse, RangeRequest, TxnRequest};
+use pontoon_proto::metadata::KEYSPACE_ID;
 use pontoon_proto::v1::restore_server::Restore;
 use pontoon_proto::v1::{
-    FillRequest, FillResponse, FollowRequest, FollowResponse, GiveUpRequest, GiveUpResponse, LookRequest,
-    LookResponse, OpenRequest, OpenResponse, Place, RewindState, RewindStep, RewriteRequest, RewriteResponse,
-    ScanRequest, ScanResponse, UnfinishedRestore,
+    FillRequest, FillResponse, FollowRequest, FollowResponse, GiveUpRequest, GiveUpResponse, HandOverRequest,
+    HashCopyRequest, HashCopyResponse, LookRequest, LookResponse, MoveState, OpenRequest, OpenResponse,
+    Place, RewindState, RewindStep, RewriteRequest, RewriteResponse, ScanRequest, ScanResponse,
+    UnfinishedRestore,
 };
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -24,6 +26,7 @@ use crate::consensus::Consensus;
 use crate::error::EtcdError;
 use crate::mvcc::control::is_restored;
 use crate::mvcc::frames::{Parser, TAG_CONTROL, TAG_LEASE, TAG_VERSION};
+use crate::mvcc::hand_over::MOVE_FENCE;
 use crate::mvcc::records::Version;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
@@ -100,6 +103,23 @@ struct FillCall<'a, C> {
 }
 
 impl<C: Consensus> EtcdServices<C> {
+    /// Finds the request's keyspace, and checks its id. A delayed request must not reach a later keyspace of the same name.
+    fn expected_keyspace<T>(&self, request: &Request<T>) -> Result<Arc<Keyspace>, Status> {
+        let keyspace = self.keyspace(request)?;
+        match request.metadata().get(KEYSPACE_ID) {
+            Some(id) if *id != keyspace.group().0.to_string() => {
+                Err(Status::aborted("pontoon: another keyspace has taken this name"))
+            }
+            _ => Ok(keyspace),
+        }
+    }
+
+    fn require_0_3(&self) -> Result<(), Status> {
+        self.consensus()
+            .all_run_0_3()
+            .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))
+    }
+
     async fn restore_step(&self, keyspace: &Arc<Keyspace>, step: RestoreStep) -> Result<(), Status> {
         let command = Command::Restore(step).encode();
         let mut attempt = 1;
@@ -129,9 +149,7 @@ impl<C: Consensus> EtcdServices<C> {
     }
 
     async fn rewind_step(&self, session: &Session, step: RewindStep) -> Result<RewindState, Status> {
-        self.consensus()
-            .all_run_0_3()
-            .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))?;
+        self.require_0_3()?;
         session.permit_user()?;
         if step.edits.iter().any(|edit| edit.value.is_some()) {
             let staged_bytes = if step.chunks == 0 { 0 } else { session.control().rewind().bytes };
@@ -251,7 +269,7 @@ impl<C: Consensus> FillCall<'_, C> {
 #[tonic::async_trait]
 impl<C: Consensus> Restore for EtcdServices<C> {
     async fn fill(&self, request: Request<Streaming<FillRequest>>) -> Result<Response<FillResponse>, Status> {
-        let keyspace = self.keyspace(&request)?;
+        let keyspace = self.expected_keyspace(&request)?;
         let _place = self.take_snapshot_permit(&keyspace)?;
         let mut filling = FillCall {
             services: self,
@@ -287,13 +305,15 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookResponse>, Status> {
-        let keyspace = self.keyspace(&request)?;
+        let keyspace = self.expected_keyspace(&request)?;
         self.read_barrier(&keyspace).await?;
         let restore = keyspace.unfinished_restore();
         let mut last_change_hash = 0;
         if let Some(last) = restore.filter(|restore| restore.follows).and_then(|restore| restore.last) {
             let keyspace = Arc::clone(&keyspace);
-            let hashed = tokio::task::spawn_blocking(move || keyspace.last_change_hash(last.revision)).await;
+            let hashed =
+                pontoon_platform::task::spawn_blocking(move || keyspace.last_change_hash(last.revision))
+                    .await;
             last_change_hash =
                 hashed.map_err(std::io::Error::other).and_then(|hash| hash).map_err(|error| {
                     Status::unavailable(format!("pontoon: the state cannot be read: {error}"))
@@ -307,11 +327,41 @@ impl<C: Consensus> Restore for EtcdServices<C> {
             source: self.consensus().restore_source(keyspace.group()).unwrap_or(0),
             revision: keyspace.revision(),
             awaits_restore: restore.is_none() && self.awaits_restore(&keyspace),
+            move_state: self.require_0_3().ok().map(|()| keyspace.move_state()),
+            fenced: keyspace.fence().is_some(),
+            term: keyspace.term().0,
+            over_quota: (1..keyspace.size_bytes()).contains(&keyspace.quota_bytes(self.limits())),
         }))
     }
 
+    async fn hash_copy(
+        &self,
+        request: Request<HashCopyRequest>,
+    ) -> Result<Response<HashCopyResponse>, Status> {
+        let keyspace = self.expected_keyspace(&request)?;
+        let _place = self.take_snapshot_permit(&keyspace)?;
+        self.read_barrier(&keyspace).await?;
+        let hash = |keyspace: &Arc<Keyspace>| match keyspace.unchecked_cut()? {
+            (cut, true) => Ok(cut.hash()?),
+            // The hash of a keyspace that serves clients needs the rights of `HashKV`.
+            (_, false) => Err(EtcdError::RestorePiece.into()),
+        };
+        let hash = blocking(&keyspace, hash).await?;
+        Ok(Response::new(HashCopyResponse { hash, restore: keyspace.unfinished_restore() }))
+    }
+
+    async fn hand_over(&self, request: Request<HandOverRequest>) -> Result<Response<MoveState>, Status> {
+        let (keyspace, step) = (self.expected_keyspace(&request)?, request.into_inner());
+        self.require_0_3()?;
+        if step.id & MOVE_FENCE == 0 {
+            return Err(Status::invalid_argument("pontoon: the id of a move has its highest bit set"));
+        }
+        let state = self.execute(&keyspace, Command::Restore(RestoreStep::HandOver(step)).encode()).await?;
+        state.map(Response::new).map_err(EtcdError::status)
+    }
+
     async fn give_up(&self, request: Request<GiveUpRequest>) -> Result<Response<GiveUpResponse>, Status> {
-        let keyspace = self.keyspace(&request)?;
+        let keyspace = self.expected_keyspace(&request)?;
         let GiveUpRequest { attempt, pieces } = request.into_inner();
         let command = Command::Restore(RestoreStep::GiveUp { attempt, pieces }).encode();
         let done = self.execute::<AuthDisableResponse>(&keyspace, command).await?;
@@ -320,7 +370,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<FollowResponse>, Status> {
-        let keyspace = self.keyspace(&request)?;
+        let keyspace = self.expected_keyspace(&request)?;
         self.permit_following()?;
         if request.get_ref().replay.is_some() {
             self.consensus()
@@ -333,7 +383,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
     }
 
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
-        let keyspace = self.keyspace(&request)?;
+        let keyspace = self.expected_keyspace(&request)?;
         let pieces = request.into_inner().pieces;
         if !keyspace.unfinished_restore().is_some_and(|restore| restore.follows) {
             return Err(EtcdError::RestorePiece.status());

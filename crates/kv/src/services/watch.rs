@@ -592,6 +592,10 @@ impl<C: Consensus> Watch for EtcdServices<C> {
         // Do not authenticate the stream as a whole. Credentials are checked for each watcher, and a failure
         // is reported in that watcher's response.
         let keyspace = self.keyspace(&request)?;
+        // A client can reach a copy shortly before it opens. etcd's clients resume a watch only after UNAVAILABLE.
+        if keyspace.unfinished_restore().is_some_and(|restore| restore.follows) {
+            return Err(FailureCause::Unavailable.mark(Status::unavailable(EtcdError::Restoring.message())));
+        }
         let _ = self.enter(&keyspace, request.metadata().as_ref(), request.extensions()).await?;
         let needs_leader = needs_leader(request.metadata().as_ref());
         let shown = Credentials::by(request.metadata().as_ref(), request.extensions());

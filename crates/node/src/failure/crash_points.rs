@@ -79,7 +79,7 @@ steps! {
     AskToAdd = "ask-to-add",
     /// A group's leader is asked to remove a replica.
     AskToRemove = "ask-to-remove",
-    /// A leaving store transfers a group's leadership.
+    /// A leaving store transfers a group's leadership, or a move to another cluster fences its keyspace.
     HandOver = "hand-over",
     /// A leader appends the configuration entry that adds a learner. A crash "after" this step happens once
     /// the entry has committed.
@@ -125,7 +125,7 @@ steps! {
     SaveGroup = "save-group",
     /// A backup writes the manifest that completes it.
     WriteManifest = "write-manifest",
-    /// A cluster restore creates and fills a group.
+    /// A cluster restore creates and fills a group, or a move to another cluster opens its copy.
     RestoreGroup = "restore-group",
     /// A restore from a backup aborts an earlier restore that was interrupted.
     GiveUpRestore = "give-up-restore",

@@ -8,6 +8,7 @@ mod group_record;
 mod groups;
 mod limits;
 mod machine;
+mod mirrored_operators;
 mod operator_changes;
 mod operators;
 mod pages;

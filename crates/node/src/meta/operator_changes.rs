@@ -144,7 +144,7 @@ impl Operators {
 
 impl Registry {
     /// Applies `change` to the operators unless it violates a rule. `locks_out` allows a change after which no admin can log in.
-    fn change_operators(
+    pub(super) fn change_operators(
         &mut self,
         at_ms: u64,
         locks_out: bool,

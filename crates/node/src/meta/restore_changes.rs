@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::commands::MetaReply;
 use super::records::Registry;
 use super::registry::check_group_name;
-use super::restores::{NamedId, RestoreCommand, Revoke, Standby, Step};
+use super::restores::{Mirror, NamedId, RestoreCommand, Revoke, Standby, Step};
 
 /// The most restores that are announced for keyspaces that do not exist yet.
 const EXPECTED_MAX: usize = 1024;
@@ -71,6 +71,7 @@ impl Registry {
                     .standby
                     .get_or_insert_with(|| Arc::new(Standby { history: name, id, ..Standby::default() }));
             }
+            Step::Mirror(Mirror { operators }) => return Some(self.mirror_operators(&operators)),
             step => match &mut restores.standby {
                 Some(standby) => Arc::make_mut(standby).apply(step),
                 None => {

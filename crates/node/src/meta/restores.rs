@@ -10,6 +10,7 @@ use bytes::Bytes;
 use pontoon_proto::v1::KeyspaceCertificate;
 use prost::Message as _;
 
+use super::operators::Operators;
 use super::pages::Pages;
 
 /// The key in [`Standby::requests`] that stands for all keyspaces.
@@ -64,6 +65,9 @@ pub struct Standby {
     /// The id of the latest fence.
     #[prost(uint64, tag = "6")]
     pub(super) last_fence: u64,
+    /// The operators and tokens that were copied from the primary, as they were then.
+    #[prost(message, optional, tag = "7")]
+    pub(super) mirrored: Option<Operators>,
 }
 
 impl Standby {
@@ -71,6 +75,12 @@ impl Standby {
     #[must_use]
     pub fn request_for_all(&self) -> Option<Promotion> {
         self.requests.get(ALL).copied()
+    }
+
+    /// Whether a request has not taken full effect yet.
+    #[must_use]
+    pub fn is_promoting(&self) -> bool {
+        !self.is_complete && self.requests.keys().any(|name| !self.promoted.contains_key(name))
     }
 
     /// The request that applies to a keyspace. It is forced if the keyspace's own request or the one for all is.
@@ -171,7 +181,7 @@ impl Restores {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RestoreCommand {
     /// The tags continue those of [`MetaCommand`](super::MetaCommand), which shares the log.
-    #[prost(oneof = "Step", tags = "70, 71, 72, 73, 74, 75, 76, 77")]
+    #[prost(oneof = "Step", tags = "70, 71, 72, 73, 74, 75, 76, 77, 78")]
     pub(super) step: Option<Step>,
 }
 
@@ -193,6 +203,14 @@ pub(super) enum Step {
     Opened(Promote),
     #[prost(message, tag = "77")]
     Complete(()),
+    #[prost(message, tag = "78")]
+    Mirror(Mirror),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Mirror {
+    #[prost(message, required, tag = "1")]
+    pub(super) operators: Operators,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -275,6 +293,14 @@ impl RestoreCommand {
     #[must_use]
     pub fn opened(names: Vec<String>) -> Self {
         Self::new(Step::Opened(Promote { names, ..Promote::default() }))
+    }
+
+    /// Applies the changes that the primary has made to its operators. Owners must have this cluster's group ids. The
+    /// command needs the cluster version 0.3.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mirror(operators: Operators) -> Self {
+        Self::new(Step::Mirror(Mirror { operators }))
     }
 
     /// Ends the cluster's time as a standby.

@@ -27,12 +27,15 @@ pub(super) fn session(server: &ClientServer) -> Session {
     })
 }
 
-/// Returns a function that collects the health reports of all stores.
+/// Returns a function that collects the state of each store's continuous backup.
 pub(super) fn ask_health(
     admin: AdminService,
 ) -> Box<dyn Fn() -> BoxFuture<'static, Option<HealthResponse>> + Send + Sync> {
     Box::new(move || {
-        let (admin, request) = (admin.clone(), tonic::Request::new(HealthRequest::default()));
+        let (admin, request) = (
+            admin.clone(),
+            tonic::Request::new(HealthRequest { backups_only: true, ..HealthRequest::default() }),
+        );
         Box::pin(async move { admin.health(request).await.ok().map(tonic::Response::into_inner) })
     })
 }

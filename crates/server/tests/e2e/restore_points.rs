@@ -16,6 +16,7 @@ mod disaster;
 mod formats;
 mod migration;
 pub(crate) mod model;
+mod moves;
 mod one_off;
 mod real_etcd;
 mod rewind;

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use pontoon_bucket::{Bucket, BucketError};
+use pontoon_measure::works::Work;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::time::Instant;
 use tokio::sync::mpsc;
@@ -42,9 +43,9 @@ struct Uploaded {
 }
 
 impl Archivist {
-    pub(super) async fn maintain_catalogues(&self, bucket: &Bucket, trouble: &SharedError) {
+    pub(super) async fn maintain_catalogues(&self, bucket: &Bucket, work: &Work, trouble: &SharedError) {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
-        tokio::join!(self.observe_registry(sender), self.upload_catalogues(bucket, receiver, trouble));
+        tokio::join!(self.observe_registry(sender), self.upload_catalogues(bucket, receiver, work, trouble));
     }
 
     async fn observe_registry(&self, changes: mpsc::Sender<Change>) {
@@ -80,6 +81,7 @@ impl Archivist {
         &self,
         bucket: &Bucket,
         mut changes: mpsc::Receiver<Change>,
+        work: &Work,
         trouble: &SharedError,
     ) {
         let report = |result: &Result<(), BucketError>| {
@@ -95,6 +97,7 @@ impl Archivist {
                 while !report(&uploaded.add(bucket, &change).await) {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
+                self.count_upload(work);
                 newest = Some(change.registry);
             } else if !self.node.leads(META_GROUP) {
                 report(&Ok(()));

@@ -5,16 +5,17 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::{Bucket, BucketError};
+use pontoon_measure::works::Work;
 use pontoon_node::Need;
 use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, META_GROUP};
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::types::GroupId;
 
+use super::peers::Peers;
 use super::{Archivist, AskHealth, millis};
 use crate::format::catalogue::Catalogue;
 use crate::format::fence::{Fence, Heartbeat, Ownership};
@@ -23,48 +24,25 @@ use crate::now_ms;
 /// The interval at which the fence is read while the cluster has a standby, and while it has none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The interval at which the store that sends the heartbeats asks the others for their lag.
-const PEER_LAG_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval at which old heartbeats are deleted.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(600);
 const PROPOSALS_IN_FLIGHT_MAX: usize = 256;
 /// The most dormant (unloaded) keyspaces that are opened per poll.
 const WOKEN_MAX: usize = 500;
 
-/// The state that the heartbeats share with the task that asks the other stores for their lag.
-#[derive(Default)]
-struct PeerLag {
-    is_wanted: AtomicBool,
-    behind_ms: AtomicU64,
-}
-
 impl Archivist {
     /// Obeys the fences and sends heartbeats, until the future is dropped.
-    pub(super) async fn serve_standby(&self, bucket: &Bucket, health: &AskHealth) {
-        let peers = PeerLag::default();
+    pub(super) async fn serve_standby(&self, bucket: &Bucket, work: &Work, health: &AskHealth) {
+        let peers = Peers::default();
         // An unresponsive store delays the report, and must not delay a fence.
-        let ask_peers = async {
-            loop {
-                tokio::time::sleep(PEER_LAG_INTERVAL).await;
-                if !peers.is_wanted.swap(false, Ordering::Relaxed) {
-                    continue;
-                }
-                if let Some(health) = health().await {
-                    let others = health.reports.iter().filter(|report| report.store != health.store);
-                    let behind_ms =
-                        others.flat_map(|report| &report.backups).map(|backup| backup.behind_ms).max();
-                    peers.behind_ms.store(behind_ms.unwrap_or(0), Ordering::Relaxed);
-                }
-            }
-        };
         pontoon_platform::select! {
-            () = self.obey_fences(bucket, &peers) => {}
-            () = ask_peers => {}
+            () = self.obey_fences(bucket, work, &peers) => {}
+            () = peers.watch(health) => {}
         }
     }
 
     /// Applies the bucket's fence until the future is dropped. A fence stays in force if its objects disappear.
-    async fn obey_fences(&self, bucket: &Bucket, peers: &PeerLag) {
+    async fn obey_fences(&self, bucket: &Bucket, work: &Work, peers: &Peers) {
         let (mut ownership, mut confirmed, mut cleaned) = (Ownership::default(), 0, Instant::now());
         loop {
             let (known, fenced) = (ownership.current(), self.fenced_keyspaces());
@@ -81,7 +59,8 @@ impl Archivist {
             }
             let is_retired = fence.all.is_some() && fence.newest() == Some(confirmed);
             if ownership.has_standby() && self.node.leads(META_GROUP) && !is_retired {
-                confirmed = self.write_heartbeat(bucket, &fence, peers, confirmed).await.unwrap_or(confirmed);
+                confirmed =
+                    self.write_heartbeat(bucket, &fence, work, peers, confirmed).await.unwrap_or(confirmed);
                 if cleaned.elapsed() >= CLEAN_INTERVAL {
                     cleaned = Instant::now();
                     // The next attempt deletes what this one has left.
@@ -94,7 +73,7 @@ impl Archivist {
     }
 
     fn fenced_keyspaces(&self) -> HashMap<GroupId, u64> {
-        self.engine.keyspaces().into_iter().filter_map(|it| Some((it.group(), it.fence()?))).collect()
+        self.engine.keyspaces().into_iter().filter_map(|it| Some((it.group(), it.standby_fence()?))).collect()
     }
 
     /// Applies a record to the keyspaces that this store leads. `outdated` has the fences that were applied before the record
@@ -131,13 +110,13 @@ impl Archivist {
                 && let Some(command) = keyspace.raise_command(raise.id, raise.by)
             {
                 // The keyspace stays fenced until its revision is raised.
-                wanted = wanted.or_else(|| keyspace.fence()).or(Some(raise.id));
+                wanted = wanted.or_else(|| keyspace.standby_fence()).or(Some(raise.id));
                 match self.node.require(&registry, ClusterVersion::V0_3) {
                     Ok(()) => commands.push(command),
                     Err(lacking) => blocked = Some(lacking),
                 }
             }
-            let applied = keyspace.fence();
+            let applied = keyspace.standby_fence();
             if applied.is_none() && wanted.is_some()
                 || applied.is_some() && applied == outdated.get(&group).copied()
             {
@@ -167,7 +146,8 @@ impl Archivist {
         &self,
         bucket: &Bucket,
         fence: &Fence,
-        peers: &PeerLag,
+        work: &Work,
+        peers: &Peers,
         mut confirmed: u64,
     ) -> Result<u64, BucketError> {
         if let Some(newest) = fence.newest().filter(|newest| *newest != confirmed)
@@ -176,14 +156,13 @@ impl Archivist {
             let at_ms = Catalogue::times(bucket).await?.pop().map_or(0, |last| last + 1).max(now_ms());
             let catalogue = Catalogue::encode_registry(&Arc::clone(&self.registry.borrow()), Vec::new());
             bucket.put(&Catalogue::object(at_ms), catalogue.into()).await?;
+            self.count_upload(work);
             confirmed = newest;
         }
         let works = self.engine.works().list();
         let behind =
             works.iter().filter(|(work, _)| work.kind == "archive").map(|(work, _)| work.behind).max();
-        peers.is_wanted.store(true, Ordering::Relaxed);
-        let behind_ms = millis(behind.unwrap_or_default()).max(peers.behind_ms.load(Ordering::Relaxed));
-        let uploaded_ms = now_ms().saturating_sub(behind_ms);
-        Heartbeat { uploaded_ms, fence: confirmed }.write(bucket).await.map(|()| confirmed)
+        let heartbeat = peers.heartbeat(millis(behind.unwrap_or_default()), self.engine.works().details());
+        Heartbeat { fence: confirmed, ..heartbeat }.write(bucket).await.map(|()| confirmed)
     }
 }

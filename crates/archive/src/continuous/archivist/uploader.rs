@@ -307,6 +307,7 @@ impl<'a> Uploader<'a> {
         match done {
             Done::Packed(began, packed) => self.start_uploads(began, *packed),
             Done::Uploaded(began, target, receipts, result) => {
+                self.archivist.count_upload(self.work);
                 self.finish_upload(began, target, receipts, &result);
             }
             Done::Maintained(done) => self.finish_maintenance(done),

@@ -11,7 +11,7 @@ function entries(move) {
   return progress(move.have, move.of);
 }
 
-const KINDS = { save: "snapshot", backup: "backup", restore: "restore", import: "import from etcd", export: "export to etcd" };
+const KINDS = { save: "snapshot", backup: "backup", restore: "restore", import: "import from etcd", move: "move from another cluster", export: "export to etcd" };
 
 function completed({ done, total, unit }) {
   if (total) return progress(done, total, unit);

@@ -1,6 +1,7 @@
 //! A standby cluster: following, switchover, forced promotion and fencing.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use pontoon_bucket::testing::{Fault, Proxy};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -10,7 +11,7 @@ use pontoon_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, CompactionRequest,
     LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::Cli;
@@ -51,7 +52,7 @@ pub(super) fn until_followed(standby: &Cluster, name: &str, revision: i64) {
         .run_until(0, &["keyspace", "describe", name], |it| it.is_some_and(|it| it["revision"] == revision));
 }
 
-async fn until_fenced(primary: &Cluster, name: &str) {
+pub(super) async fn until_fenced(primary: &Cluster, name: &str) {
     retry("the fence", || async {
         match read(primary, name, "k").await {
             Err(status) if status.message().contains("fenced") => Ok(()),
@@ -100,7 +101,7 @@ async fn a_switchover_under_load_loses_no_write_and_no_event() {
             Err(status) => break status,
         }
         assert!(!was_promoted, "the primary still takes writes");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     };
     assert!(error.message().contains("fenced"), "{error}");
     assert_eq!(promotion.await.expect("promotes")["forced"], json!([]));
@@ -233,35 +234,169 @@ async fn connected_clients_follow_a_switchover_with_and_without_authentication()
     }
 }
 
+/// Repeats a command until `is_done` accepts its exit code and its JSON document.
+async fn until(cli: &Cli, args: &[&str], is_done: impl Fn(bool, &Value) -> bool) {
+    retry("the standby's state", || async {
+        let (code, document, error) = cli.run(args);
+        is_done(code == Some(0), &document)
+            .then_some(())
+            .ok_or_else(|| format!("{args:?}: {document} {error}"))
+    })
+    .await;
+}
+
+/// Returns a keyspace's row of `standby status`.
+fn row(status: &Value, name: &str) -> Value {
+    status["keyspaces"]
+        .as_array()
+        .and_then(|rows| rows.iter().find(|row| row["name"] == name))
+        .cloned()
+        .unwrap_or_default()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_fences_nothing_until_the_standby_can_serve() {
     let Some(pair) = Pair::start(1).await else { return };
     let Pair { primary, standby, .. } = &pair;
-    let old = Cli::at(primary, 0).add_operator(primary, "ada", &["--role=admin"]);
-    old.done(&["keyspace", "create", "closed", "--closed"]);
-    standby.run_until(0, &["status"], |it| it.is_some_and(|it| it.to_string().contains("standby-behind")));
-    let new = Cli::at(standby, 0);
-    new.refused(&["standby", "promote", "--dry-run", "--wait=1s"], "admin");
-    new.refused(&["standby", "promote", "--wait=1s"], "has fenced nothing");
-    write(primary, "a", "k", "still served").await.expect("writes");
-
-    let owner = old.add_operator(primary, "tess", &["--role=owner", "--owns=a", "--owns=b"]);
-    old.done(&["keyspace", "create", "later"]);
-    let new = new.add_operator(standby, "bob", &["--role=admin"]);
-    retry("the definitions", || async {
-        let (code, _, error) = new.run(&["keyspace", "describe", "later"]);
-        if code == Some(0) { Ok(()) } else { Err(error) }
+    let (old, new) = (Cli::at(primary, 0), Cli::at(standby, 0));
+    new.done(&["keyspace", "create", "own", "--alias=etcd.example.test"]);
+    old.done(&["keyspace", "set", "b", "--alias=etcd.example.test"]);
+    until(&new, &["standby", "status"], |_, status| {
+        row(status, "b")["not_ready"].to_string().contains("alias")
     })
     .await;
-    // Each partial promotion brings its keyspace's owners.
+    new.refused(&["standby", "promote", "--dry-run", "--wait=1s"], "alias");
+    new.refused(&["standby", "promote", "--wait=1s"], "has fenced nothing");
+    write(primary, "a", "k", "still served").await.expect("writes");
+    assert_eq!(row(&new.done(&["standby", "status"]), "a")["not_ready"], Value::Null);
+    new.done(&["keyspace", "delete", "own", "--yes"]);
+    assert_eq!(new.done(&["standby", "promote"])["promoted"], json!(["a", "b", "default"]));
+    assert!(new.done(&["keyspace", "describe", "b"]).to_string().contains("etcd.example.test"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_and_definitions_follow_before_any_promotion() {
+    let Some(pair) = Pair::start(1).await else { return };
+    let Pair { primary, standby, .. } = &pair;
+    let old = Cli::at(primary, 0).add_operator(primary, "ada", &["--role=admin"]);
+    let at_standby = |cli: &Cli| Cli::at(standby, 0).with_token(&cli.token);
+    let (new, leaver) = (at_standby(&old), at_standby(&old.add_operator(primary, "lee", &["--role=viewer"])));
+    old.done(&["keyspace", "create", "closed", "--closed"]);
+    let owner =
+        at_standby(&old.add_operator(primary, "tess", &["--role=owner", "--owns=a", "--owns=closed"]));
+    until(&owner, &["keyspace", "describe", "closed"], |_, it| it["closed"] == true).await;
+    Cli::at(standby, 0).refused(&["keyspace", "list"], "log in");
+    leaver.done(&["keyspace", "list"]);
+    owner.refused(&["keyspace", "describe", "b"], "b");
+
+    old.done(&["operator", "remove", "lee"]);
+    old.done(&["keyspace", "set", "closed", "--closed=false"]);
+    until(&leaver, &["keyspace", "list"], |is_done, _| !is_done).await;
+    until(&new, &["keyspace", "describe", "closed"], |_, it| it["name"] == "closed" && it["closed"] != true)
+        .await;
+    // The standby notices a change of its own copy, and takes it back.
+    new.done(&["keyspace", "set", "a", "--watches=5"]);
+    until(&new, &["keyspace", "describe", "a"], |_, it| it["limits"] == old.definition("a")[2]).await;
+
+    // An owner keeps a promoted keyspace, although the primary forgets both.
+    new.done(&["standby", "promote", "a"]);
+    old.done(&["keyspace", "delete", "a", "--yes", "--grace=0s"]);
+    old.done(&["operator", "remove", "tess"]);
+    until(&owner, &["keyspace", "describe", "closed"], |is_done, _| !is_done).await;
+    owner.done(&["keyspace", "describe", "a"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_keyspaces_can_be_undeleted_after_a_promotion() {
+    let Some(pair) = Pair::start(1).await else { return };
+    let Pair { primary, standby, stage, .. } = &pair;
+    let old = Cli::at(primary, 0);
+    let deleted = |list: &Value| list["deleted"].as_array().map_or(0, Vec::len);
+    let revision = write(primary, "a", "k", "last").await.expect("writes");
     for name in ["a", "b"] {
-        new.done(&["standby", "promote", name]);
-        new.clone().with_token(&owner.token).done(&["keyspace", "describe", name]);
+        old.done(&["keyspace", "delete", name, "--yes"]);
     }
+    old.done(&["keyspace", "create", "a"]);
+    write(primary, "a", "k", "namesake").await.expect("writes");
+    let late = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
+    for cluster in [standby, &late] {
+        until(&Cli::at(cluster, 0), &["keyspace", "list", "--deleted"], |_, list| deleted(list) == 2).await;
+    }
+    drop(late);
+    old.done(&["keyspace", "undelete", "b", "--as=c"]);
+    until_followed(standby, "c", until_served(primary, "c").await);
+    old.done(&["keyspace", "delete", "c", "--yes", "--grace=0s"]);
+
+    let new = Cli::at(standby, 0);
+    standby.run_until(0, &["keyspace", "describe", "c"], |it| it.is_none());
+    assert_eq!(new.done(&["standby", "promote"])["promoted"], json!(["a", "default"]));
+    assert_eq!(deleted(&new.done(&["keyspace", "list", "--deleted"])), 1);
+    new.done(&["keyspace", "undelete", "a", "--as=old"]);
+    let value = retry("the undeleted keyspace", || async {
+        read(standby, "old", "k").await.map_err(|it| it.to_string())
+    })
+    .await;
     assert_eq!(
-        new.done(&["standby", "promote"])["promoted"],
-        json!(["a", "b", "closed", "default", "later"])
+        (value.as_str(), read(standby, "a", "k").await.expect("reads").as_str()),
+        ("last", "namesake")
     );
+    assert!(resume(standby, "old", revision).await.compact_revision > revision);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_standby_lists_nothing_and_still_finds_the_next_write() {
+    let Some(stage) = Stage::new() else { return };
+    let proxy = stage.server.proxy().await;
+    let primary = stage.cluster(3, &["--backup-to", &stage.server.url("b")]).started();
+    let standby = stage.cluster(1, &["--standby-of", &proxy.url("b")]).started();
+    until_followed(&standby, "default", until_served(&primary, "default").await);
+    // A loaded machine can delay a heartbeat, after which the standby polls for a few seconds.
+    retry("an idle period", || async {
+        let (begun, _) = (Instant::now(), proxy.take_requests());
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let (requests, seconds) = (proxy.take_requests(), begun.elapsed().as_secs() as usize);
+        let is_idle = requests.lists + requests.puts == 0 && (1..=seconds).contains(&requests.gets);
+        is_idle.then_some(()).ok_or_else(|| format!("{requests:?} in {seconds} s"))
+    })
+    .await;
+    assert!(row(&Cli::at(&standby, 0).done(&["standby", "status"]), "default")["behind_ms"].is_u64());
+    until_followed(&standby, "default", until_served(&primary, "default").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lag_is_unknown_without_a_heartbeat() {
+    let Some(stage) = Stage::new() else { return };
+    let mut primary = stage.cluster(1, &["--backup-to", &stage.server.url("b")]).started();
+    let revision = until_served(&primary, "default").await;
+    crate::archive::shipped(&stage, &primary, ("keyspace", "default"), revision).await;
+    crate::archive::catalogued(&stage, "default").await;
+    primary.kill(0);
+    let standby = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
+    until_followed(&standby, "default", revision);
+    let cli = Cli::at(&standby, 0);
+    assert_eq!(row(&cli.done(&["standby", "status"]), "default")["behind_ms"], Value::Null);
+    assert_eq!(cli.run(&["status"]).1["standby"]["lag_is_known"], false);
+    primary.restart(0);
+    until(&cli, &["status"], |_, status| status["standby"]["lag_is_known"] == true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_that_has_moved_away_is_promoted_only_by_name() {
+    let Some(mut pair) = Pair::start(1).await else { return };
+    let Pair { primary, standby, stage, .. } = &mut pair;
+    let (third, new) = (stage.cluster(1, &[]).started(), Cli::at(standby, 0));
+    Cli::at(primary, 0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
+    until(&new, &["standby", "status"], |_, status| {
+        row(status, "a")["not_ready"].to_string().contains("a move")
+    })
+    .await;
+    read(primary, "a", "k").await.expect_err("the standby's ownership log lifts no fence of a move");
+    new.refused(&["standby", "promote", "--wait=1s"], "has fenced nothing");
+    primary.kill(0);
+    assert_eq!(new.done(&["standby", "promote", "--force"])["following"], json!(["a"]));
+    read(standby, "a", "k").await.expect_err("the third cluster serves it");
+    assert_eq!(new.done(&["standby", "promote", "a", "--force"])["forced"], json!(["a", "b", "default"]));
+    assert_eq!(read(standby, "a", "k").await.expect("reads"), "first");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -296,7 +431,7 @@ async fn the_lag_includes_a_store_that_cannot_upload() {
     let mut primary = stage.cluster(3, &["--backup-to", &url]).started();
     let standby = stage.cluster(1, &["--standby-of", &url]).started();
     let until_lag = |is_done: fn(u64) -> bool| {
-        let lag = |status: &serde_json::Value| status["standby"]["behind_ms"].as_u64();
+        let lag = |status: &Value| status["standby"]["behind_ms"].as_u64();
         standby.run_until(0, &["status"], |status| status.and_then(lag).is_some_and(is_done));
     };
     until_followed(&standby, "default", until_served(&primary, "default").await);

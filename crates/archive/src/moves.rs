@@ -1,0 +1,349 @@
+//! Moves a keyspace to another cluster while its clients write. `docs/src/contributing/ownership.md` has the protocol.
+//!
+//! The caller drives the move, and the two clusters hold all of its state. After any failure the command reads that state again
+//! and takes the next step, as a new run of it would.
+//!
+//! | file | job |
+//! |---|---|
+//! | `moves/state.rs` | reads the state of both clusters, and recognises a move's copy |
+//! | `moves/transfer.rs` | copies the data and the definition, and verifies them |
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use pontoon_cluster::UsageError;
+use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
+use pontoon_node::DriverStep;
+use pontoon_node::meta::AUDIT_NAME;
+use pontoon_platform::time::Instant;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::restore_client::RestoreClient;
+use pontoon_proto::v1::{DeleteKeyspaceRequest, HandOverAction, HandOverRequest, MoveState, RetireRequest};
+use serde::Serialize;
+use tonic::Code;
+
+use crate::copy::KeyspaceCopy;
+use crate::error::Error;
+use crate::format::{Hex, SAFE_BUMP};
+use crate::restore::keyspace::RevisionBump;
+use crate::session::{Retry, Session, Store, addressed_by_id};
+use state::{MoveId, Original, Target};
+use transfer::Transfer;
+
+mod state;
+mod transfer;
+
+const NEEDS_ADMIN: &str = "a move needs an admin of both clusters, and stores of release 0.3 or later";
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A cluster that does not respond is retried for this time.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+/// The number of attempts after other failures. A request that timed out can still arrive, and make the next one fail.
+const ATTEMPTS_MAX: u32 = 5;
+
+/// The options of [`move_keyspace`].
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct MoveOptions {
+    /// Stop once the copy is loaded and verified. The keyspace keeps serving its clients.
+    pub copy_only: bool,
+}
+
+/// The stage at which a move has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum MoveStage {
+    /// The target has a verified copy, and the source serves the keyspace.
+    Copied,
+    /// The target serves the keyspace.
+    Moved,
+    /// The source serves the keyspace.
+    Cancelled,
+}
+
+/// The result of [`move_keyspace`] and [`cancel_move`].
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct MoveReport {
+    /// The keyspace's name.
+    pub keyspace: String,
+    /// The stage that the move has reached.
+    pub stage: MoveStage,
+    /// The revision that the target has received; for a cancelled move, that of the source.
+    pub revision: i64,
+    /// The time for which neither cluster served the keyspace; `None` unless this call both fenced and opened it.
+    pub pause_ms: Option<u64>,
+}
+
+/// Copies a keyspace with its revisions, leases, users, definition and owners to another cluster, and hands it over. The source
+/// keeps the old data, and sends its clients away. A repeated call continues an interrupted move.
+///
+/// # Errors
+/// The target has another keyspace of that name, or could not serve the keyspace's clients. A cluster rejects a call, or does not
+/// respond for 30 seconds.
+pub async fn move_keyspace(
+    from: &Session,
+    to: &Session,
+    name: &str,
+    options: MoveOptions,
+) -> Result<MoveReport, Error> {
+    let moved = async {
+        let mover = Mover::new(from, to, name).await?;
+        let others = to.lineages().await.context("the target")?;
+        if others.is_empty() {
+            return refuse(format!("{NEEDS_ADMIN}; the target refuses this caller"));
+        } else if others.iter().any(|lineage| mover.lineages.contains(lineage)) {
+            return refuse(
+                "--to names the cluster that has the keyspace; name another cluster, or a store".to_owned(),
+            );
+        }
+        let mut fenced_at = None;
+        mover.retry(async |mover| mover.advance(options, &mut fenced_at).await).await
+    };
+    Ok(moved.await?)
+}
+
+/// Deletes the copy of an unfinished move, and lets the source serve the keyspace again.
+///
+/// With `force`, the source does so even if the target cannot confirm that it never served the keyspace. The source then raises
+/// its revision, and compacts.
+///
+/// # Errors
+/// The target serves the keyspace. A cluster rejects a call, or does not respond.
+pub async fn cancel_move(from: &Session, to: &Session, name: &str, force: bool) -> Result<MoveReport, Error> {
+    let mover = Mover::new(from, to, name).await?;
+    Ok(mover.retry(async |mover| mover.cancel(force).await).await?)
+}
+
+/// Returns an error that is not retried.
+fn refuse<T>(why: String) -> anyhow::Result<T> {
+    Err(UsageError::new(why).into())
+}
+
+struct Mover<'a> {
+    from: &'a Session,
+    to: &'a Session,
+    name: &'a str,
+    /// The ids of the source's data directories.
+    lineages: Vec<u64>,
+}
+
+impl<'a> Mover<'a> {
+    async fn new(from: &'a Session, to: &'a Session, name: &'a str) -> anyhow::Result<Self> {
+        if [DEFAULT_KEYSPACE, AUDIT_NAME].contains(&name) {
+            return refuse(format!(
+                "every cluster has its own keyspace {name}, so it cannot move; clone it, and move the clone"
+            ));
+        }
+        let lineages = from.lineages().await?;
+        if lineages.is_empty() {
+            return refuse(NEEDS_ADMIN.to_owned());
+        }
+        Ok(Self { from, to, name, lineages })
+    }
+
+    /// Calls `step` until it returns a report, or keeps failing.
+    async fn retry(
+        &self,
+        mut step: impl AsyncFnMut(&Mover<'_>) -> anyhow::Result<Option<MoveReport>>,
+    ) -> anyhow::Result<MoveReport> {
+        let (mut attempts, mut failing_since) = (0, None::<Instant>);
+        loop {
+            let begun = Instant::now();
+            // A new connection would wait behind the handshakes of the clients that the fence sends away.
+            let (from, to) = (self.from.reusing_connections(), self.to.reusing_connections());
+            let mover = Mover { from: &from, to: &to, name: self.name, lineages: self.lineages.clone() };
+            let error = match step(&mover).await {
+                Ok(Some(report)) => return Ok(report),
+                Ok(None) => continue,
+                Err(error) => Error::from(error),
+            };
+            // A step that has run this long has copied data.
+            if begun.elapsed() > OUTAGE_MAX + transfer::STREAM_TIMEOUT {
+                (attempts, failing_since) = (0, None);
+            }
+            let is_first = failing_since.is_none();
+            let is_final = match &error {
+                Error::Usage(_)
+                | Error::Rejected { code: Code::PermissionDenied | Code::Unauthenticated, .. } => {
+                    return Err(error.into());
+                }
+                Error::Unavailable(_) => {
+                    failing_since.get_or_insert_with(Instant::now).elapsed() > OUTAGE_MAX
+                }
+                _ => {
+                    attempts += 1;
+                    attempts == ATTEMPTS_MAX
+                }
+            };
+            if is_final {
+                return Err(anyhow::Error::from(error).context(format!(
+                    "the move of {} is unfinished, and may have fenced it; run the command again, or with --cancel",
+                    self.name
+                )));
+            }
+            if is_first && failing_since.is_some() {
+                self.from.note(&format!("retrying: {error}"));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    fn report(&self, stage: MoveStage, revision: i64, pause: Option<Duration>) -> Option<MoveReport> {
+        let pause_ms = pause.map(|pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
+        Some(MoveReport { keyspace: self.name.to_owned(), stage, revision, pause_ms })
+    }
+
+    /// Takes the next step of the move. `fenced_at` is the time at which this command first asked for the fence.
+    async fn advance(
+        &self,
+        options: MoveOptions,
+        fenced_at: &mut Option<Instant>,
+    ) -> anyhow::Result<Option<MoveReport>> {
+        let (name, original) = (self.name, Original::read(self.from, self.name, &self.lineages).await?);
+        let fence = original.fence();
+        match original.target(self.to).await? {
+            Target::Following(copy) if original.accepts(MoveId(copy.attempt())) => {
+                return self.finish(&original, copy, options, fenced_at).await;
+            }
+            Target::Following(copy) | Target::Abandoned(copy) => self.discard(&original, copy).await?,
+            Target::Serving(revision) => {
+                self.hand_over(&original, fence.context("the fence is gone")?, HandOverAction::Finish, 0)
+                    .await?;
+                return Ok(self.report(MoveStage::Moved, revision, fenced_at.map(|at| at.elapsed())));
+            }
+            _ if original.moves.finished => {
+                return refuse(format!("the keyspace {name} has moved to another cluster"));
+            }
+            _ if fence.is_some() => return self.refuse_unconfirmed(),
+            _ if original.is_fenced => {
+                return refuse(format!("a standby has taken the keyspace {name} over; move it from there"));
+            }
+            Target::Absent | Target::Blank => {
+                *fenced_at = None;
+                self.create_copy(&original).await?;
+            }
+            Target::MovedAway(id) => {
+                let request = RetireRequest { name: name.to_owned(), id, grace_ms: None };
+                let retire = async |channel| KeyspacesClient::new(channel).retire(request.clone()).await;
+                self.to.call(Retry::Idempotent, retire).await.context("the target")?;
+                self.to.note(&format!(
+                    "deleted the data that {name} had left at the target; `keyspace list --deleted` shows it"
+                ));
+            }
+            Target::Other(id) => {
+                return refuse(format!(
+                    "the target has another keyspace {name} (id {}); delete it there first",
+                    Hex(id)
+                ));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn create_copy(&self, original: &Original<'_>) -> anyhow::Result<KeyspaceCopy> {
+        let id = MoveId::after(original.moves.cancelled)?;
+        KeyspaceCopy::create(self.to, original.definition.clone(), original.source_of(id), id.0)
+            .await
+            .context("the target")
+    }
+
+    /// Brings the copy up to date, fences the original, and opens the copy.
+    async fn finish(
+        &self,
+        original: &Original<'_>,
+        copy: KeyspaceCopy,
+        options: MoveOptions,
+        fenced_at: &mut Option<Instant>,
+    ) -> anyhow::Result<Option<MoveReport>> {
+        let (id, failures) = (MoveId(copy.attempt()), &self.from.failures);
+        let mut transfer = Transfer::new(self.from, original, copy);
+        if original.fence() != Some(id) {
+            transfer.load_and_verify().await?;
+            if options.copy_only {
+                return Ok(self.report(MoveStage::Copied, transfer.revision(), None));
+            }
+            transfer.catch_up().await?;
+            fenced_at.get_or_insert_with(Instant::now);
+            let fenced = self.hand_over(original, id, HandOverAction::Fence, 0);
+            if failures.around_async(DriverStep::HandOver, fenced).await?.fence != id.0 {
+                bail!("another command has cancelled the move, or fenced the keyspace");
+            }
+        } else if options.copy_only {
+            return refuse(format!(
+                "the hand-over of {} has begun; run this without --copy-only, or with --cancel",
+                self.name
+            ));
+        }
+        let copy = transfer.complete(id).await?;
+        let revision = copy.revision();
+        failures.around_async(DriverStep::RestoreGroup, copy.open(0)).await.context("the target")?;
+        let pause = fenced_at.map(|at| at.elapsed());
+        self.hand_over(original, id, HandOverAction::Finish, 0).await?;
+        Ok(self.report(MoveStage::Moved, revision, pause))
+    }
+
+    async fn hand_over(
+        &self,
+        original: &Original<'_>,
+        id: MoveId,
+        action: HandOverAction,
+        raise_by: u64,
+    ) -> anyhow::Result<MoveState> {
+        let step = HandOverRequest { id: id.0, action: action.into(), raise_by };
+        let send = async |store: Store| {
+            let mut client = RestoreClient::new(store.channel.clone());
+            let state = store.in_time(client.hand_over(addressed_by_id(step, self.name, original.id)?)).await;
+            state.map_err(|status| store.refusal(&status))
+        };
+        self.from.with_failover(send).await
+    }
+
+    /// Ends the move that `copy` belongs to. The copy is deleted last, because it is the proof that it was never opened.
+    async fn discard(&self, original: &Original<'_>, copy: KeyspaceCopy) -> anyhow::Result<()> {
+        let (id, failures) = (MoveId(copy.attempt()), &self.from.failures);
+        let request = DeleteKeyspaceRequest { name: self.name.to_owned(), id: copy.id() };
+        failures.around_async(DriverStep::GiveUpRestore, copy.give_up()).await.context("the target")?;
+        self.hand_over(original, id, HandOverAction::Cancel, 0).await?;
+        let delete =
+            self.to.admin(Retry::Idempotent, async |client| client.delete_keyspace(request.clone()).await);
+        failures.around_async(DriverStep::DeleteUnfinished, delete).await.map(drop).context("the target")
+    }
+
+    fn refuse_unconfirmed<T>(&self) -> anyhow::Result<T> {
+        refuse(format!(
+            "a move has fenced the keyspace {}, and this target does not have its copy; name that move's target, or, if it is lost, \
+             take the keyspace back with --cancel --force",
+            self.name
+        ))
+    }
+
+    /// Takes the next step of a cancellation.
+    async fn cancel(&self, force: bool) -> anyhow::Result<Option<MoveReport>> {
+        let (name, original) = (self.name, Original::read(self.from, self.name, &self.lineages).await?);
+        let target = match original.target(self.to).await.map_err(Error::from) {
+            Err(Error::Unavailable(why)) if force => {
+                self.to.note(&format!("warning: {why}; if that cluster returns, delete {name} there"));
+                Target::Absent
+            }
+            target => target?,
+        };
+        match (target, original.fence()) {
+            (Target::Following(copy) | Target::Abandoned(copy), _) => self.discard(&original, copy).await?,
+            (Target::Serving(_), _) => {
+                return refuse(format!(
+                    "the target serves the keyspace {name} already; move it back from there"
+                ));
+            }
+            (_, Some(_)) if !force => return self.refuse_unconfirmed(),
+            (_, Some(id)) => {
+                let raise_by = SAFE_BUMP + RevisionBump::safe_after(id.age_ms()).bump_revision;
+                self.hand_over(&original, id, HandOverAction::Cancel, raise_by).await?;
+            }
+            // Another command may be filling it. A copy can be given up safely, and a blank keyspace cannot.
+            (Target::Blank, None) => drop(self.create_copy(&original).await?),
+            (_, None) => return Ok(self.report(MoveStage::Cancelled, original.revision, None)),
+        }
+        Ok(None)
+    }
+}
