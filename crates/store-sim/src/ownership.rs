@@ -19,12 +19,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::cluster::Cluster;
+use crate::nemesis;
 use crate::profile::Scenario;
 use crate::site::CLUSTER_ID;
-use crate::{admin, nemesis};
+use session::{LATE_MS_MAX, session};
 use writes::Writes;
 
 mod moves;
+mod session;
 mod switchover;
 mod writes;
 
@@ -76,7 +78,7 @@ async fn retry<T>(what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<T
 }
 
 async fn create_keyspace(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
-    let mut client = KeyspacesClient::new(admin::session(cluster).connect().await?.channel);
+    let mut client = KeyspacesClient::new(session(cluster).connect().await?.channel);
     match client.create_keyspace(NewKeyspace { name: KEYSPACE.to_owned(), ..NewKeyspace::default() }).await {
         Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
         _ => Ok(()),
@@ -124,7 +126,7 @@ pub(crate) async fn run(
     };
     tokio::join!(faults, operate);
     world.event("healed", format_args!("handing the keyspace over once more"));
-    sleep(Duration::from_millis(admin::LATE_MS_MAX)).await;
+    sleep(Duration::from_millis(LATE_MS_MAX)).await;
     let owner = if is_switchover {
         switchover::finish(&clusters, &writes, is_forced).await?
     } else {

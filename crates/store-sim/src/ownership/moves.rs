@@ -5,9 +5,9 @@ use futures_util::future::join_all;
 use pontoon_archive::{MoveOptions, MoveStage, cancel_move, move_keyspace};
 use tokio::time::{sleep, timeout};
 
+use super::session::session;
 use super::writes::Writes;
 use super::{Clusters, KEYSPACE, retry};
-use crate::admin::session;
 
 #[derive(Clone, Copy, Debug)]
 enum Command {

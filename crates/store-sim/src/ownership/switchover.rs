@@ -11,9 +11,9 @@ use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::{CancelPromotionRequest, PromoteRequest};
 use tokio::time::{sleep, timeout};
 
+use super::session::session;
 use super::writes::Writes;
 use super::{Clusters, KEYSPACE, RETRY_DELAY, retry};
-use crate::admin;
 use crate::cluster::Cluster;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ pub(super) async fn follow(cluster: Arc<Cluster>) {
 /// Sends a request to promote, or to cancel if `request` is `None`.
 async fn ask(standby: &Arc<Cluster>, request: Option<PromoteRequest>) -> anyhow::Result<()> {
     let (world, cluster) = (&standby.site.world, standby.site.cluster);
-    let mut client = DisasterRecoveryClient::new(admin::session(standby).connect().await?.channel);
+    let mut client = DisasterRecoveryClient::new(session(standby).connect().await?.channel);
     if let Some(request) = request {
         timeout(CALL_TIMEOUT, client.promote(request.clone())).await??;
         world.event("promotion requested", format_args!("cluster id {cluster}: {request:?}"));
