@@ -12,6 +12,7 @@ use tokio::process::{Child, Command};
 use crate::cluster::{TAIL_LINES, child_command};
 
 const TOKEN: &str = "dummy-admin-token";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Dropping the control plane kills its processes.
@@ -90,29 +91,68 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Waits until a GET of `path` succeeds, and returns the response.
-    pub(crate) async fn until_served(&mut self, path: &str, timeout: Duration) -> anyhow::Result<String> {
+    /// Makes one request with additional arguments of `curl`. Returns the response if it is a success.
+    async fn request(&self, path: &str, arguments: &[&str]) -> anyhow::Result<Option<String>> {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--silent",
+            "--fail",
+            "--insecure",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "60",
+            "--oauth2-bearer",
+            TOKEN,
+        ]);
+        let output =
+            curl.args(arguments).arg(format!("{}{path}", self.url)).output().await.context("running curl")?;
+        Ok(output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned()))
+    }
+
+    async fn until_success(
+        &mut self,
+        path: &str,
+        arguments: &[&str],
+        timeout: Duration,
+    ) -> anyhow::Result<String> {
         let began = Instant::now();
         loop {
-            let mut curl = Command::new("curl");
-            curl.args([
-                "--silent",
-                "--fail",
-                "--insecure",
-                "--noproxy",
-                "*",
-                "--max-time",
-                "60",
-                "--oauth2-bearer",
-                TOKEN,
-            ]);
-            let output = curl.arg(format!("{}{path}", self.url)).output().await.context("running curl")?;
-            if output.status.success() {
-                return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+            if let Some(response) = self.request(path, arguments).await? {
+                return Ok(response);
             }
             self.check_running()?;
             ensure!(began.elapsed() < timeout, "kube-apiserver does not serve {path} after {timeout:?}");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Waits until a GET of `path` succeeds, and returns the response.
+    pub(crate) async fn until_served(&mut self, path: &str, timeout: Duration) -> anyhow::Result<String> {
+        self.until_success(path, &[], timeout).await
+    }
+
+    /// Creates a ConfigMap, with retries. Returns its name.
+    pub(crate) async fn create_config_map(&mut self, timeout: Duration) -> anyhow::Result<String> {
+        let body = json!({"metadata": {"generateName": "test-"}}).to_string();
+        let arguments = ["--header", "Content-Type: application/json", "--data", &body];
+        let created: serde_json::Value =
+            serde_json::from_str(&self.until_success(CONFIG_MAPS, &arguments, timeout).await?)?;
+        created["metadata"]["name"].as_str().map(str::to_owned).context("the ConfigMap has no name")
+    }
+
+    /// Waits until the watch cache has a ConfigMap.
+    pub(crate) async fn until_cached(&mut self, name: &str, timeout: Duration) -> anyhow::Result<()> {
+        self.until_served(&format!("{CONFIG_MAPS}/{name}?resourceVersion=0"), timeout).await.map(drop)
+    }
+
+    /// The number of times that the watch caches have listed their resources.
+    pub(crate) async fn lists(&mut self, timeout: Duration) -> anyhow::Result<u64> {
+        let page = self.until_served("/metrics", timeout).await?;
+        let counters =
+            page.lines().filter(|line| line.starts_with("apiserver_watch_cache_initializations_total"));
+        let lists = counters.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum();
+        ensure!(lists > 0, "kube-apiserver does not count the initializations of its watch caches");
+        Ok(lists)
     }
 }

@@ -11,7 +11,7 @@
 //! | `faults`, `scarce` | the seeded schedule of faults; resource exhaustion |
 //! | `verify`, `record` | the final checks; the history as a file |
 //! | `run` | the default test |
-//! | `soak` | the soak test: all features together, with tenants, an operator and faults; the test of diagnosis; the disaster recovery drill |
+//! | `soak` | the soak test: all features together, with tenants, an operator and faults; the test of diagnosis; the drills of disaster recovery and of hand-overs |
 //! | `power` | power cuts, on simulated disks that keep only synced data |
 //! | `containers`, `engine` | stores in containers: partitioned, paused, killed, replaced, added and removed |
 //! | `rolling`, `upgrade` | rolling restarts; two builds in one cluster |
@@ -60,7 +60,7 @@ use args::{
     MemoryArguments, PowerArguments, RollingArguments, RunArguments, ScaleArguments, UpgradeArguments,
 };
 use cluster::become_child;
-use soak::{DiagnosisArguments, DistancesArguments, DrillArguments, SoakArguments};
+use soak::{DiagnosisArguments, DistancesArguments, DrillArguments, HandoverArguments, SoakArguments};
 use weather::WeatherArguments;
 use zones::ZonesArguments;
 
@@ -110,6 +110,8 @@ enum Command {
     Distances(DistancesArguments),
     /// Disaster recovery under load: a switchover, a forced promotion and a restore. Prints a table.
     Drill(DrillArguments),
+    /// A switchover, a move and back, and a rewind, under load and with a real kube-apiserver from the PATH. Prints a table.
+    Handover(HandoverArguments),
     /// Compares the counts of the modelled control plane with those of a real one. Needs the Kubernetes programs on the PATH.
     Calibrate(profile::calibration::Arguments),
     /// Checks a history file again.
@@ -165,6 +167,7 @@ async fn torture(arguments: Arguments) -> anyhow::Result<bool> {
             Some(Command::Diagnosis(diagnosis)) => soak::diagnosis(&diagnosis).await,
             Some(Command::Distances(distances)) => soak::distances(&distances).await,
             Some(Command::Drill(drill)) => soak::drill(&drill).await,
+            Some(Command::Handover(handover)) => soak::handover(&handover).await,
             Some(Command::Calibrate(calibrate)) => profile::calibration::run(&calibrate).await,
             Some(Command::Check(check)) => record::check_file(&check.file),
             Some(Command::Weather(weather)) => weather::run(&weather).await,

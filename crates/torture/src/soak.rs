@@ -51,5 +51,6 @@ mod workload;
 
 pub(crate) use diagnosis::{DiagnosisArguments, run as diagnosis};
 pub(crate) use distances::{DistancesArguments, run as distances};
+pub(crate) use drill::handover::{HandoverArguments, run as handover};
 pub(crate) use drill::{DrillArguments, run as drill};
 pub(crate) use run::{SoakArguments, run};

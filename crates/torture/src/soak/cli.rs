@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use serde_json::Value;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use super::audit::Expected;
 use super::recorder::{Recorder, lock, retry};
@@ -138,15 +138,18 @@ impl Cli {
         serde_json::from_str(&output).with_context(|| format!("pontoon {line} printed no JSON: {output}"))
     }
 
-    /// Runs a command once, with a timeout of its own. Dropping the future kills the command.
-    pub(super) async fn run_long(&self, line: &str, timeout: Duration) -> anyhow::Result<()> {
+    /// Runs a command once, with a timeout of its own, and returns its output. Dropping the future kills the command.
+    pub(super) async fn run_long(&self, line: &str, timeout: Duration) -> anyhow::Result<String> {
         let (program, full) =
             (lock(&self.program).clone(), format!("{line} --config cluster/admin/pontoon.toml"));
-        self.launcher
-            .output_within(timeout, &program, &full)
-            .await
-            .map(drop)
-            .with_context(|| format!("pontoon {line}"))
+        self.launcher.output_within(timeout, &program, &full).await.with_context(|| format!("pontoon {line}"))
+    }
+
+    /// Starts a command whose output is piped. Dropping the child kills the command.
+    pub(super) fn spawn(&self, line: &str) -> anyhow::Result<Child> {
+        let mut command = self.launcher.command(&lock(&self.program))?;
+        command.args(line.split_whitespace()).args(["--config", "cluster/admin/pontoon.toml"]);
+        Ok(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
     }
 
     /// Repeats a command until it succeeds.

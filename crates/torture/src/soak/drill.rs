@@ -7,6 +7,7 @@
 //! The clients are pointed at each new cluster before its recovery command starts. The command is killed as soon as the first
 //! tenant is served, and is then run again.
 
+pub(super) mod handover;
 mod tenant;
 
 use std::path::PathBuf;
@@ -254,14 +255,14 @@ impl Drill<'_> {
         let commands = async {
             // Dropping the future kills the command's process.
             let first_run = tokio::select! {
-                ended = site.cli.run_long(line, self.deadline()) => ended.map(|()| "ended before it could be killed")?,
+                ended = site.cli.run_long(line, self.deadline()) => ended.map(|_| "ended before it could be killed")?,
                 served = self.until_served(Tenant::any) => served.map(|()| "is killed")?,
             };
             self.log(&format!("`{name}` {first_run}, and runs again"));
             site.cli.run_long(line, self.deadline()).await
         };
         let served = async { self.until_served(Tenant::all).await.map(|()| start.elapsed()) };
-        let ((), took) = tokio::try_join!(commands, served)?;
+        let (_, took) = tokio::try_join!(commands, served)?;
         self.log(&format!("every keyspace takes writes, {took:.1?} after `{name}`"));
         let comparisons = in_parallel(self.tenants.iter().cloned().map(Tenant::compare)).await?;
         Ok(Recovery {

@@ -1,4 +1,4 @@
-//! A TCP proxy that a test can block in each direction, and delay.
+//! A TCP proxy that a test can block in each direction, delay, and point at another address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 const BUFFER_BYTES: usize = 16 << 10;
@@ -22,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
+    target: watch::Sender<SocketAddr>,
     /// Whether the proxy is blocked in each direction: `[towards the target, from the target]`.
     cut: Arc<[AtomicBool; 2]>,
     /// The delay in each direction.
@@ -43,10 +44,11 @@ impl Proxy {
         let cut = Arc::new([AtomicBool::new(false), AtomicBool::new(false)]);
         let delay_us = Arc::<AtomicU64>::default();
         let (is_cut, delayed) = (Arc::clone(&cut), Arc::clone(&delay_us));
+        let (target, current) = watch::channel(target);
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((near, _)) = listener.accept().await {
-                let (cut, delay_us) = (Arc::clone(&is_cut), Arc::clone(&delayed));
+                let (target, cut, delay_us) = (*current.borrow(), Arc::clone(&is_cut), Arc::clone(&delayed));
                 connections.spawn(async move {
                     let Ok(far) = dial(target).await else { return };
                     if near.set_nodelay(true).is_err() {
@@ -62,7 +64,12 @@ impl Proxy {
                 while connections.try_join_next().is_some() {}
             }
         });
-        Ok(Self { address, cut, delay_us, task })
+        Ok(Self { address, target, cut, delay_us, task })
+    }
+
+    /// Changes the target of new connections. Existing ones stay, as after a change of a DNS record.
+    pub(crate) fn point_at(&self, target: SocketAddr) {
+        self.target.send_replace(target);
     }
 
     /// Delays each direction by half of `round_trip`.

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use futures_util::future::join_all;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
     PutRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use pontoon_proto::mvccpb::KeyValue;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval_at, sleep, timeout};
 
 use crate::profile::{ApiServer, Client, PUT, Profile, RANGE, Resolver, Stats, WATCH};
 use crate::soak::recorder::{lock, retry};
@@ -27,6 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A watcher that has not delivered an acknowledged write after this time has missed it.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const VALUE_BYTES: usize = 256;
+/// The pause between the writes of each writer of [`Tenant::load`].
+const LOAD_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster that the clients' DNS name points at.
 #[derive(Clone, Debug, Default)]
@@ -79,7 +82,7 @@ impl Comparison {
 pub(super) struct Tenant {
     name: String,
     destination: watch::Receiver<Destination>,
-    client: Client,
+    pub(super) client: Client,
     /// The tenant's control plane, and what it has observed.
     api_server: Option<(ApiServer, Arc<Stats>)>,
     state: Mutex<State>,
@@ -152,6 +155,32 @@ impl Tenant {
             }
         };
         tokio::select! { () = write => {}, () = watch => {} }
+    }
+
+    /// Adds `rate` writes a second, until the task is aborted.
+    pub(super) async fn load(self: Arc<Self>, rate: u32) {
+        let (this, writers) = (&self, (LOAD_INTERVAL * rate).as_secs_f64().ceil() as u32);
+        let writer = async |writer: u32| {
+            let mut ticks =
+                interval_at(tokio::time::Instant::now() + LOAD_INTERVAL * writer / writers, LOAD_INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            for number in 0u64.. {
+                ticks.tick().await;
+                // The tenant's first writer records the errors, which are the same.
+                let _ = this.write(format!("{PREFIX}{writer}/{number}")).await;
+            }
+        };
+        join_all((0..writers).map(writer)).await;
+    }
+
+    /// Returns the rate of acknowledged writes since a time, and the longest pause between two of them.
+    pub(super) fn service_since(&self, since: Instant) -> (f64, Duration) {
+        let mut times: Vec<_> =
+            lock(&self.state).acknowledged.values().copied().filter(|at| *at > since).collect();
+        let rate = times.len() as f64 / since.elapsed().as_secs_f64();
+        times.push(since);
+        times.sort_unstable();
+        (rate, times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default())
     }
 
     async fn write(&self, key: String) -> anyhow::Result<()> {
