@@ -177,7 +177,9 @@ fn standby_behind(report: &StoreHealth) -> Option<Problem> {
         true => {
             format!("this standby is {} behind its primary, in {}", time(standby.behind_ms), standby.place)
         }
-        false => format!("this standby has not loaded all keyspaces of its primary, in {}", standby.place),
+        false => {
+            format!("this standby lacks a copy or a heartbeat, so its lag is unknown, in {}", standby.place)
+        }
     };
     let next = "check the primary's backup and the bucket; if the primary is lost, run `pontoon standby promote --force`";
     let evidence = Some(standby.trouble.clone()).filter(|trouble| !trouble.is_empty());
