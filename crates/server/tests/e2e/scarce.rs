@@ -115,7 +115,8 @@ async fn an_unread_log_pipe_only_loses_log_lines() {
         let kv = store.kv().await;
         let start = Instant::now();
         while store.metric("pontoon_lost_log_lines_total") == 0 {
-            put_soon(&kv, "k").await;
+            // Rendering the metrics costs more than a put, and logs less.
+            futures_util::future::join_all((0..32).map(|_| put_soon(&kv, "k"))).await;
             assert!(start.elapsed() < PATIENCE, "{what}: no line is lost");
         }
         for n in 0..20 {
