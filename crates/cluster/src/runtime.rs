@@ -410,7 +410,14 @@ impl Runtime {
         let close = async {
             node.shutdown().await;
             drop(peer_server);
-            spawn_blocking(move || drop((directory, engine))).await
+            spawn_blocking(move || {
+                // Another thread, such as the backup's, may hold the engine until the process exits. It is then never closed.
+                if let Err(error) = engine.checkpoint() {
+                    tracing::warn!(%error, "cannot write a last checkpoint; the next start replays the log");
+                }
+                drop((directory, engine));
+            })
+            .await
         };
         if let End::Failed(_) = end {
             // Closing the node and the engine may hang on the failed component, so it has a timeout.

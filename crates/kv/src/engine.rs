@@ -229,6 +229,15 @@ impl Engine {
         destroy().map_err(|e| machine_error(groups.first().copied().unwrap_or_default(), e))
     }
 
+    /// Blocks until a checkpoint has written all changes so far.
+    ///
+    /// # Errors
+    /// The database has failed, or its disk is full.
+    #[doc(hidden)]
+    pub fn checkpoint(&self) -> Result<(), StoreError> {
+        self.tables().db.persist()
+    }
+
     /// The reason why the database has failed, if it has. After the first failed write it accepts no other, from any
     /// keyspace. A restart may clear the failure.
     #[must_use]
