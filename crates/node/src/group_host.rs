@@ -153,27 +153,34 @@ pub(crate) struct Ledgers {
     /// The last term in which an earlier run of this store may have accepted forwarded commands. The
     /// in-memory records in `ledgers` say nothing about the terms up to this one.
     restored: Term,
-    ledgers: Vec<((StoreId, u64), Ledger)>,
+    /// Each record has the time of its last use, in milliseconds of the node's clock.
+    ledgers: Vec<((StoreId, u64), Ledger, u64)>,
 }
 
 impl Ledgers {
     /// Returns the record of forwarded commands for the process of `store` that generated `id`.
-    pub(crate) fn of(&mut self, store: StoreId, id: EntryId) -> &mut Ledger {
+    pub(crate) fn of(&mut self, store: StoreId, id: EntryId, now: u64) -> &mut Ledger {
         // The upper half of an id identifies the process that generated it.
         let key = (store, (id.0 >> 64) as u64);
         let ledgers = &mut self.ledgers;
-        match ledgers.iter().position(|(of, _)| *of == key) {
+        match ledgers.iter().position(|(of, ..)| *of == key) {
             Some(at) if at + 1 == ledgers.len() => {}
             Some(at) => ledgers[at..].rotate_left(1),
             None => {
                 if ledgers.len() >= LEDGERS_MAX {
                     ledgers.remove(0);
                 }
-                ledgers.push((key, Ledger::after(self.restored)));
+                ledgers.push((key, Ledger::after(self.restored), now));
             }
         }
         let last = ledgers.last_mut().expect("the ledger was just moved or pushed to the end");
+        last.2 = now;
         &mut last.1
+    }
+
+    /// Returns the time at which `store` last forwarded a command, or asked about one.
+    pub(crate) fn last_used(&self, store: StoreId) -> Option<u64> {
+        self.ledgers.iter().rev().find(|((of, _), ..)| *of == store).map(|(.., at)| *at)
     }
 }
 
@@ -471,8 +478,8 @@ mod tests {
     fn a_restarted_store_never_denies_commands_of_earlier_terms() {
         let at = RelayNumber { number: 1, floor: 1 };
         let mut ledgers = Ledgers { restored: Term(4), ledgers: Vec::new() };
-        assert_eq!(ledgers.of(StoreId(2), EntryId(7)).asked(Term(4), at, false), Verdict::Silent);
-        assert_eq!(ledgers.of(StoreId(2), EntryId(7)).asked(Term(5), at, false), Verdict::NotTaken);
+        assert_eq!(ledgers.of(StoreId(2), EntryId(7), 0).asked(Term(4), at, false), Verdict::Silent);
+        assert_eq!(ledgers.of(StoreId(2), EntryId(7), 0).asked(Term(5), at, false), Verdict::NotTaken);
     }
 
     #[test]

@@ -37,9 +37,11 @@ use crate::node::Node;
 
 /// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay between this store learning that a replica is to be removed, and removing it. Meanwhile the replica's store forwards
-/// new requests and finishes those in flight, because a removed replica learns of no later commits.
+/// A replica is removed once it has been marked for removal, and has forwarded no command, for this time. Its store stops using it
+/// when it has followed the registry, which a busy store does late. A removed replica would never learn its commands' outcomes.
 const DRAIN_DELAY: Duration = Duration::from_secs(1);
+/// A replica that keeps forwarding commands is removed after this time.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
@@ -60,10 +62,12 @@ impl Default for StepThrottle {
 }
 
 impl StepThrottle {
-    /// Returns whether a replica that is to be removed has had [`DRAIN_DELAY`] to finish its requests in
-    /// flight.
-    fn is_drained(&mut self, group: GroupId, replica: ReplicaId) -> bool {
-        self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed() >= DRAIN_DELAY
+    /// Returns whether a replica that is to be removed has had the time to finish its requests in flight.
+    async fn is_drained(&mut self, node: &Node, group: GroupId, replica: ReplicaId) -> bool {
+        let marked = self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed();
+        marked >= DRAIN_TIMEOUT
+            || (marked >= DRAIN_DELAY
+                && node.since_forward(group, replica.store).await.is_none_or(|idle| idle >= DRAIN_DELAY))
     }
 
     /// Drops the timers that delay the removal of replicas, for those replicas that the registry no longer
@@ -269,7 +273,7 @@ impl Mover {
     ) {
         let id = replica.id();
         let drains = replica.state() == ReplicaState::Removing
-            && !pace.is_drained(group.id(), id)
+            && !pace.is_drained(&self.node, group.id(), id).await
             && (id == core.id || is_responsive(core, id));
         // Start no membership change for this replica while it finishes its requests, while it waits for its part in
         // a swap, while a change for it is already in progress, or while the throttle pauses. Repairs skip the throttle.

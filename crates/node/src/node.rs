@@ -465,6 +465,14 @@ impl Node {
         status.await.ok().flatten()
     }
 
+    /// Returns the time since `store` last forwarded a command of the group to this store, or asked about one.
+    pub(crate) async fn since_forward(&self, group: GroupId, store: StoreId) -> Option<Duration> {
+        let shared = self.shared(group)?;
+        let (answer, elapsed) = oneshot::channel();
+        self.inner.shards[shared.shard].send(Input::LastForward { group, store, answer }).ok()?;
+        elapsed.await.ok()?.map(Duration::from_millis)
+    }
+
     /// Returns the groups whose replicas here have lost their state and not fetched it again yet. These replicas
     /// serve no requests, but their logs still count towards quorums.
     #[must_use]

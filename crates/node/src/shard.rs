@@ -184,6 +184,12 @@ pub(crate) enum Input {
         group: GroupId,
         answer: oneshot::Sender<Option<GroupStatus>>,
     },
+    /// Asks for the milliseconds since `store` last forwarded a command of the group.
+    LastForward {
+        group: GroupId,
+        store: StoreId,
+        answer: oneshot::Sender<Option<u64>>,
+    },
     Lags {
         answer: UnboundedSender<Lags>,
     },
@@ -455,6 +461,10 @@ impl Shard {
             Input::Status { group, answer } => {
                 let status = self.groups.get(&group).map(|host| GroupStatus::of(host, now));
                 let _ = answer.send(status);
+            }
+            Input::LastForward { group, store, answer } => {
+                let at = self.groups.get(&group).and_then(|host| host.ledgers.last_used(store));
+                let _ = answer.send(at.map(|at| now.saturating_sub(at)));
             }
             Input::Lags { answer } => drop(answer.send(lags::of_shard(&self.groups))),
             Input::Transfer { group, to, offered, declined, answer } => {

@@ -235,7 +235,7 @@ fn take_relayed(
     };
     for relayed in std::mem::take(&mut host.relayed) {
         let (from, p) = (relayed.from, &relayed.command);
-        let ledger = host.ledgers.of(from, p.id);
+        let ledger = host.ledgers.of(from, p.id, now);
         // Accept a forwarded command only in the term that the sender saw, so that a retry cannot apply it
         // twice; see `Attempt`.
         let leads = is_leader && p.term == term;
@@ -255,7 +255,7 @@ fn take_relayed(
         std::mem::take(&mut host.held).into_iter().partition(|held| is_leader && held.command.term == term);
     let mut refuse = |refused: Vec<RelayedCommand>, why: &ProposalOutcome| {
         for RelayedCommand { from, command, .. } in refused {
-            host.ledgers.of(from, command.id).refused(command.term, command.at.number);
+            host.ledgers.of(from, command.id, now).refused(command.term, command.at.number);
             answer(from, &command, why);
         }
     };

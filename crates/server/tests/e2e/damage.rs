@@ -343,7 +343,7 @@ async fn a_single_store_reports_its_damage_and_can_be_salvaged_or_repaired() {
 }
 
 /// Makes the next checkpoint of a store block for ever, when it opens a named pipe. Returns the pipe.
-async fn hang_checkpoints(data_dir: &Path) -> PathBuf {
+pub(crate) async fn hang_checkpoints(data_dir: &Path) -> PathBuf {
     let pipe = data_dir.join("kv/MANIFEST.new");
     retry("a named pipe", || async {
         let made = std::process::Command::new("mkfifo").arg(&pipe).status().expect("runs");

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, PATIENCE, Process};
 use crate::crash::{Load, all_there};
 use crate::keyspaces::addressed;
 
@@ -183,6 +183,34 @@ async fn writes_do_not_fail_while_replicas_move() {
     }
     cluster.wait_exit(0);
     cluster.kill_and_check_of(&[1, 2, 3]);
+}
+
+/// A store follows the registry late while it destroys a replica, so it keeps using one that is marked for removal.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_is_not_removed_while_its_store_writes_through_it() {
+    let cluster = Cluster::new(4, &[]).in_separate_zones().started();
+    json(&cluster, 0, &["keyspace", "create", "k0"]);
+    json(&cluster, 0, &["keyspace", "create", "deleted", "--replicas=4"]);
+    let (all, before) = (names(1..=4), voters(&cluster, 0, "k0"));
+    let [from, to] =
+        [true, false].map(|has| all.iter().position(|it| before.contains(it) == has).expect("a store"));
+    cluster.catch_up(from, "deleted").await;
+    crate::damage::hang_checkpoints(cluster.data_dir(from)).await;
+    let begin = |args: &[&str]| {
+        Process::spawn(cluster.command().args(args).args(["--endpoints", &cluster.endpoint(to)]))
+            .expect("starts")
+    };
+    let _deletion = begin(&["keyspace", "delete", "deleted", "--yes", "--grace=0"]);
+    until("the store is stuck", || cluster.log(from).contains("destroying a deleted group")).await;
+    let stop = CancellationToken::new();
+    let writers = write_through(&cluster, &[from], 1, &stop).await;
+    let _move = begin(&["keyspace", "move", "k0", "--from", &all[from], "--to", &all[to]]);
+    until("the new replica votes", || voters(&cluster, to, "k0").contains(&all[to])).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    stop.cancel();
+    assert_eq!(writers.join_all().await, [Ok(()), Ok(()), Ok(())]);
+    let members = || json(&cluster, to, &["status", "--group", "k0"])["servers"].as_array().map(Vec::len);
+    until("the old replica is removed", || members() == Some(3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
