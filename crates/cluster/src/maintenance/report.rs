@@ -25,6 +25,7 @@ pub async fn report(node: &Node, engine: &Engine, registry: &Registry, log_dir: 
     let mut failed = node.stopped_replicas().borrow().clone();
     failed.extend(node.lost_states());
     failed.extend(engine.damage().states().into_keys());
+    let failed = failed.iter().filter(|group| registry.group(**group).is_some()).count() as u64;
     StoreHealth {
         store: own,
         start: node.identity().start,
@@ -37,7 +38,8 @@ pub async fn report(node: &Node, engine: &Engine, registry: &Registry, log_dir: 
         }),
         lags: lags.collect(),
         failure: fatal_errors::failure(node, engine).unwrap_or_default(),
-        repairing: failed.iter().filter(|group| registry.group(**group).is_some()).count() as u64,
+        // A replica that may have lost its last record counts for no quorum, and needs the other voters to settle that doubt.
+        repairing: failed.max(node.in_doubt().into()),
         ..StoreHealth::default()
     }
 }

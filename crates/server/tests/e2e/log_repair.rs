@@ -74,6 +74,8 @@ async fn two_killed_stores_that_have_lost_records_of_their_journals_start() {
     remove(cluster.data_dir(1), "log/journal-00000001.seg");
     cluster.restart_all();
     assert_eq!(cluster.equal_hashes().await, before);
+    // Without its journal, a store cannot tell whether it has lost its last record. It needs both others to settle that doubt.
+    cluster.run_until(0, &["store", "can-stop", "n3"], |it| it.is_some());
     cluster.kill(2);
     cluster.put(0, "k/after", "the damaged stores form a quorum").await;
     assert_eq!(cluster.range(1, "k/", false).await.kvs.len(), 41);
