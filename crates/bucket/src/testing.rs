@@ -1,5 +1,4 @@
-//! Test support: a real S3-compatible server (the Python package `nanio`, which stores buckets as directories), and
-//! fault-injecting proxies.
+//! Test support: S3-compatible servers that store buckets as directories, and fault-injecting proxies.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpStream as Dialled};
@@ -9,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use pontoon_testing::S3Server;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -21,15 +21,28 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A server on loopback, with the bucket `backups`. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Server {
-    /// The server's process; `None` if the tests use an already running server (`PONTOON_S3_PORT`).
+    /// The process of `nanio`, if this value has started it.
     child: Option<Child>,
+    _built_in: Option<S3Server>,
     port: u16,
     directory: PathBuf,
 }
 
 impl Server {
-    /// Starts a server with its data in `directory`. If the package is not installed, prints a notice and returns `None` so that
-    /// the test is skipped, unless `PONTOON_REQUIRE_ALL` is set. `PONTOON_S3_PYTHON` selects the Python interpreter.
+    /// Starts a minimal server inside this process, with its data in `directory`. It checks no signatures.
+    ///
+    /// # Panics
+    /// The server does not start.
+    #[must_use]
+    pub fn built_in(directory: &Path) -> Self {
+        std::fs::create_dir_all(directory.join(BUCKET)).expect("a directory");
+        let server = S3Server::start(directory);
+        Self { child: None, port: server.port(), _built_in: Some(server), directory: directory.to_owned() }
+    }
+
+    /// Starts a real server, the Python package `nanio`, with its data in `directory`. If the package is not installed, prints a
+    /// notice and returns `None` so that the test is skipped, unless `PONTOON_REQUIRE_ALL` is set. `PONTOON_S3_PYTHON` selects the
+    /// Python interpreter.
     ///
     /// With `PONTOON_S3_PORT`, uses the server that listens on that loopback port instead. It must have the empty bucket
     /// `backups` and accept the credentials of [`Self::environment`]. [`Self::objects`] is then empty.
@@ -41,6 +54,7 @@ impl Server {
         if let Ok(port) = std::env::var("PONTOON_S3_PORT") {
             return Some(Self {
                 child: None,
+                _built_in: None,
                 port: port.parse().expect("a port"),
                 directory: directory.to_owned(),
             });
@@ -65,7 +79,7 @@ impl Server {
             .stderr(Stdio::null())
             .spawn()
             .expect("starts");
-        let server = Self { child: Some(child), port, directory: directory.to_owned() };
+        let server = Self { child: Some(child), _built_in: None, port, directory: directory.to_owned() };
         let begun = Instant::now();
         while Dialled::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
             assert!(begun.elapsed() < STARTUP_TIMEOUT, "nanio does not start");

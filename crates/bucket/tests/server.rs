@@ -5,6 +5,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::testing::{Fault, Server};
 use pontoon_bucket::{Bucket, Key};
 
+/// Starts the real server if it is installed, and otherwise the built-in one.
+fn start(directory: &std::path::Path) -> Server {
+    Server::start(directory).unwrap_or_else(|| Server::built_in(directory))
+}
+
 fn open(server: &Server, url: &str, key: Option<Key>) -> Bucket {
     let environment = server.environment();
     let env = |name: &str| {
@@ -33,7 +38,7 @@ async fn upload(bucket: &Bucket, name: &str, whole: &Bytes) {
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_of_every_size_come_back() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(dir.path()) else { return };
+    let server = start(dir.path());
     let key_file = dir.path().join("key");
     std::fs::write(&key_file, "ab".repeat(32)).expect("written");
     for key in [None, Some(Key::load(&key_file).expect("a key"))] {
@@ -57,7 +62,7 @@ async fn objects_of_every_size_come_back() {
 async fn the_start_of_an_object_is_read_alone() {
     const LIMIT: usize = 100_000;
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(dir.path()) else { return };
+    let server = start(dir.path());
     let key_file = dir.path().join("key");
     std::fs::write(&key_file, "ab".repeat(32)).expect("written");
     let key = Key::load(&key_file).expect("a key");
@@ -85,7 +90,7 @@ async fn the_start_of_an_object_is_read_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_has_more_than_one_page() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(dir.path()) else { return };
+    let server = start(dir.path());
     let bucket = open(&server, &server.url("many"), None);
     let names: Vec<_> = (0..1100).map(|n| format!("d/{n:05}")).collect();
     stream::iter(&names)
@@ -108,7 +113,7 @@ async fn a_list_has_more_than_one_page() {
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_servers_and_broken_lines_are_tried_again() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(dir.path()) else { return };
+    let server = start(dir.path());
     let bad = open(&server, &server.behind_a_bad_line("bad").await, None);
     let whole = some(9 << 20);
     upload(&bad, "object", &whole).await;
@@ -140,7 +145,7 @@ async fn refusals_say_what_to_do() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_is_waited_out_however_many_attempts_it_takes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(dir.path()) else { return };
+    let server = start(dir.path());
     let proxy = server.proxy().await;
     let bucket = open(&server, &proxy.url("outage"), None);
     assert_eq!(bucket.get("object").await.expect("answers"), None);

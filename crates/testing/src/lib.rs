@@ -1,8 +1,13 @@
 //! Skips a test visibly if a tool or a privilege is missing. With `PONTOON_REQUIRE_ALL=1`, as in CI, the test fails instead.
+//! [`S3Server`] saves the tests of backups from needing a tool.
+
+mod s3;
 
 use std::io::{self, Write as _};
 use std::process::{Command, Stdio};
 use std::{env, thread};
+
+pub use s3::S3Server;
 
 /// Reports that the current test is skipped, or a part of it. `needs` names what is missing, and how to get it.
 ///

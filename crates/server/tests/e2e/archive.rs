@@ -25,10 +25,9 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    pub(crate) fn new() -> Option<Self> {
+    pub(crate) fn new() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
-        let server = Server::start(directory.path())?;
-        Some(Self { server, _directory: directory })
+        Self { server: Server::built_in(directory.path()), _directory: directory }
     }
 
     pub(crate) fn bucket(&self, prefix: &str) -> Bucket {
@@ -123,7 +122,7 @@ pub(crate) async fn catalogued(stage: &Stage, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let mut cluster = stage.cluster(1, &[]);
     cluster.restart_all();
     stage.done(&cluster, &["keyspace", "create", "tenant"]);
@@ -168,7 +167,7 @@ async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let url = stage.server.url("follows");
     let mut cluster = stage.cluster(3, &["--backup-to", &url]);
     cluster.restart_all();

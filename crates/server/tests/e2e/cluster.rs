@@ -4,7 +4,6 @@
 //! an open cluster gives its [reason](Open).
 
 mod background;
-mod bucket;
 mod open;
 mod profile;
 mod remote;
@@ -201,7 +200,7 @@ impl Cluster {
 
     /// Returns the URL of the continuous backup.
     pub(crate) fn backup_url(&self) -> String {
-        self.profile.as_ref().expect("the production profile").bucket.url()
+        self.profile.as_ref().expect("the production profile").backup_url()
     }
 
     /// Waits until the continuous backup has the current revision of each keyspace, as store `i` reports it, and passes

@@ -171,7 +171,7 @@ async fn run_job(port: u16, path: &str, token: &str, body: &Value) -> (u16, Valu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restores_and_rewinds_use_the_own_backup_and_the_callers_role() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let (port, backup) = (free_ports(1)[0], stage.server.url("console"));
     let flags =
         ["--metrics-listen", &format!("127.0.0.1:{port}"), "--backup-to", &backup, "--backup-interval=100ms"];

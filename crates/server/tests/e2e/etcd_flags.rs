@@ -180,7 +180,7 @@ async fn stores_with_different_request_limits_apply_the_same_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_value_is_restored_from_a_continuous_backup_into_a_store_with_default_limits() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let url = stage.server.url("large");
     let mut cluster = stage.cluster(1, &["--backup-to", &url, "--max-request-bytes", "15MiB"]);
     cluster.restart_all();

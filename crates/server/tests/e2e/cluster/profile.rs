@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use pontoon_bucket::testing::Server;
 use pontoon_proto::authpb::permission::Type;
 use pontoon_proto::authpb::{Permission, UserAddOptions};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -19,7 +20,6 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_tls::Certificate;
 use pontoon_tls::testing::Authority;
 
-use super::bucket::Bucket;
 use super::remote::{Credentials, Remote};
 use super::{addressed, retry};
 
@@ -49,7 +49,8 @@ pub(super) struct Profile {
     /// The number of zones. Stores take them in turn.
     pub(super) zones: usize,
     pub(super) has_users: bool,
-    pub(super) bucket: Bucket,
+    bucket: Server,
+    _objects: tempfile::TempDir,
     ca: PathBuf,
     store: Certificate,
     peer_ca: PathBuf,
@@ -67,18 +68,25 @@ impl Profile {
         let ca = clients.write(&client_dir);
         let credentials =
             |name: &str, uris: &[&str]| Credentials::load(ca.clone(), clients.issue(&client_dir, name, uris));
+        // Some tests fill the file system of `directory`.
+        let objects = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
         Self {
             admin: credentials(ADMIN, &[]),
             tenant: credentials(TENANT, &[&format!("pontoon://keyspace/{keyspace}")]),
             keyspace,
             zones: 3,
             has_users: true,
-            bucket: Bucket::start(),
+            bucket: Server::built_in(objects.path()),
+            _objects: objects,
             store: clients.issue(&client_dir, "store", &[]),
             peer_ca: peers.write(&peer_dir),
             peer: peers.issue(&peer_dir, "store", &[]),
             ca,
         }
+    }
+
+    pub(super) fn backup_url(&self) -> String {
+        self.bucket.url("cluster")
     }
 
     /// Configures `pontoon serve` for the store with this index.
@@ -89,7 +97,7 @@ impl Profile {
             }
         }
         command.env("PONTOON_ZONE", format!("zone-{}", index % self.zones + 1));
-        command.env("PONTOON_BACKUP_TO", self.bucket.url()).envs([
+        command.env("PONTOON_BACKUP_TO", self.backup_url()).envs([
             ("PONTOON_TLS_CLIENT_AUTH", "true"),
             ("PONTOON_INITIAL_ADMIN", ADMIN),
             ("PONTOON_CLOSE_NEW_KEYSPACES", "true"),
@@ -107,7 +115,7 @@ impl Profile {
     }
 
     fn pass_bucket_access(&self, command: &mut Command) {
-        command.envs([("AWS_ACCESS_KEY_ID", "tester"), ("AWS_SECRET_ACCESS_KEY", "unchecked")]);
+        command.envs(self.bucket.environment());
         // The bucket is plaintext. A one-certificate bundle saves each process from parsing the system's.
         command.env("AWS_CA_BUNDLE", &self.ca);
     }

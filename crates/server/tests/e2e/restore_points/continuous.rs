@@ -35,8 +35,8 @@ struct Scene {
 }
 
 impl Scene {
-    async fn new(flags: &[&str]) -> Option<Self> {
-        let stage = Stage::new()?;
+    async fn new(flags: &[&str]) -> Self {
+        let stage = Stage::new();
         let proxy = stage.server.proxy().await;
         let mut cluster =
             stage.cluster(1, &[&["--backup-to", &proxy.url("b"), "--backup-interval=200ms"], flags].concat());
@@ -47,7 +47,7 @@ impl Scene {
             scene.put_and_wait(n).await;
         }
         catalogued(&scene.stage, "tenant").await;
-        Some(scene)
+        scene
     }
 
     async fn put_and_wait(&self, n: usize) -> i64 {
@@ -132,7 +132,7 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upload_that_was_stored_without_a_response_does_not_fork_the_chain() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     scene.proxy.set(Fault::LostResponse);
     scene.put_and_wait(2).await;
     scene.proxy.set(Fault::Refused);
@@ -148,7 +148,7 @@ async fn an_upload_that_was_stored_without_a_response_does_not_fork_the_chain() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_time_inside_an_outage_restores_the_revision_of_that_time() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     scene.proxy.set(Fault::Refused);
     let mut points = Vec::new();
     for n in 2..5 {
@@ -168,7 +168,7 @@ async fn a_time_inside_an_outage_restores_the_revision_of_that_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_byte_in_a_log_fails_restore_and_verify() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     scene.cli.done(&["log", "create", "orders"]);
     scene.cli.done(&["log", "append", "orders", "pay 100"]);
     let last = scene.cli.done(&["log", "describe", "orders"])["last"].as_i64().expect("an index");
@@ -189,7 +189,7 @@ async fn a_changed_byte_in_a_log_fails_restore_and_verify() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_repair_missing_objects_and_an_emptied_bucket() {
-    let Some(scene) = Scene::new(&["--backup-keep", "8s"]).await else { return };
+    let scene = Scene::new(&["--backup-keep", "8s"]).await;
     scene.until_uploaded("tenant", scene.write("tenant", "in a lost batch").await).await;
     let revision = scene.put_and_wait(2).await;
     for path in scene.objects_with("in a lost batch") {
@@ -208,7 +208,7 @@ async fn stores_repair_missing_objects_and_an_emptied_bucket() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares_their_batches() {
-    let Some(scene) = Scene::new(&["--backup-keep", "1s"]).await else { return };
+    let scene = Scene::new(&["--backup-keep", "1s"]).await;
     scene.cli.done(&["keyspace", "create", "idle"]);
     // A bucket outage makes the store upload the next two writes in one batch.
     scene.proxy.set(Fault::Refused);
@@ -238,7 +238,7 @@ async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_refuses_a_time_after_the_last_upload() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     scene.proxy.set(Fault::Refused);
     scene.write("tenant", "good").await;
     scene.next_tick().await;
@@ -255,7 +255,7 @@ async fn a_rewind_refuses_a_time_after_the_last_upload() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     scene.proxy.set(Fault::Refused);
     let mut revision = 0;
     for n in 2..8 {
@@ -278,7 +278,7 @@ async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_verifies_while_an_import_waits_for_its_cut_over() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     let etcd = Cluster::start_open(crate::cluster::Open::LikeEtcd, 1, &[]);
     etcd.put(0, "k", "first").await;
     let mut import = super::migration::Import::start(&scene.cli, "copy", &etcd.endpoint(0), &[]);
@@ -290,7 +290,7 @@ async fn a_backup_verifies_while_an_import_waits_for_its_cut_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_outlives_its_identity_object() {
-    let Some(mut scene) = Scene::new(&[]).await else { return };
+    let mut scene = Scene::new(&[]).await;
     let expected = hash(&scene.cluster, "tenant", 0).await;
     scene.cluster.kill(0);
     std::fs::remove_file(&files(&scene.stage.server.objects(), "/IDENTITY")[0]).expect("removed");
@@ -302,7 +302,7 @@ async fn a_history_outlives_its_identity_object() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_lease_does_not_upload_the_others_again() {
     const LEASES: i64 = 1000;
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     let lessor = LeaseClient::new(scene.cluster.channel(0).await);
     let grant = async |id| {
         lessor.clone().lease_grant(of("tenant", LeaseGrantRequest { id, ttl: 6000 })).await.expect("granted");
@@ -329,7 +329,7 @@ async fn a_new_lease_does_not_upload_the_others_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_store_downloads_only_the_start_of_each_batch() {
     const VALUE_BYTES: usize = 1 << 20;
-    let Some(mut scene) = Scene::new(&[]).await else { return };
+    let mut scene = Scene::new(&[]).await;
     for n in 0..2 {
         let revision = scene.write("tenant", &n.to_string().repeat(VALUE_BYTES)).await;
         scene.until_uploaded("tenant", revision).await;
@@ -351,7 +351,7 @@ async fn a_restarted_store_downloads_only_the_start_of_each_batch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pieces_that_are_too_large_for_a_batch_are_streamed() {
-    let Some(scene) = Scene::new(&[]).await else { return };
+    let scene = Scene::new(&[]).await;
     scene.proxy.set(Fault::Refused);
     let mut revision = 0;
     for n in 0..5 {

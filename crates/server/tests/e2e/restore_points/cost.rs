@@ -54,7 +54,7 @@ async fn restart(cluster: &mut Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_follow_time_and_not_the_number_of_keyspaces() {
     let count = std::env::var("PONTOON_KEYSPACES").map_or(200, |count| count.parse().expect("a number"));
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let (proxy, mut cluster) = (stage.server.proxy().await, stage.cluster(1, &["--dormant-above=5"]));
     cluster.restart_all();
     let (cli, list) = (Cli::at(&cluster, 0), cluster.beside("names"));
@@ -96,7 +96,7 @@ async fn requests_follow_time_and_not_the_number_of_keyspaces() {
 /// Downloading the 256 batches of a segment delays the clients of a busy store, and doubles the traffic to the bucket.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_indexes_its_batches_without_downloading_them() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let proxy = stage.server.proxy().await;
     let mut cluster = stage.cluster(1, &["--backup-to", &proxy.url("b"), "--backup-interval=100ms"]);
     cluster.restart_all();

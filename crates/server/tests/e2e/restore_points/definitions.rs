@@ -119,7 +119,7 @@ async fn only_an_admin_reads_past_a_tenants_login() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name() {
-    let Some(stage) = crate::archive::Stage::new() else { return };
+    let stage = crate::archive::Stage::new();
     let url = stage.server.url("b");
     let mut cluster = stage.cluster(1, &["--backup-to", &url]);
     cluster.restart_all();

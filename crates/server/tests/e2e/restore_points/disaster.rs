@@ -133,7 +133,7 @@ async fn a_concurrent_restore_that_loses_its_store_is_completed_by_the_next_run(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compressed_history_outlives_its_first_key() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let url = format!("{}&compression=lz4", stage.server.url("b"));
     let mut cluster = stage.cluster(1, &["--backup-to", &url, "--backup-interval=200ms"]);
     let (path, [old, new]) = (cluster.beside("key"), ["0f", "a1"].map(|byte| byte.repeat(32)));
@@ -166,7 +166,7 @@ async fn a_compressed_history_outlives_its_first_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_warns_about_a_quota_and_names_a_compressed_file() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let url = stage.server.url("b");
     let cluster = stage.cluster(1, &["--backup-to", &url, "--backup-interval=200ms"]).started();
     let cli = Cli::at(&cluster, 0);

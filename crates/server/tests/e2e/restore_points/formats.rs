@@ -35,7 +35,7 @@ async fn backups_of_every_format_restore() {
         if format != "2-and-3" {
             restores(text(&golden.join("one-off")), &[], format != "1").await;
         }
-        let Some(stage) = Stage::new() else { continue };
+        let stage = Stage::new();
         let (url, environment) = (stage.server.url("b"), stage.server.environment());
         let bucket = stage.bucket("b");
         let objects = golden.join("continuous");

@@ -172,7 +172,7 @@ async fn until_listed(cli: &Cli, url: &str, name: &str, revision: i64) {
 async fn random_histories_restore_whatever_the_bucket_does() {
     let seed = std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number"));
     eprintln!("repeat with: PONTOON_SEED={seed} cargo test --test e2e restore_points::model");
-    let (mut random, Some(stage)) = (Random(seed), Stage::new()) else { return };
+    let (mut random, stage) = (Random(seed), Stage::new());
     let (proxy, url) = (stage.server.proxy().await, stage.server.url("b"));
     let mut cluster = stage.cluster(3, &["--backup-to", &proxy.url("b"), "--backup-interval=300ms"]);
     cluster.restart_all();

@@ -72,7 +72,7 @@ async fn a_rewind_brings_keys_back_as_new_revisions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compacted_state_comes_from_the_backup() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let url = stage.server.url("b");
     let mut cluster = stage.cluster(1, &["--backup-to", &url]);
     cluster.restart_all();

@@ -55,7 +55,7 @@ fn run(cli: &Cli, commands: &[Vec<String>]) {
 }
 
 async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let key = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&key, "0f".repeat(32)).expect("written");
     let key = super::text(key.path());

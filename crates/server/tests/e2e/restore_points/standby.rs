@@ -28,8 +28,8 @@ struct Pair {
 }
 
 impl Pair {
-    async fn start(standby_stores: usize) -> Option<Self> {
-        let stage = Stage::new()?;
+    async fn start(standby_stores: usize) -> Self {
+        let stage = Stage::new();
         let proxy = stage.server.proxy().await;
         let primary =
             stage.cluster(1, &["--backup-to", &proxy.url("b"), "--backup-interval=200ms"]).started();
@@ -42,7 +42,7 @@ impl Pair {
         for name in ["a", "b"] {
             until_followed(&pair.standby, name, 2);
         }
-        Some(pair)
+        pair
     }
 }
 
@@ -71,9 +71,7 @@ async fn until_served(cluster: &Cluster, name: &str) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_under_load_loses_no_write_and_no_event() {
-    let Some(Pair { primary, mut standby, proxy: _proxy, stage: _stage }) = Pair::start(3).await else {
-        return;
-    };
+    let Pair { primary, mut standby, proxy: _proxy, stage: _stage } = Pair::start(3).await;
     let (old, new) = (Cli::at(&primary, 0), Cli::at(&standby, 0));
     write(&standby, "a", "k", "too early").await.expect_err("a standby takes no writes");
     assert!(new.run(&["status"]).1["standby"]["behind_ms"].is_u64());
@@ -122,7 +120,7 @@ async fn a_switchover_under_load_loses_no_write_and_no_event() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
-    let Some(Pair { mut primary, standby, proxy, stage }) = Pair::start(1).await else { return };
+    let Pair { mut primary, standby, proxy, stage } = Pair::start(1).await;
     proxy.set(Fault::Refused);
     let seen = write(&primary, "a", "k", "lost").await.expect("writes");
     primary.kill(0);
@@ -150,7 +148,7 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_keyspaces_keep_following_after_a_partial_promotion() {
-    let Some(pair) = Pair::start(1).await else { return };
+    let pair = Pair::start(1).await;
     let Pair { primary, standby, proxy, .. } = &pair;
     let (old, new) = (Cli::at(primary, 0), Cli::at(standby, 0));
     new.refused(&["standby", "promote", "unknown"], "no copy");
@@ -202,7 +200,7 @@ async fn name_of(target: Arc<Mutex<String>>) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connected_clients_follow_a_switchover_with_and_without_authentication() {
-    let Some(pair) = Pair::start(1).await else { return };
+    let pair = Pair::start(1).await;
     let Pair { primary, standby, .. } = &pair;
     let mut auth = AuthClient::new(primary.channel(0).await);
     let (name, password) = ("root".to_owned(), "secret".to_owned());
@@ -256,7 +254,7 @@ fn row(status: &Value, name: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planned_promotion_fences_nothing_until_the_standby_can_serve() {
-    let Some(pair) = Pair::start(1).await else { return };
+    let pair = Pair::start(1).await;
     let Pair { primary, standby, .. } = &pair;
     let (old, new) = (Cli::at(primary, 0), Cli::at(standby, 0));
     new.done(&["keyspace", "create", "own", "--alias=etcd.example.test"]);
@@ -276,7 +274,7 @@ async fn a_planned_promotion_fences_nothing_until_the_standby_can_serve() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_and_definitions_follow_before_any_promotion() {
-    let Some(pair) = Pair::start(1).await else { return };
+    let pair = Pair::start(1).await;
     let Pair { primary, standby, .. } = &pair;
     let old = Cli::at(primary, 0).add_operator(primary, "ada", &["--role=admin"]);
     let at_standby = |cli: &Cli| Cli::at(standby, 0).with_token(&cli.token);
@@ -308,7 +306,7 @@ async fn operators_and_definitions_follow_before_any_promotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_keyspaces_can_be_undeleted_after_a_promotion() {
-    let Some(pair) = Pair::start(1).await else { return };
+    let pair = Pair::start(1).await;
     let Pair { primary, standby, stage, .. } = &pair;
     let old = Cli::at(primary, 0);
     let deleted = |list: &Value| list["deleted"].as_array().map_or(0, Vec::len);
@@ -345,7 +343,7 @@ async fn deleted_keyspaces_can_be_undeleted_after_a_promotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_standby_lists_nothing_and_still_finds_the_next_write() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let proxy = stage.server.proxy().await;
     let primary = stage.cluster(3, &["--backup-to", &stage.server.url("b")]).started();
     let standby = stage.cluster(1, &["--standby-of", &proxy.url("b")]).started();
@@ -365,7 +363,7 @@ async fn an_idle_standby_lists_nothing_and_still_finds_the_next_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lag_is_unknown_without_a_heartbeat() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let mut primary = stage.cluster(1, &["--backup-to", &stage.server.url("b")]).started();
     let revision = until_served(&primary, "default").await;
     crate::archive::shipped(&stage, &primary, ("keyspace", "default"), revision).await;
@@ -382,7 +380,7 @@ async fn the_lag_is_unknown_without_a_heartbeat() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_that_has_moved_away_is_promoted_only_by_name() {
-    let Some(mut pair) = Pair::start(1).await else { return };
+    let mut pair = Pair::start(1).await;
     let Pair { primary, standby, stage, .. } = &mut pair;
     let (third, new) = (stage.cluster(1, &[]).started(), Cli::at(standby, 0));
     Cli::at(primary, 0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
@@ -400,8 +398,31 @@ async fn a_keyspace_that_has_moved_away_is_promoted_only_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_restarts_without_its_bucket_remembers_a_move() {
+    let mut pair = Pair::start(1).await;
+    let Pair { primary, standby, proxy, stage } = &mut pair;
+    let third = stage.cluster(1, &[]).started();
+    Cli::at(primary, 0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
+    until(&Cli::at(standby, 0), &["standby", "status"], |_, status| {
+        row(status, "a")["not_ready"].to_string().contains("a move")
+    })
+    .await;
+    // The follower records the move before it takes another piece.
+    until_followed(standby, "b", until_served(primary, "b").await);
+    standby.kill(0);
+    proxy.set(Fault::Refused);
+    let url = stage.server.url("b");
+    standby.extra_mut().iter_mut().filter(|flag| **flag == url).for_each(|flag| *flag = proxy.url("b"));
+    standby.restart(0);
+    Cli::at(standby, 0).run(&["standby", "promote", "--force", "--wait=1s"]);
+    until_served(standby, "b").await;
+    assert_eq!(row(&Cli::at(standby, 0).run(&["standby", "status"]).1, "a")["state"], "following");
+    read(standby, "a", "k").await.expect_err("the third cluster serves it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_two_standbys_is_promoted() {
-    let Some(Pair { mut primary, standby, proxy: _proxy, stage }) = Pair::start(1).await else { return };
+    let Pair { mut primary, standby, proxy: _proxy, stage } = Pair::start(1).await;
     let other = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
     until_followed(&other, "a", 2);
     primary.kill(0);
@@ -412,7 +433,7 @@ async fn only_one_of_two_standbys_is_promoted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_notices_that_its_primary_was_restored() {
-    let Some(Pair { primary, standby, proxy: _proxy, stage }) = Pair::start(1).await else { return };
+    let Pair { primary, standby, proxy: _proxy, stage } = Pair::start(1).await;
     drop(primary);
     let url = stage.server.url("b");
     let restored = stage.cluster(1, &["--backup-to", &url]).started();
@@ -426,7 +447,7 @@ async fn a_standby_notices_that_its_primary_was_restored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lag_includes_a_store_that_cannot_upload() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let (url, proxy) = (stage.server.url("b"), stage.server.proxy().await);
     let mut primary = stage.cluster(3, &["--backup-to", &url]).started();
     let standby = stage.cluster(1, &["--standby-of", &url]).started();

@@ -268,7 +268,7 @@ async fn a_restore_keeps_the_revocations_of_a_deleted_keyspace() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_point_in_time_restore_has_the_latest_certificates() {
-    let Some(stage) = Stage::new() else { return };
+    let stage = Stage::new();
     let url = stage.server.url("b");
     let scene = Scene::start_with(stage.cluster(1, &["--backup-to", &url]));
     let (leaked, id) = scene.issue("tenant", "leaked", &["--create", "--common-name=leaked"]);
