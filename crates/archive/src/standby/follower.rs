@@ -2,7 +2,7 @@
 //! a large or failing keyspace delays no other.
 
 use std::cell::RefCell;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use pontoon_cluster::one_line;
 use pontoon_measure::works::Work;
-use pontoon_node::meta::{RestoreCommand, Standby};
+use pontoon_node::meta::{ClusterVersion, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, timeout};
@@ -87,7 +87,7 @@ impl Follower<'_> {
             let is_drained = !matches!(read, Ok(false));
             // A closed keyspace needs an admin, so the operators come first.
             self.copy_operators().await;
-            let deleted = deletions::follow(cluster, primary).await;
+            let deleted = self.record_moves(standby).await.and(deletions::follow(cluster, primary).await);
             // A forced promotion proceeds if the bucket does not accept its fence, but never against the ownership log.
             let may_promote = is_drained && !claim.has_other_owner() && !claim.is_revoked(standby);
             let promoted = if may_promote { promoter.promote(standby, primary).await } else { Ok(()) };
@@ -226,6 +226,31 @@ impl Follower<'_> {
             None => Ok(()),
         };
         self.primary.borrow_mut().operators_trouble = copied.err().map(|error| one_line(&error));
+    }
+
+    /// Records in the registry which keyspaces have moved away, because the next leader may be unable to read the bucket.
+    async fn record_moves(&self, standby: &Standby) -> anyhow::Result<()> {
+        let (cluster, registry) = (self.cluster, self.cluster.registry());
+        if self.primary.borrow().catalogue.is_none()
+            || cluster.node.require(&registry, ClusterVersion::V0_3).is_err()
+        {
+            return Ok(());
+        }
+        let mut moved = BTreeSet::new();
+        self.primary.borrow_mut().each_live(&registry, |group, followed| {
+            // A new leader applies older pieces again, so only the last one shows that a move was cancelled.
+            let is_current = || followed.applied.is_some() && followed.next_pieces().is_empty();
+            let is_recorded =
+                !standby.moved.is_empty() && standby.moved.binary_search(&cluster.source(group.id)).is_ok();
+            if followed.has_moved() || (is_recorded && !is_current()) {
+                moved.insert(cluster.source(group.id));
+            }
+        });
+        if moved.iter().eq(&standby.moved) {
+            Ok(())
+        } else {
+            cluster.change(&RestoreCommand::moved(moved)).await
+        }
     }
 
     /// Starts a job for each keyspace that has work, and forgets the groups that are not followed.

@@ -90,16 +90,20 @@ impl<'a> Promoter<'a> {
                 if primary.draining.iter().any(|deleted| deleted.name == record.name) {
                     return None;
                 }
-                let group = registry.restore_source(record.group).and_then(|source| saved.get(&source));
+                let source = registry.restore_source(record.group)?;
+                let known =
+                    saved.get(&source).and_then(|group| Some((*group, primary.groups.get(&group.id)?)));
+                // Another cluster may serve a moved keyspace, so only a request that names it promotes it.
+                let has_moved = standby.moved.binary_search(&source).is_ok()
+                    || known.is_some_and(|(_, followed)| followed.has_moved());
+                if has_moved && !standby.requests.get(&record.name).is_some_and(|own| own.force) {
+                    return None;
+                }
                 // Without a catalogue the bucket has been unreachable since this store took over.
-                let Some((group, followed)) =
-                    group.and_then(|group| Some((*group, primary.groups.get(&group.id)?)))
-                else {
+                let Some((group, followed)) = known else {
                     return request.force.then(|| (record.name.clone(), request.fence, false));
                 };
-                // Another cluster may serve the keyspace, so only a request that names it promotes it.
-                let is_named = standby.requests.get(&record.name).is_some_and(|own| own.force);
-                if record.name != group.name || (followed.has_moved() && !is_named) {
+                if record.name != group.name {
                     return None;
                 }
                 let is_lossless = !followed.has_work(group)

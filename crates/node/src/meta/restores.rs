@@ -3,7 +3,7 @@
 //! [`RestoreCommand`] changes them. It needs [`pontoon_transport::FEATURE_RECOVERY`] on every store. Earlier releases skip
 //! these records when they read a checkpoint.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -68,6 +68,10 @@ pub struct Standby {
     /// The operators and tokens that were copied from the primary, as they were then.
     #[prost(message, optional, tag = "7")]
     pub(super) mirrored: Option<Operators>,
+    /// The sources of the copies whose originals a move has fenced, in ascending order. A third cluster may serve those.
+    #[doc(hidden)]
+    #[prost(fixed64, repeated, tag = "8")]
+    pub moved: Vec<u64>,
 }
 
 impl Standby {
@@ -120,6 +124,7 @@ impl Standby {
                     self.promoted.entry(name).and_modify(|promoted| promoted.is_open = true);
                 }
             }
+            Step::Moved(Moved { sources }) => self.moved = sources,
             Step::Complete(()) => self.is_complete |= self.request_for_all().is_some(),
             _ => {}
         }
@@ -181,7 +186,7 @@ impl Restores {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RestoreCommand {
     /// The tags continue those of [`MetaCommand`](super::MetaCommand), which shares the log.
-    #[prost(oneof = "Step", tags = "70, 71, 72, 73, 74, 75, 76, 77, 78")]
+    #[prost(oneof = "Step", tags = "70, 71, 72, 73, 74, 75, 76, 77, 78, 79")]
     pub(super) step: Option<Step>,
 }
 
@@ -205,6 +210,14 @@ pub(super) enum Step {
     Complete(()),
     #[prost(message, tag = "78")]
     Mirror(Mirror),
+    #[prost(message, tag = "79")]
+    Moved(Moved),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Moved {
+    #[prost(fixed64, repeated, tag = "1")]
+    sources: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -301,6 +314,13 @@ impl RestoreCommand {
     #[must_use]
     pub fn mirror(operators: Operators) -> Self {
         Self::new(Step::Mirror(Mirror { operators }))
+    }
+
+    /// Replaces [`Standby::moved`]. The command needs the cluster version 0.3.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn moved(sources: BTreeSet<u64>) -> Self {
+        Self::new(Step::Moved(Moved { sources: sources.into_iter().collect() }))
     }
 
     /// Ends the cluster's time as a standby.
