@@ -24,7 +24,7 @@ use tonic::Code;
 
 use crate::copy::KeyspaceCopy;
 use crate::error::Error;
-use crate::format::{Hex, SAFE_BUMP};
+use crate::format::Hex;
 use crate::restore::keyspace::RevisionBump;
 use crate::session::{Retry, Session, Store, addressed_by_id};
 use state::{MoveId, Original, Target};
@@ -39,6 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// The number of attempts after other failures. A request that timed out can still arrive, and make the next one fail.
 const ATTEMPTS_MAX: u32 = 5;
+/// A command takes at most four steps that do not end it, unless another command undoes them.
+const STEPS_MAX: u32 = 32;
 
 /// The options of [`move_keyspace`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -147,7 +149,7 @@ impl<'a> Mover<'a> {
         &self,
         mut step: impl AsyncFnMut(&Mover<'_>) -> anyhow::Result<Option<MoveReport>>,
     ) -> anyhow::Result<MoveReport> {
-        let (mut attempts, mut failing_since) = (0, None::<Instant>);
+        let (mut steps, mut attempts, mut failing_since) = (0, 0, None::<Instant>);
         loop {
             let begun = Instant::now();
             // A new connection would wait behind the handshakes of the clients that the fence sends away.
@@ -155,7 +157,16 @@ impl<'a> Mover<'a> {
             let mover = Mover { from: &from, to: &to, name: self.name, lineages: self.lineages.clone() };
             let error = match step(&mover).await {
                 Ok(Some(report)) => return Ok(report),
-                Ok(None) => continue,
+                Ok(None) if steps < STEPS_MAX => {
+                    steps += 1;
+                    continue;
+                }
+                Ok(None) => {
+                    return refuse(format!(
+                        "another command keeps moving {} or cancelling its move; stop it, and run this again",
+                        self.name
+                    ));
+                }
                 Err(error) => Error::from(error),
             };
             // A step that has run this long has copied data.
@@ -337,7 +348,7 @@ impl<'a> Mover<'a> {
             }
             (_, Some(_)) if !force => return self.refuse_unconfirmed(),
             (_, Some(id)) => {
-                let raise_by = SAFE_BUMP + RevisionBump::safe_after(id.age_ms()).bump_revision;
+                let raise_by = RevisionBump::to_take_back(id.age_ms());
                 self.hand_over(&original, id, HandOverAction::Cancel, raise_by).await?;
             }
             // Another command may be filling it. A copy can be given up safely, and a blank keyspace cannot.

@@ -32,7 +32,6 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use crate::error::{Error, unusable};
-use crate::format::SAFE_BUMP;
 use crate::format::catalogue::Catalogue;
 use crate::format::fence::{Fence, Ownership, Raise};
 use crate::reader::location::BackupLocation;
@@ -241,8 +240,7 @@ async fn revoke(history: &Bucket, fence: &Fence) -> anyhow::Result<Fence> {
     lifted.revoked = lifted.last_fence;
     for group in catalogue.groups.iter().filter(|group| state::is_followed(group)) {
         let Some(fenced_ms) = fence.of(&group.name, group.id) else { continue };
-        // Pass the raise of a forced promotion, and the standby's writes since then.
-        let by = SAFE_BUMP + RevisionBump::safe_after(now_ms().saturating_sub(fenced_ms)).bump_revision;
+        let by = RevisionBump::to_take_back(now_ms().saturating_sub(fenced_ms));
         // The primary may not have applied the previous raise.
         let previous = lifted.raises.get(&group.id).copied().unwrap_or_default();
         lifted.raises.insert(group.id, Raise { id: now_ms().max(previous.id + 1), by: by.max(previous.by) });

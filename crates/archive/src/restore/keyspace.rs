@@ -85,6 +85,12 @@ impl RevisionBump {
     pub(crate) fn safe_after(age_ms: u64) -> Self {
         Self { bump_revision: SAFE_BUMP + age_ms.min(1 << 40) * 100, ..Self::SAFE }
     }
+
+    /// The raise of a keyspace that is taken back by force, `age_ms` after its fence. It passes the other cluster's own raise, and
+    /// its writes since then.
+    pub(crate) fn to_take_back(age_ms: u64) -> u64 {
+        SAFE_BUMP + Self::safe_after(age_ms).bump_revision
+    }
 }
 
 /// Hashes byte strings to an id that is not 0, and not one of a standby's copy.

@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs until the future is dropped. A copy that is undeleted while no store runs this must be promoted by name.
 pub(super) async fn open(cluster: &Cluster<'_>) {
-    let mut deleted = BTreeSet::new();
+    let (mut deleted, mut logged) = (BTreeSet::new(), BTreeSet::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         let registry = cluster.registry();
@@ -38,7 +38,10 @@ pub(super) async fn open(cluster: &Cluster<'_>) {
         for record in undeleted.chain(named).collect::<Vec<_>>() {
             match open_one(cluster, record).await {
                 Ok(()) => _ = deleted.remove(&record.group),
-                Err(error) => tracing::debug!(record.name, "cannot open a copy yet: {}", one_line(&error)),
+                Err(error) if logged.insert((record.group, one_line(&error))) => {
+                    tracing::warn!(record.name, "cannot open a standby's copy yet: {}", one_line(&error));
+                }
+                Err(_) => {}
             }
         }
     }
