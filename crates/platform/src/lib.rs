@@ -20,6 +20,8 @@
 pub mod fair_semaphore;
 #[cfg(not(feature = "simulation"))]
 mod native;
+#[doc(hidden)]
+pub mod nice;
 #[cfg(feature = "os")]
 #[cfg_attr(feature = "simulation", expect(unreachable_pub, reason = "only `native` re-exports it all"))]
 mod os;

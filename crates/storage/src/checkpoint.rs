@@ -34,16 +34,13 @@ use pacer::Pacer;
 use salvage::Salvage;
 use schedule::{Job, Oldest, Scheduler};
 
-/// The nice value (scheduling priority) of the checkpoint thread.
-const NICE: i32 = 10;
-
 /// The store has failed or is closing.
 struct Stopped;
 
 /// The checkpoint thread's main loop. Runs until the store is closed or has failed.
 pub(crate) fn run(shared: &Shared) {
     // Checkpoints are not urgent and should not take CPU from client requests.
-    thread::lower_priority(NICE);
+    thread::lower_priority(pontoon_platform::nice::IDLE);
     let mut choice = Scheduler::default();
     // Whether the cold tier was replaced after a failed checkpoint, and no checkpoint has succeeded since.
     let mut was_replaced = false;

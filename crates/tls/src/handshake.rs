@@ -33,15 +33,13 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The handshakes of one listener that may wait for each thread to start them. The listener's runtime hands out the turns, and
 /// its rounds take milliseconds under load, so a single turn would leave the thread idle.
 const TURNS_PER_THREAD: usize = 8;
-/// The nice value of the threads, which gives each about a third of a normal thread's CPU share.
-const NICE: i32 = 5;
 
 /// The threads that all listeners of the process share: one for every two cores.
 static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     Builder::new_multi_thread()
         .worker_threads(thread_count())
         .thread_name("tls-handshake")
-        .on_thread_start(|| pontoon_platform::thread::lower_priority(NICE))
+        .on_thread_start(|| pontoon_platform::thread::lower_priority(pontoon_platform::nice::BULK))
         .build()
 });
 

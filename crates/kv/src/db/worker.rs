@@ -21,10 +21,6 @@ use super::table::Table;
 use crate::engine::creation::sync;
 use crate::error::StoreError;
 
-/// The nice value of the checkpoint thread: client requests go first, but the thread gets enough CPU that
-/// commits rarely wait for it.
-const NICE: i32 = 3;
-
 /// A commit is checkpointed after this time at the latest. It bounds the replay after a crash.
 const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(5);
 
@@ -120,7 +116,7 @@ impl Worker {
     }
 
     pub(super) fn run(mut self) {
-        thread::lower_priority(NICE);
+        thread::lower_priority(pontoon_platform::nice::URGENT);
         while !self.shared.requests().stop {
             let pause = self.guarded(Self::step).unwrap_or(IDLE_POLL);
             thread::park_timeout(pause);

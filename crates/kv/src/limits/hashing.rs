@@ -11,8 +11,6 @@ use super::stats::PASSWORD_HASHES;
 
 /// A store hashes one password for every two cores at a time, and at least this many.
 const HASHES_MIN: usize = 2;
-/// The nice value of a hashing thread, which gives it about a third of a normal thread's CPU share.
-const NICE: i32 = 5;
 
 /// The password hashes of one store.
 #[derive(Debug)]
@@ -37,7 +35,7 @@ impl Hashing {
         let permit = (self.0.acquire(keyspace.0).await, PASSWORD_HASHES.count_use(1));
         let hash = move || {
             let _permit = permit;
-            pontoon_platform::thread::lower_priority(NICE);
+            pontoon_platform::thread::lower_priority(pontoon_platform::nice::BULK);
             hash()
         };
         // A thread cannot raise its priority again, so the hash does not run on one of tokio's own.

@@ -9,10 +9,6 @@ use std::thread;
 
 use tokio::runtime::Handle;
 
-/// The nice value of the thread for long reads, which gives it about a tenth of the CPU share of a normal
-/// thread.
-const NICE: i32 = 10;
-
 type Work = Box<dyn FnOnce() + Send>;
 
 thread_local! {
@@ -59,7 +55,7 @@ fn start() -> Option<Sender<Work>> {
 
 fn serve(queue: &Receiver<Work>) {
     // If lowering the priority is not permitted, the thread keeps its normal one.
-    let _ = rustix::process::setpriority_process(None, NICE);
+    let _ = rustix::process::setpriority_process(None, pontoon_platform::nice::IDLE);
     IS_LOW.set(true);
     for work in queue {
         // Keep the thread alive if a job panics. The panic hook has reported it, and the waiting caller sees
@@ -93,6 +89,6 @@ mod tests {
             });
         }
         drop(tell);
-        assert_eq!(told.iter().collect::<Vec<_>>(), [(0, Ok(NICE)), (2, Ok(NICE))]);
+        assert_eq!(told.iter().collect::<Vec<_>>(), [0, 2].map(|n| (n, Ok(pontoon_platform::nice::IDLE))));
     }
 }

@@ -17,10 +17,6 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 use super::{Applier, Applying, Queue, Work, Worker, call};
 use crate::state_machine::MachineError;
 
-/// The nice value of the slow-apply thread, which gives it about a third of a normal thread's CPU share. With
-/// less, it would hold the locks that state machines share for too long.
-const NICE: i32 = 5;
-
 /// A call that applies entries to a state machine counts as slow if it takes longer than this.
 const SLOW_CALL: Duration = Duration::from_micros(300);
 /// A state machine is moved to the slow-apply thread once its slow calls outnumber its fast calls by this
@@ -140,7 +136,7 @@ pub(super) fn start(
     let (queue, offloaded) = channel();
     let thread = thread::Builder::new().name(name).spawn(move || {
         if is_low_priority {
-            thread::lower_priority(NICE);
+            thread::lower_priority(pontoon_platform::nice::BULK);
         }
         while let Ok(Offloaded { mut applier, range, home, snapshot }) = offloaded.recv() {
             let mut forward_to = None;

@@ -5,10 +5,6 @@ use std::io;
 
 use tokio::runtime::{Builder, Runtime};
 
-/// The nice value of the runtime's threads, which gives each about a third of a normal thread's CPU share. On a saturated
-/// machine, requests then go first, and the task still keeps up.
-const NICE: i32 = 5;
-
 /// A runtime that does not wait for its blocking tasks when it is dropped.
 struct SideRuntime(Option<Runtime>);
 
@@ -29,7 +25,7 @@ where
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
     let task = async {
         // The threads for blocking tasks inherit the priority from this one.
-        pontoon_platform::thread::lower_priority(NICE);
+        pontoon_platform::thread::lower_priority(pontoon_platform::nice::BULK);
         task.await;
     };
     let (task, runtime) = (runtime.spawn(task), SideRuntime(Some(runtime)));
