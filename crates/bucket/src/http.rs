@@ -109,8 +109,7 @@ fn connector_trusting(path: &Path) -> Result<TlsConnector, Box<dyn std::error::E
     if roots.add_parsable_certificates(found).0 == 0 {
         return Err("it has no certificate that can be used (PEM)".into());
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
+    let config = ClientConfig::builder_with_provider(pontoon_tls::provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();

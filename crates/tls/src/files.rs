@@ -7,7 +7,8 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use crate::verify::{Authorities, SUPPORTED, is_supported_key, parse, provider};
+use crate::crypto::{SUPPORTED, provider};
+use crate::verify::{Authorities, is_supported_key, parse};
 
 /// The paths of a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]

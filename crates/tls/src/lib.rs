@@ -36,6 +36,7 @@ mod connect;
 mod connection_info;
 mod connection_limit;
 mod connection_state;
+mod crypto;
 mod deprecated;
 mod eviction;
 mod files;
@@ -61,6 +62,7 @@ pub use connect::{ClientTls, ConnectError, HANDSHAKE_MAX, Stream, connector, dia
 pub use connection_info::ConnectionInfo;
 pub use connection_limit::ConnectionLimit;
 pub use connection_state::ConnectionState;
+pub use crypto::{crypto_library, provider};
 pub use deprecated::*;
 pub use eviction::EvictionHandle;
 pub use files::{Certificate, TlsError};

@@ -12,7 +12,7 @@ use rustls::{
     WantsVersions,
 };
 
-use crate::verify::provider;
+use crate::crypto::provider;
 
 /// The suites of Go's TLS library that rustls lacks, because they have no forward secrecy or no AEAD cipher.
 const LEGACY_SUITES: [&str; 16] = [
@@ -32,6 +32,12 @@ const LEGACY_SUITES: [&str; 16] = [
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+];
+
+const CHACHA20_SUITES: [&str; 3] = [
+    "TLS_CHACHA20_POLY1305_SHA256",
+    "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+    "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
 /// A version of TLS. It is written `TLS1.2` or `TLS1.3`.
@@ -108,7 +114,10 @@ impl TlsPolicy {
             let full = if name.ends_with("POLY1305") { format!("{name}_SHA256") } else { name.clone() };
             match supported.iter().find(|suite| name_of(suite) == full) {
                 Some(suite) => listed.push(suite),
-                None if LEGACY_SUITES.contains(&&name[..]) => skipped.push(name),
+                // FIPS mode has no ChaCha20.
+                None if LEGACY_SUITES.contains(&&name[..]) || CHACHA20_SUITES.contains(&&full[..]) => {
+                    skipped.push(name);
+                }
                 None => {
                     return Err(PolicyError(format!(
                         "{name} is not a cipher suite; choose from {}",
@@ -138,7 +147,8 @@ impl TlsPolicy {
         })
     }
 
-    /// Returns the listed suites that are never offered, because they have no forward secrecy or no AEAD cipher.
+    /// Returns the listed suites that are never offered, because they have no forward secrecy or no AEAD cipher, or FIPS
+    /// mode excludes them.
     #[must_use]
     pub fn skipped(&self) -> &[String] {
         &self.skipped

@@ -20,16 +20,11 @@ use rustls::{
 use x509_parser::asn1_rs::Any;
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo, X509Certificate, X509Version};
 
-/// The advice for a key or a signature that ring cannot verify.
-pub(crate) const SUPPORTED: &str = "use RSA with 2048 to 8192 bits, Ed25519, or ECDSA on P-256 or P-384 with SHA-256 or SHA-384 \
-                                    (P-521, ECDSA with SHA-512, and SHA-1 are not supported)";
+use crate::crypto::{SUPPORTED, provider};
+
 /// The advice for an X.509 v1 certificate in a place that needs v3.
 pub(crate) const NEEDS_V3: &str =
     "reissue it as X.509 v3, for example with `openssl x509 -req -extfile FILE`";
-
-pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 /// A rejection with its cause and fix. rustls prints such errors with `Debug`.
 #[derive(thiserror::Error)]

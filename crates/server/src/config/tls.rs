@@ -84,9 +84,13 @@ impl TlsArgs {
         let policy = TlsPolicy::new(versions, &self.cipher_suites).map_err(|error| {
             UsageError::new(format!("--tls-min-version, --tls-max-version and --cipher-suites: {error}"))
         })?;
+        if cfg!(feature = "aws-lc-rs") {
+            tracing::info!("TLS uses {}", pontoon_tls::crypto_library());
+        }
         if !policy.skipped().is_empty() {
             tracing::warn!(
-                "--cipher-suites: {} are never offered, because they lack forward secrecy or an AEAD cipher",
+                "--cipher-suites: {} are never offered, because they lack forward secrecy or an AEAD cipher, or FIPS \
+                 mode excludes them",
                 policy.skipped().join(", ")
             );
         }

@@ -1,0 +1,35 @@
+//! Selects the cryptographic library: ring, or AWS-LC with the feature `aws-lc-rs`.
+
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+#[cfg(feature = "aws-lc-rs")]
+use rustls::crypto::aws_lc_rs::default_provider;
+#[cfg(not(feature = "aws-lc-rs"))]
+use rustls::crypto::ring::default_provider;
+
+/// The advice for a key or a signature that the library cannot verify.
+pub(crate) const SUPPORTED: &str = if cfg!(feature = "aws-lc-rs") {
+    "use RSA with 2048 to 8192 bits, Ed25519, or ECDSA on P-256, P-384 or P-521 (SHA-1 is not supported)"
+} else {
+    "use RSA with 2048 to 8192 bits, Ed25519, or ECDSA on P-256 or P-384 with SHA-256 or SHA-384 \
+     (P-521, ECDSA with SHA-512, and SHA-1 are not supported; a build with the feature aws-lc-rs has the first two)"
+};
+
+/// Returns the algorithms of all TLS connections.
+#[doc(hidden)]
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(default_provider())
+}
+
+/// Names the library, and its FIPS mode if that is in effect.
+#[doc(hidden)]
+#[must_use]
+pub fn crypto_library() -> &'static str {
+    match (cfg!(feature = "aws-lc-rs"), provider().fips()) {
+        (false, _) => "ring",
+        (true, false) => "aws-lc-rs",
+        (true, true) => "aws-lc-rs in FIPS mode",
+    }
+}
