@@ -395,7 +395,7 @@ def scrub(arguments: argparse.Namespace) -> None:
         print("| scrub | requests/s | p99 | throughput, relative |\n|---|--:|--:|--:|")
         for setting, figures in runs.items():
             rate, p99 = (statistics.median(one[of] for one in figures) for of in ["ops_per_s", "p99_us"])
-            ratio = statistics.median(one["ops_per_s"] / base["ops_per_s"] for one, base in zip(figures, runs["off"]))
+            ratio = rate / statistics.median(base["ops_per_s"] for base in runs["off"])
             print(f"| {setting} | {rate:,.0f} | {p99 / 1000:.1f} ms | {ratio:.2f} |")
 
 

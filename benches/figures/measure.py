@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Measures the figures of performance.md and contributing/benchmarks.md again, and rewrites their tables and charts.
+"""Measures the figures of performance.md and contributing/benchmarks.md again, and rewrites their tables and charts, and the README's.
 
     ./measure.py                   # all figures; about an hour on two cores
     ./measure.py throughput floor  # only these
 
 It builds the server as for a release, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and
 ETCD set. It needs root, etcd 3.5, strace, perf, binutils, the tools of deploy/optimized-binary, and an otherwise idle machine. The
-text of the pages and the README's figures are not rewritten: compare them with the new tables.
+text of the pages is not rewritten: compare it with the new tables.
 """
 
 import argparse
@@ -19,6 +19,7 @@ from pathlib import Path
 
 import charts
 import page
+import readme
 
 
 def measure(name: str, command: str, variables: dict[str, str]) -> bool:
@@ -72,6 +73,7 @@ def main() -> int:
     if failed:
         print(f"measure.py: these figures failed, and keep their old tables: {' '.join(failed)}", file=sys.stderr)
     charts.draw_all()
+    readme.write()
     return 1 if failed else 0
 
 
