@@ -243,6 +243,11 @@ fn messages_queued_on_a_broken_stream_are_reported_once() {
     assert!(matches!(full.why, NotQueued::Bytes { .. }), "{full}");
     let link = || a.link(b.id, Lane::Log, Direction::Outbound).unwrap();
     assert!(link().queued_bytes <= bound, "{:?}", link());
+    // A frame that is still being built may have emptied the queue before it filled up. That counts as a drain once it is sent.
+    eventually("the last frame", || {
+        let link = link();
+        link.in_flight_bytes + link.queued_bytes >= accepted as usize * size
+    });
     // These groups' messages are rejected by the full queue, or are still queued when the link fails.
     for _ in 0..1000 {
         for group in 1..=3 {

@@ -24,6 +24,10 @@ async fn run(clusters: &Clusters, from: usize, command: Command) -> anyhow::Resu
     let mut options = MoveOptions::default();
     options.copy_only = matches!(command, Command::CopyOnly);
     let report = match command {
+        // Force has an effect only if the target does not know of the move, so this operator also names the wrong cluster.
+        Command::Cancel { force: true } if clusters.forces_secretly => {
+            cancel_move(&source, &source, KEYSPACE, true).await
+        }
         Command::Cancel { force } => cancel_move(&source, &target, KEYSPACE, force).await,
         _ => Box::pin(move_keyspace(&source, &target, KEYSPACE, options)).await,
     };
