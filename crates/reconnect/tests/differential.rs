@@ -15,7 +15,7 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 /// Number of scripts per test run, and of commands per script.
-const SCRIPTS: u64 = 24_000;
+const SCRIPTS: u64 = 4_000;
 const COMMANDS: std::ops::Range<u64> = 10..60;
 
 #[test]

@@ -10,6 +10,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -111,6 +112,12 @@ fn request(method: &MethodDescriptor) -> DynamicMessage {
             }
         }
     }
+    // Callers would wait for each other at the same lock or election.
+    if ["Lock", "Campaign"].contains(&method.name()) {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let name = format!("name-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        message.set_field_by_name("name", Value::Bytes(name.into()));
+    }
     // Without an id, these calls would delete the target of the other calls.
     if ["DeleteKeyspace", "DeleteLog", "Retire"].contains(&method.name()) {
         message.set_field_by_name("id", Value::U64(u64::MAX));
@@ -143,8 +150,8 @@ async fn passes(caller: &Caller, method: &MethodDescriptor) -> bool {
     };
     match tokio::time::timeout(PATIENCE, answered).await {
         Ok(Err(status)) => !is_refusal(&status),
-        // A timeout counts as authorized: some calls block on an event that never occurs in this test.
-        Ok(Ok(())) | Err(_) => true,
+        Ok(Ok(())) => true,
+        Err(_) => panic!("{} gets no response to {}", caller.title, path(method)),
     }
 }
 
@@ -213,7 +220,6 @@ async fn every_call_by_every_kind_of_caller() {
         let marks: Vec<_> = found.iter().map(|passes| if *passes { "x" } else { "." }).collect();
         format!("{} {}\n", marks.join(" "), path(method))
     });
-    // Some calls block until the timeout, so run several concurrently.
     let rows: Vec<_> = futures_util::stream::iter(rows).buffered(AT_A_TIME).collect().await;
     table.extend(rows);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/access.txt");

@@ -3,16 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pontoon_proto::etcdserverpb::PutRequest;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 
 use crate::cluster::Cluster;
+
+/// The writers run without pauses while a test waits for their progress, and for this time afterwards, in which the test injects its
+/// next fault. While it waits for something else, they leave the CPU to that.
+const BURST: Duration = Duration::from_millis(150);
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// Writers that put unique values through the given stores, and record the acknowledged writes.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
+    /// The last time at which the test waited for progress.
+    awaited: watch::Sender<Instant>,
     acknowledged: Arc<Mutex<BTreeMap<String, i64>>>,
     count: Arc<AtomicU64>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
@@ -21,7 +28,7 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) async fn start(cluster: &Cluster, writers: usize) -> Self {
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(BTreeMap::new())));
-        let count = Arc::new(AtomicU64::new(0));
+        let (count, awaited) = (Arc::new(AtomicU64::new(0)), watch::Sender::new(Instant::now()));
         let mut tasks = Vec::new();
         for writer in 0..writers {
             let mut kvs = Vec::new();
@@ -30,13 +37,16 @@ impl Load {
                     cluster.tenant(i).lazy_channel(|endpoint| endpoint.timeout(Duration::from_secs(10)));
                 kvs.push(pontoon_proto::etcdserverpb::kv_client::KvClient::new(channel));
             }
-            let (stop, acknowledged, count) =
-                (Arc::clone(&stop), Arc::clone(&acknowledged), Arc::clone(&count));
+            let (stop, acknowledged, count, awaited) =
+                (Arc::clone(&stop), Arc::clone(&acknowledged), Arc::clone(&count), awaited.subscribe());
             tasks.push(tokio::spawn(async move {
                 let mut at = writer % kvs.len();
                 for n in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
+                    }
+                    if awaited.borrow().elapsed() > BURST {
+                        tokio::time::sleep(PAUSE).await;
                     }
                     let key = format!("w/{writer:02}/{n:06}");
                     let put = PutRequest {
@@ -58,7 +68,7 @@ impl Load {
                 }
             }));
         }
-        Self { stop, acknowledged, count, tasks }
+        Self { stop, awaited, acknowledged, count, tasks }
     }
 
     /// Waits until `n` more writes are acknowledged.
@@ -66,6 +76,7 @@ impl Load {
         let goal = self.count.load(Ordering::Relaxed) + n;
         let waited = tokio::time::timeout(crate::cluster::PATIENCE, async {
             while self.count.load(Ordering::Relaxed) < goal {
+                self.awaited.send_replace(Instant::now());
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });

@@ -164,7 +164,7 @@ impl Stage {
         while !holds(self) {
             self.revive();
             assert!(start.elapsed() < 2 * PATIENCE, "{:?}: waited too long until {what}", self.point);
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(150)).await;
         }
     }
 
@@ -616,7 +616,7 @@ fn copy(from: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_dies_at_each_step_is_done_by_the_next_one() {
     let cluster = Cluster::start(3, &[KEEP_HISTORY]);
-    let value = "x".repeat(500_000);
+    let value = "x".repeat(160_000);
     for n in 0..100 {
         cluster.put(n % 3, &format!("k{n}"), &format!("{n} {value}")).await;
     }

@@ -86,7 +86,8 @@ const DAMAGES: [(&str, Damage); 5] = [
 async fn damaged_state_is_fetched_from_the_other_stores() {
     let mut cluster = Cluster::start(3, &[]);
     for (round, (what, damage)) in DAMAGES.into_iter().enumerate() {
-        fill(&cluster, round).await;
+        // The logs stay compacted after the first round.
+        put(&cluster, round, if round == 0 { VALUES } else { 4 }).await;
         let victim = round % 3;
         cluster.kill(victim);
         damage(cluster.data_dir(victim));
