@@ -17,18 +17,22 @@ use crate::listener::dismissal::Dismissal;
 use crate::listener::stage::Stages;
 
 const STEP: Duration = Duration::from_millis(100);
-/// The connections that a stopping store dismisses in one step, if they were dialled through a shared name, and otherwise. The
-/// clients of the latter are connected to other stores already, and only resume their streams there.
-const MOVABLE_PER_STEP: usize = 50;
+/// The connections that a stopping store dismisses in one step, if they were dialled through a shared name. Their clients' calls wait for the
+/// next handshake. With RSA certificates that costs both sides milliseconds of CPU time, so this rate takes most of a core.
+const MOVABLE_PER_STEP: usize = 10;
+/// The same for other connections, whose clients are connected to other stores already, and only resume their streams there.
 const FIXED_PER_STEP: usize = 500;
 /// A stop dismisses faster if it would take more steps. systemd and Kubernetes kill a store after 30 s.
 const STOP_STEPS_MAX: usize = 200;
 
 /// A round of the balance has this many steps. It is long enough for the other stores to report its effect.
 const ROUND_STEPS: usize = 50;
-/// The most connections that one round moves: at first, and once the stores that lack connections have gained some.
+/// The most connections that one round moves, until the stores that lack connections have gained some.
 const PROBE_CONNECTIONS: usize = 50;
-const ROUND_CONNECTIONS: usize = 1000;
+/// Later rounds move this many, or 1/N of the store's connections if that is more. Several stores move theirs at once, possibly while
+/// the next one stops.
+const ROUND_CONNECTIONS: usize = 125;
+const ROUND_DIVISOR: usize = 20;
 /// A store lacks connections if it is below the mean by a fifth, and by at least this many.
 const DEFICIT_MIN: usize = 32;
 /// The longest pause, in rounds, after rounds without an effect. The shared name may not lead to all stores.
@@ -83,7 +87,11 @@ impl Balance {
             return 0;
         }
         self.has_moved = true;
-        (own - mean).min(if had_effect { ROUND_CONNECTIONS } else { PROBE_CONNECTIONS })
+        (own - mean).min(if had_effect {
+            ROUND_CONNECTIONS.max(own / ROUND_DIVISOR)
+        } else {
+            PROBE_CONNECTIONS
+        })
     }
 }
 
@@ -141,7 +149,8 @@ impl OpenConnections {
     /// Dismisses all connections.
     pub(super) async fn drain(&self) {
         let all: Vec<_> = self.lock().keys().copied().collect();
-        let steps = self.movable(usize::MAX).len() / MOVABLE_PER_STEP + all.len() / FIXED_PER_STEP;
+        let movable = self.lock().values().filter(|it| it.is_movable()).count();
+        let steps = movable / MOVABLE_PER_STEP + all.len() / FIXED_PER_STEP;
         self.dismiss(&all, steps.clamp(1, STOP_STEPS_MAX)).await;
     }
 

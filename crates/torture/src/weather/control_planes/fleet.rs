@@ -26,6 +26,8 @@ use crate::profile::{
 use crate::weather::load::Figures;
 
 const CONNECTIONS_PER_WORKER: usize = 16_000;
+/// The port in the name of a shared endpoint. It is never dialled.
+const SHARED_PORT: u16 = 443;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One control plane, and the way to its data.
@@ -48,11 +50,14 @@ impl Tenant {
         if self.profile.endpoints == targets.len() {
             return Ok(Arc::new(move |endpoint| Ok(targets[endpoint].clone())));
         }
+        // The stores differ only in their ports, so the port of one of them would name that store.
+        let authority: http::uri::Authority =
+            format!("{}:{SHARED_PORT}", targets[0].authority.host()).parse()?;
         Ok(Arc::new(move |_| {
             let (mut addresses, order): (Vec<_>, _) =
                 (targets.iter().map(|it| it.addresses[0]).collect(), RandomState::new());
             addresses.sort_by_key(|address| order.hash_one(address));
-            Ok(Target { addresses, ..targets[0].clone() })
+            Ok(Target { authority: authority.clone(), addresses, tls: targets[0].tls.clone() })
         }))
     }
 }
