@@ -29,7 +29,7 @@ def lines(figures: dict[str, page.Figure]) -> dict[str, str]:
     planes, etcd = figures["planes"].rows()[0], figures["planes-etcd"].rows()[0]
     rows = figures["throughput"].rows()
     # Each load has a row of Pontoon, and then one of etcd.
-    few, many = ([rows[at], rows[at + 1]] for at, row in enumerate(rows) if row["load"] in ("64 clients put", "256 clients put"))
+    few, many = ([row, rows[at + 1]] for at, row in enumerate(rows) if row["load"] in ("64 clients put", "256 clients put"))
 
     def throughput(label: str, pair: list[dict[str, str]], column: str, unit: str = "") -> tuple[str, str]:
         return rf"^\| {label} \|.*", f"| {label} | {pair[0][column]}{unit} | {pair[1][column]}{unit} |"
