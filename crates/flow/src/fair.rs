@@ -5,7 +5,8 @@
 //! 1. A *light* request starts at once and takes no window capacity. A request is light while its tenant has less than
 //!    [`LIGHT_COST`] of the same kind outstanding.
 //! 2. Other requests start while the store's *window* of in-flight cost has room (`fair/window.rs` sizes it). The window is not
-//!    enforced while only one tenant sends requests.
+//!    enforced while only one tenant sends requests, unless those time out. Their retries would then keep the store busy with
+//!    work that no client waits for.
 //! 3. The rest wait in one FIFO queue per tenant. Free capacity goes to the tenant that holds the least of the window for its
 //!    weight. A tenant that holds nothing starts one request even if the window is full, so no tenant starves.
 //! 4. A request holds its capacity until it ends, but for at most two intervals of [`INTERVAL_US`]. A stalled request therefore
@@ -29,7 +30,7 @@ use pontoon_raft_core::types::GroupId;
 
 use pacing::Pacer;
 use shares::Demand;
-use window::{Baseline, Window};
+use window::{Baseline, WINDOW_MIN, Window};
 
 mod pacing;
 mod shares;
@@ -53,8 +54,12 @@ pub const INTERVAL_US: u64 = 100_000;
 /// A paced tenant's queue resumes at every multiple of this time.
 pub const PERIOD_US: u64 = INTERVAL_US / 2;
 /// The concurrency window is enforced only under contention: for this long after requests of two different
-/// tenants have arrived.
+/// tenants have arrived, or after a request has timed out.
 const CONTENDED_US: u64 = 2_000_000;
+/// The longest time for which a request holds capacity. A request that fails later counts as timed out.
+const HOLD_US: u64 = 2 * INTERVAL_US;
+/// A tenant is stalled, as without a quorum, if none of its requests of a kind has succeeded for this long.
+const STALLED_US: u64 = 500_000;
 /// A tenant counts as busy for this many intervals after one in which it was, so that a short stall does not end its pacing.
 const BUSY_INTERVALS: u64 = 3;
 /// Baseline latencies and idle tenants are discarded at every multiple of this time, so that the concurrency
@@ -133,6 +138,8 @@ pub struct Permit {
     kind: Kind,
     cost: u32,
     started_us: u64,
+    /// The cost in flight when the request started.
+    behind: u64,
     is_light: bool,
 }
 
@@ -227,6 +234,8 @@ struct Tenant<W> {
     queued_bytes: u64,
     order: Option<Order>,
     scan_heavy_until_us: u64,
+    /// The time from which each kind of request counts as stalled, unless one succeeds.
+    stalls_at_us: [u64; KINDS],
 }
 
 impl<W> Default for Tenant<W> {
@@ -243,6 +252,7 @@ impl<W> Default for Tenant<W> {
             queued_bytes: 0,
             order: None,
             scan_heavy_until_us: 0,
+            stalls_at_us: [0; KINDS],
         }
     }
 }
@@ -275,11 +285,14 @@ pub struct Scheduler<W> {
     rank_max: u64,
     pacer: Option<Pacer>,
     held: Held,
+    /// The cost of the requests in flight that are not light. It includes those that no longer hold capacity.
+    in_flight: u64,
     queued: u64,
     queued_bytes: u64,
     next_ticket: u64,
     last_arrival: Option<(GroupId, u64)>,
     contended_until_us: u64,
+    timing_out_until_us: u64,
 }
 
 impl<W> Default for Scheduler<W> {
@@ -293,11 +306,13 @@ impl<W> Default for Scheduler<W> {
             rank_max: u64::MAX,
             pacer: None,
             held: Held::default(),
+            in_flight: 0,
             queued: 0,
             queued_bytes: 0,
             next_ticket: 0,
             last_arrival: None,
             contended_until_us: 0,
+            timing_out_until_us: 0,
         }
     }
 }
@@ -343,7 +358,14 @@ impl<W> Scheduler<W> {
                 tenant.held.current += u64::from(cost);
                 self.hold(cost);
             }
-            return Arrival::Started(Permit { tenant: id, kind, cost, started_us: now_us, is_light });
+            return Arrival::Started(Permit {
+                tenant: id,
+                kind,
+                cost,
+                started_us: now_us,
+                behind: self.in_flight,
+                is_light,
+            });
         }
 
         let bytes = request.bytes.saturating_add(QUEUED_OVERHEAD_BYTES);
@@ -373,7 +395,10 @@ impl<W> Scheduler<W> {
         tenant.held.current += u64::from(cost);
         tenant.reorder(id, &mut self.backlog);
         self.hold(cost);
-        Some((waiter, Permit { tenant: id, kind, cost, started_us: now_us, is_light: false }))
+        Some((
+            waiter,
+            Permit { tenant: id, kind, cost, started_us: now_us, behind: self.in_flight, is_light: false },
+        ))
     }
 
     /// Removes a queued request. Returns `None` if it was dispatched already; its permit must then be finished.
@@ -382,6 +407,10 @@ impl<W> Scheduler<W> {
         let tenant = self.tenants.get_mut(&ticket.tenant)?;
         tenant.outstanding[kind as usize] -= cost;
         tenant.reorder(ticket.tenant, &mut self.backlog);
+        // The overload lasts while requests time out in the queue instead of in flight.
+        if self.now_us < self.timing_out_until_us {
+            self.timing_out_until_us = self.now_us + CONTENDED_US;
+        }
         Some(waiter)
     }
 
@@ -389,6 +418,8 @@ impl<W> Scheduler<W> {
     pub fn finish(&mut self, now_us: u64, permit: Permit, succeeded: bool) {
         let now_us = self.advance(now_us);
         let latency_us = now_us - permit.started_us;
+        // If the cost in flight has fallen since a slow request began, that request has waited behind a backlog.
+        let is_draining = latency_us >= INTERVAL_US && self.in_flight + WINDOW_MIN < permit.behind;
         let Some(tenant) = self.tenants.get_mut(&permit.tenant) else { return };
         tenant.outstanding[permit.kind as usize] -= permit.cost;
         if let Some(pacer) = self.pacer.as_mut().filter(|_| succeeded) {
@@ -400,10 +431,20 @@ impl<W> Scheduler<W> {
                 pacer.observe_quiet(now_us, latency_us - *fastest_us);
             }
         }
+        if succeeded {
+            tenant.stalls_at_us[permit.kind as usize] = now_us + STALLED_US;
+        }
         if !permit.is_light {
-            if succeeded {
-                self.window.observe(permit.cost, latency_us, &mut tenant.baselines[permit.kind as usize]);
+            let baseline = &mut tenant.baselines[permit.kind as usize];
+            if succeeded && is_draining {
+                self.window.observe_loaded(permit.cost, latency_us, baseline);
+            } else if succeeded {
+                self.window.observe(permit.cost, latency_us, baseline);
+            } else if latency_us >= HOLD_US {
+                self.window.note_timeout(now_us >= tenant.stalls_at_us[permit.kind as usize]);
+                self.timing_out_until_us = now_us + CONTENDED_US;
             }
+            self.in_flight -= u64::from(permit.cost);
             tenant.held.expire(self.held.interval);
             tenant.held.release(&permit);
             tenant.reorder(permit.tenant, &mut self.backlog);
@@ -435,7 +476,7 @@ impl<W> Scheduler<W> {
     }
 
     fn is_enforced(&self) -> bool {
-        self.now_us < self.contended_until_us || self.backlog.len() > 1
+        self.now_us < self.contended_until_us.max(self.timing_out_until_us) || self.backlog.len() > 1
     }
 
     fn is_paused(&self, tenant: GroupId) -> bool {
@@ -449,6 +490,7 @@ impl<W> Scheduler<W> {
     }
 
     fn hold(&mut self, cost: u32) {
+        self.in_flight += u64::from(cost);
         self.held.current += u64::from(cost);
         self.window.note_held(self.held.total(), self.is_enforced());
     }

@@ -51,6 +51,8 @@ struct Store {
     service_us: u64,
     /// The bottleneck stops for the rest of an interval once it has worked for this long in it, like a container with a CPU limit.
     quota_us: u64,
+    /// Whether the requests that arrive during one batch form the next one, and end together.
+    has_group_commit: bool,
     /// The number of schedulers that admit requests to the bottleneck, like the stores of a cluster. Clients are spread over them.
     schedulers: usize,
     /// The periods in which the first scheduler's store sends no responses.
@@ -64,6 +66,7 @@ struct Store {
 const CPU_BOUND: Store = Store {
     service_us: 200,
     quota_us: u64::MAX,
+    has_group_commit: false,
     schedulers: 1,
     stalls_us: &[],
     delay_us: |_| MS,
@@ -108,6 +111,7 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
         }
     }
     let (mut free_at_us, (from_us, until_us)) = (0, store.measured_us);
+    let mut batch = Vec::new();
     let mut worked_us = BTreeMap::<u64, u64>::new();
     while let Some(((now_us, _), (at, event))) =
         events.pop_first().filter(|((at_us, _), _)| *at_us < until_us)
@@ -134,6 +138,21 @@ fn simulate(seed: u64, store: Store, tenants: &[Clients]) -> Vec<Outcome> {
             }
         }
         started.extend(std::iter::from_fn(|| scheduler.dispatch(now_us)));
+        if store.has_group_commit {
+            batch.extend(
+                started
+                    .drain(..)
+                    .map(|((tenant, arrived_us), permit)| (at, Event::Finish(tenant, arrived_us, permit))),
+            );
+            if now_us >= free_at_us {
+                free_at_us = now_us + store.service_us * batch.len() as u64;
+                events.extend(
+                    batch
+                        .drain(..)
+                        .map(|event| (key(free_at_us + rng.around((store.delay_us)(now_us))), event)),
+                );
+            }
+        }
         for ((tenant, arrived_us), permit) in started {
             let end_us = match tenants[tenant].stall_us {
                 Some(stall_us) => now_us + stall_us,
@@ -198,6 +217,51 @@ fn a_flood_that_starts_under_load_does_not_take_that_load_as_its_baseline() {
         let outcomes = simulate(seed, store, &[busy(256, 4), late(busy(256, 16)), late(QUIET)]);
         let (ratio, p99_us) = (outcomes[1].count() / outcomes[0].count(), outcomes[2].p99_us());
         assert!((3.2..=4.8).contains(&ratio) && p99_us < 12 * MS, "seed {seed}: {ratio}, {p99_us}");
+    }
+}
+
+#[test]
+fn a_backlog_that_takes_several_intervals_to_drain_does_not_become_the_baseline() {
+    let store = Store { measured_us: (5 * SECOND, 8 * SECOND), ..CPU_BOUND };
+    for seed in SEEDS {
+        let p99_us =
+            simulate(seed, store, &[busy(4000, 4), Clients { start_us: 2 * SECOND, ..QUIET }])[1].p99_us();
+        assert!(p99_us < 12 * MS, "seed {seed}: {p99_us}");
+    }
+}
+
+#[test]
+fn tenants_are_isolated_on_a_disk_whose_batches_take_several_intervals() {
+    let from = |ms, clients| Clients { start_us: ms * MS, ..clients };
+    let tenants =
+        [from(1_900, busy(720, 4)), from(2_000, busy(180, 4)), from(2_000, Clients { count: 3, ..QUIET })];
+    for (seed, service_us) in SEEDS.zip([500, 1_000, 1_500, 2_200]) {
+        let measured_us = (7 * SECOND, 40 * SECOND);
+        let store = Store { service_us, has_group_commit: true, schedulers: 3, measured_us, ..CPU_BOUND };
+        let outcomes = simulate(seed, store, &tenants);
+        let (ratio, quiet) = (outcomes[0].count() / outcomes[1].count(), &outcomes[2].latencies_us);
+        let (mean_us, in_fifo_us) = (quiet.iter().sum::<u64>() / quiet.len() as u64, 900 * service_us);
+        assert!(ratio < 1.5 && mean_us < in_fifo_us / 5, "seed {seed}: {ratio}, {mean_us}");
+    }
+}
+
+#[test]
+fn a_lone_tenant_queues_while_its_requests_time_out() {
+    let mut scheduler = Scheduler::default();
+    let arrive =
+        |scheduler: &mut Scheduler<()>, now_us| scheduler.arrive(now_us, request(1, Kind::Write), || ());
+    for arrival in [(); 100].map(|()| arrive(&mut scheduler, 0)) {
+        let Arrival::Started(permit) = arrival else { panic!("a lone tenant does not queue at first") };
+        scheduler.finish(SECOND, permit, false);
+    }
+    let retries = [(); 100].map(|()| arrive(&mut scheduler, SECOND + INTERVAL_US));
+    assert_eq!(scheduler.load().queued, 100 - 32 - u64::from(LIGHT_COST), "the window is halved");
+
+    let Arrival::Queued(ticket) = retries[99] else { panic!("the last one queues") };
+    assert!(scheduler.dispatch(2 * SECOND).is_some() && scheduler.cancel(ticket).is_some());
+    for (now_us, is_enforced) in [(3 * SECOND, true), (4 * SECOND, false)] {
+        scheduler.advance(now_us);
+        assert_eq!(scheduler.is_enforced(), is_enforced);
     }
 }
 

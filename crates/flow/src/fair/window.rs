@@ -7,8 +7,11 @@
 //! it only adds latency.
 //!
 //! A baseline measured under load would let that load persist. So while most requests have no baseline, the window drops to its
-//! minimum and measures them. That takes two or three intervals. A stall during that time would inflate the baseline, so a lower
-//! latency that is seen later replaces it.
+//! minimum and measures them. That takes two or three intervals once the earlier requests have drained. A stall during that time
+//! would inflate the baseline, so a lower latency that is seen later replaces it.
+//!
+//! Requests that time out give no sample, and those that survive look fast. So the window halves in each interval with many
+//! timeouts. Those of a stalled tenant count only if no other request succeeds, because load is not their cause.
 //!
 //! Requests that bypass the queue (light requests) are not sampled: the latency of a quiet neighbour never
 //! throttles a tenant.
@@ -32,6 +35,8 @@ const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
 const STALE_INTERVALS: u32 = 5;
 /// The store is saturated while requests take at least this percentage of their baseline latency.
 const SATURATED_PERCENT: u128 = 115;
+/// The window halves if fewer requests succeed for each that times out.
+const SUCCESSES_PER_TIMEOUT_MIN: u64 = 8;
 /// The concurrency window before the first latency sample.
 const WINDOW_INITIAL: u64 = 64;
 /// A baseline latency is valid once it has this many samples. It is a moving average over
@@ -45,7 +50,8 @@ const BASELINE_SAMPLES_MAX: u64 = 256;
 pub(super) struct Window {
     size: u64,
     current: Interval,
-    was_loaded: bool,
+    /// The end of the last loaded interval is at least this long ago.
+    unloaded_us: u64,
     is_saturated: bool,
     /// The number of consecutive intervals in which the window was full and stayed below `WINDOW_STALE`.
     stale_intervals: u32,
@@ -69,6 +75,10 @@ struct Interval {
     target_us: u128,
     /// The total latency of the requests whose baseline (unloaded) latency is not known yet.
     unknown_us: u128,
+    /// The numbers of requests that have succeeded, that have timed out, and that have timed out in stalled tenants.
+    successes: u64,
+    timeouts: u64,
+    stalls: u64,
 }
 
 impl Default for Window {
@@ -76,7 +86,7 @@ impl Default for Window {
         Self {
             size: WINDOW_INITIAL,
             current: Interval::default(),
-            was_loaded: false,
+            unloaded_us: u64::MAX,
             is_saturated: false,
             stale_intervals: 0,
             generation: 0,
@@ -106,11 +116,27 @@ impl Window {
     /// Records the latency of a successful request. If the store is not loaded, also updates `baseline`, the
     /// unloaded latency of the tenant's requests of this kind.
     pub(super) fn observe(&mut self, cost: u32, latency_us: u64, baseline: &mut Baseline) {
+        self.sample(cost, latency_us, baseline, !self.current.is_loaded && latency_us < self.unloaded_us);
+    }
+
+    /// Like [`Self::observe`], for a request that has waited behind a backlog from an earlier, larger window.
+    pub(super) fn observe_loaded(&mut self, cost: u32, latency_us: u64, baseline: &mut Baseline) {
+        self.sample(cost, latency_us, baseline, false);
+    }
+
+    /// Records that a request has failed after a long wait.
+    pub(super) fn note_timeout(&mut self, is_stalled: bool) {
+        self.current.stalls += u64::from(is_stalled);
+        self.current.timeouts += u64::from(!is_stalled);
+    }
+
+    fn sample(&mut self, cost: u32, latency_us: u64, baseline: &mut Baseline, is_unloaded: bool) {
         let latency_us = latency_us.max(1);
+        self.current.successes += 1;
         if baseline.generation != self.generation {
             *baseline = Baseline { generation: self.generation, ..Baseline::default() };
         }
-        if !self.was_loaded && !self.current.is_loaded {
+        if is_unloaded {
             baseline.add(latency_us);
         } else {
             baseline.add_loaded(latency_us);
@@ -132,12 +158,23 @@ impl Window {
     /// Resizes the concurrency window at the end of a sampling interval. `held` is the cost of the requests
     /// that are still in flight.
     pub(super) fn end_interval(&mut self, held: u64) {
-        let Interval { peak, is_loaded, latency_us, baseline_us, target_us, unknown_us } =
-            std::mem::replace(&mut self.current, Interval { peak: held, ..Interval::default() });
-        self.was_loaded = is_loaded;
+        let Interval {
+            peak,
+            is_loaded,
+            latency_us,
+            baseline_us,
+            target_us,
+            unknown_us,
+            successes,
+            timeouts,
+            stalls,
+        } = std::mem::replace(&mut self.current, Interval { peak: held, ..Interval::default() });
+        self.unloaded_us = if is_loaded { 0 } else { self.unloaded_us.saturating_add(INTERVAL_US) };
         self.is_saturated = latency_us * 100 > baseline_us * SATURATED_PERCENT;
         if unknown_us > latency_us {
             self.size = WINDOW_MIN;
+        } else if timeouts * SUCCESSES_PER_TIMEOUT_MIN > successes || (stalls > 0 && successes == 0) {
+            self.size = (self.size / 2).max(WINDOW_MIN);
         } else if let Some(scaled) = (u128::from(peak) * target_us).checked_div(latency_us) {
             let scaled = u64::try_from(scaled).unwrap_or(u64::MAX).clamp(peak / 2, peak * 2);
             let next = (HEADROOM + scaled).max(WINDOW_MIN);
