@@ -16,7 +16,7 @@ fn run(seed: u64) -> Report {
 #[test]
 fn a_few_seeds_pass_and_each_has_one_trace() {
     let reports = [1, 2, 3, 4].map(run);
-    for event in ["read", "group moved", "group deleted", "store removed", "exit"] {
+    for event in ["read", "batch applied", "group moved", "group deleted", "store removed", "exit"] {
         assert!(reports.iter().any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
     }
     assert_eq!(reports[1], run(2));

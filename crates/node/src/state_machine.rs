@@ -196,6 +196,12 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Whether every read of a follower's state begins with a read barrier, so that nothing watches it for changes.
+    #[doc(hidden)]
+    fn is_read_through_barriers(&self) -> bool {
+        false
+    }
+
     /// Returns an applied index that is durable already. If that is recent enough, the node asks for no sync.
     #[doc(hidden)]
     fn durable_index(&mut self) -> LogIndex {

@@ -2,9 +2,11 @@
 
 mod address;
 mod admin;
+mod batcher;
 mod blocking;
 mod bootstrap;
 mod builder;
+mod clients;
 mod compare;
 mod entry;
 mod error;

@@ -1,6 +1,7 @@
 //! Integration tests of the node. They share one binary, which saves compiling and linking one per file.
 
 mod backups;
+mod batches;
 mod catch_up;
 mod destroyed;
 mod disk;

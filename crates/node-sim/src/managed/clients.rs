@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_node::{ClusterError, Store};
+use futures_util::future::join_all;
+use pontoon_node::{ClusterError, GroupHandle, Store};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -13,6 +14,8 @@ use crate::machines::Machines as _;
 
 /// The most requests that a group's clients have in flight.
 const REQUESTS_MAX: usize = 8;
+/// Some writes are bursts of this many commands, so that they share log entries.
+const BURST_COMMANDS: usize = 10;
 
 pub(super) async fn run(cluster: Arc<Cluster>, name: String, stop: CancellationToken) {
     let (world, mut requests) = (&cluster.world, JoinSet::new());
@@ -34,7 +37,20 @@ pub(super) async fn run(cluster: Arc<Cluster>, name: String, stop: CancellationT
 }
 
 async fn write(cluster: &Cluster, store: &Store, build: usize, name: &str) -> Result<(), ClusterError> {
-    let (group, world) = (store.group(name).await?, &cluster.world);
+    let group = store.group(name).await?;
+    let commands = if cluster.world.chance(150) { BURST_COMMANDS } else { 1 };
+    let outcomes = join_all((0..commands).map(|_| propose(cluster, &group, build, name))).await;
+    // One success suffices, because some commands of a burst may be too new.
+    outcomes.into_iter().reduce(Result::or).unwrap_or(Ok(()))
+}
+
+async fn propose(
+    cluster: &Cluster,
+    group: &GroupHandle,
+    build: usize,
+    name: &str,
+) -> Result<(), ClusterError> {
+    let world = &cluster.world;
     let command = world.random(|rng| cluster.service.command(build, name, rng));
     cluster.history.proposing(group.id(), &command);
     match group.propose(&command).await {

@@ -20,8 +20,8 @@ pub(super) struct History {
 
 #[derive(Default)]
 struct Group {
-    /// The command and the reply at each index, and the replica that executed it first.
-    log: BTreeMap<LogIndex, (Option<Bytes>, Bytes, Origin)>,
+    /// The command and the reply at each index and position within its entry, and the replica that executed it first.
+    log: BTreeMap<(LogIndex, usize), (Option<Bytes>, Bytes, Origin)>,
     /// The hash of the state, by index and build.
     hashes: BTreeMap<(LogIndex, usize), (u64, Origin)>,
     commands: BTreeMap<Bytes, Counts>,
@@ -62,8 +62,13 @@ impl History {
             self.world.violate(property, format!("group {id}, index {index}: {first} and {second} differ"));
         };
         self.with(id, |group| {
-            for (entry, reply) in entries.iter().zip(replies) {
-                match group.log.get(&entry.index) {
+            let positions =
+                entries.chunk_by(|a, b| a.index == b.index).flat_map(|shared| shared.iter().enumerate());
+            for ((position, entry), reply) in positions.zip(replies) {
+                if position == 1 {
+                    self.world.event("batch applied", format_args!("group {id}, index {}", entry.index));
+                }
+                match group.log.get(&(entry.index, position)) {
                     Some((command, _, other)) if *command != entry.command => {
                         differ("replicas execute the same commands", entry.index, *other);
                     }
@@ -72,7 +77,9 @@ impl History {
                     }
                     Some(_) => {}
                     None => {
-                        group.log.insert(entry.index, (entry.command.clone(), reply.clone(), origin));
+                        group
+                            .log
+                            .insert((entry.index, position), (entry.command.clone(), reply.clone(), origin));
                         entry.command.iter().for_each(|command| self.executed(id, group, command, reply));
                     }
                 }
@@ -138,7 +145,8 @@ impl History {
 
     /// Checks that a read at `index` includes the commands that were `acknowledged` before it began.
     pub(super) fn read(&self, id: GroupId, index: LogIndex, acknowledged: usize) {
-        let seen = self.with(id, |group| group.log.range(..=index).filter(|(_, it)| it.0.is_some()).count());
+        let seen = self
+            .with(id, |group| group.log.range(..(index.next(), 0)).filter(|(_, it)| it.0.is_some()).count());
         if seen < acknowledged {
             let detail =
                 format!("group {id}: index {index} has {seen} of {acknowledged} acknowledged commands");

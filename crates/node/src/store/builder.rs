@@ -17,6 +17,7 @@ use tokio::sync::{OnceCell, watch};
 use super::address::{host, is_loopback};
 use super::blocking::blocking;
 use super::bootstrap::Members;
+use super::clients::Clients;
 use super::compare::compare_periodically;
 use super::error::StoreError;
 use super::managed::Managed;
@@ -422,6 +423,7 @@ impl Store {
         let own = StoreRecord { lineage: node.identity().lineage, start: node.identity().start, ..own };
         let managed = Arc::new(Managed {
             node,
+            runtime: tokio::runtime::Handle::current(),
             cluster: self.cluster_id,
             registry,
             caller,
@@ -430,7 +432,7 @@ impl Store {
             management_timeout: management.timeout,
             readers: RwLock::default(),
             importing: Mutex::default(),
-            idle_clients: Mutex::default(),
+            clients: Clients::default(),
             unopened: watch::Sender::default(),
             observer: management.observer,
         });

@@ -27,7 +27,7 @@ impl GroupHandle {
     /// # Errors
     /// [`ClusterError::Diverged`], or [`finalize_upgrade`](Self::finalize_upgrade) was never called for the group.
     pub async fn compare_replicas(&self) -> Result<BTreeSet<StoreId>, ClusterError> {
-        let (managed, supported) = (&self.managed, self.state_type()?.version);
+        let (managed, supported) = (self.managed(), self.state_type()?.version);
         if self.inspect().await?.version.is_none() {
             return Err(ClusterError::refused(
                 "the group is still compatible with Pontoon 0.2.0, which cannot hash its state; call \

@@ -4,27 +4,32 @@
 //! | entry | content |
 //! |---|---|
 //! | a command | the command, the client (8 bytes), the sequence number (8), `PNS1` |
-//! | a command that can expire | a command's entry, an index that precedes all its attempts (8), `PNS2` |
+//! | a batch of commands | each command's length (4) and bytes, the client (8), the sequence number (8), `PNSB` |
+//! | a command or batch that can expire | its entry, an index that precedes all its attempts (8), `PNS2` |
 //! | the group's version | the version (4), `PNSV` |
 //! | a request to hash the state | `PNSH` |
 //!
 //! Pontoon 0.2.0 knows only the first kind. The others are written only after every store has confirmed that it knows
 //! them (`versions.rs`).
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_raft_core::types::LogIndex;
 
 use crate::state_machine::Committed;
 
 const COMMAND: &[u8; 4] = b"PNS1";
+const BATCH: &[u8; 4] = b"PNSB";
 const EXPIRING: &[u8; 4] = b"PNS2";
 const VERSION: &[u8; 4] = b"PNSV";
 pub(super) const HASH: &[u8; 4] = b"PNSH";
 
 /// The last byte of the reply to a command.
-pub(super) const REPLIED: u8 = 0;
+const REPLIED: u8 = 0;
 pub(super) const REPLY_LOST: u8 = 1;
 const EXPIRED: u8 = 2;
+
+/// The encoded length of an unknown reply.
+pub(super) const NO_REPLY: u32 = u32::MAX;
 
 /// Identifies a command across retries, for [`GroupHandle::propose_once`](crate::GroupHandle::propose_once).
 ///
@@ -41,6 +46,33 @@ impl RequestId {
     /// Returns the entry of a command with this id. The state machine gets `command` followed by `suffix`.
     pub(super) fn attach(self, command: &[u8], suffix: &[u8]) -> Bytes {
         [command, suffix, &self.client.to_le_bytes(), &self.sequence.to_le_bytes(), COMMAND].concat().into()
+    }
+
+    /// Returns the entry of a batch with this id.
+    pub(super) fn attach_to_batch(self, commands: &[u8]) -> Bytes {
+        [commands, &self.client.to_le_bytes(), &self.sequence.to_le_bytes(), BATCH].concat().into()
+    }
+}
+
+/// Appends a command to a batch, or a reply to a batch's reply. The item consists of `parts`; `None` is an unknown reply.
+pub(super) fn put_item(items: &mut Vec<u8>, parts: Option<&[&[u8]]>) {
+    let len = parts.map(|parts| parts.iter().map(|part| part.len()).sum::<usize>());
+    let len = len.and_then(|len| u32::try_from(len).ok()).unwrap_or(NO_REPLY);
+    items.put_u32_le(len);
+    parts.filter(|_| len != NO_REPLY).unwrap_or_default().iter().for_each(|part| items.put_slice(part));
+}
+
+/// Decodes the output of [`put_item`].
+pub(super) struct Items(pub(super) Bytes);
+
+impl Iterator for Items {
+    type Item = Option<Bytes>;
+
+    fn next(&mut self) -> Option<Option<Bytes>> {
+        match self.0.try_get_u32_le().ok()? {
+            NO_REPLY => Some(None),
+            len => (len as usize <= self.0.len()).then(|| Some(self.0.split_to(len as usize))),
+        }
     }
 }
 
@@ -64,6 +96,8 @@ pub(super) enum Entry {
         id: RequestId,
         since: Option<LogIndex>,
         command: Bytes,
+        /// Whether `command` holds several commands, as [`Items`].
+        is_batch: bool,
     },
     Version(u32),
     Hash,
@@ -75,11 +109,13 @@ impl Entry {
     pub(super) fn of(entry: &Committed) -> Self {
         let Some(bytes) = &entry.command else { return Self::Plain(None) };
         let expiring = split(bytes, EXPIRING);
-        if let Some((command, id)) = split::<16>(expiring.map_or(bytes, |(start, _)| start), COMMAND) {
+        let identified = expiring.map_or(&bytes[..], |(start, _)| start);
+        let is_batch = identified.ends_with(BATCH);
+        if let Some((command, id)) = split::<16>(identified, if is_batch { BATCH } else { COMMAND }) {
             let mut id = &id[..];
             let id = RequestId { client: id.get_u64_le(), sequence: id.get_u64_le() };
             let since = expiring.map(|(_, since)| LogIndex(u64::from_le_bytes(*since)));
-            return Self::Command { id, since, command: bytes.slice(..command.len()) };
+            return Self::Command { id, since, command: bytes.slice(..command.len()), is_batch };
         }
         match split(bytes, VERSION) {
             Some(([], version)) => Self::Version(u32::from_le_bytes(*version)),
@@ -93,14 +129,30 @@ impl Entry {
         entry.command.as_ref().is_some_and(|bytes| bytes.ends_with(VERSION) || bytes.ends_with(HASH))
     }
 
-    /// Returns the application's command, if the entry has one.
+    /// Returns the application's command, if the entry has exactly one.
     pub(super) fn into_command(self) -> Option<Bytes> {
         match self {
-            Self::Command { command, .. } => Some(command),
+            Self::Command { command, is_batch, .. } => (!is_batch).then_some(command),
             Self::Plain(command) => command,
             Self::Version(_) | Self::Hash => None,
         }
     }
+}
+
+/// Encodes the reply to an entry from those to its commands, and omits each that exceeds `bytes_max`. The reply to a single command
+/// is then empty.
+pub(super) fn put_reply(out: &mut Vec<u8>, replies: &[Bytes], is_batch: bool, bytes_max: usize) {
+    let fits = |reply: &&Bytes| reply.len() <= bytes_max;
+    let lengths = if is_batch { replies.len() * size_of::<u32>() } else { 0 };
+    out.reserve_exact(replies.iter().filter(fits).map(Bytes::len).sum::<usize>() + lengths + 1);
+    for reply in replies {
+        match (is_batch, fits(&reply)) {
+            (true, fits) => put_item(out, fits.then_some(&[&reply[..]])),
+            (false, true) => out.put_slice(reply),
+            (false, false) => return,
+        }
+    }
+    out.push(REPLIED);
 }
 
 /// Returns the reply to an expired command. `index` is a committed index, with which a new command would not expire.

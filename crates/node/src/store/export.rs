@@ -119,7 +119,7 @@ impl Store {
             let snapshot = self.node.snapshot(group.id()).await.filter(|(index, _)| *index >= barrier);
             snapshot.ok_or_else(|| ClusterError::unavailable(&"the replica has stopped or lost its state"))
         };
-        let (index, snapshot) = group.managed.retry(attempt).await?;
+        let (index, snapshot) = group.managed().retry(attempt).await?;
         let refused = |error| ClusterError::refused(format!("cannot write {}: {error}", path.display()));
         let target = path.clone();
         blocking(move || write_file(&target, index, snapshot)).await.map(|()| index).map_err(refused)

@@ -1,19 +1,21 @@
 //! The handle through which an application writes and reads a group of a managed cluster.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use pontoon_flow::Class;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 
-use super::entry::{Reply, RequestId};
+use super::batcher::{Batcher, ENTRY_BYTES_MAX, Open};
+use super::entry::{Reply, RequestId, version_entry};
 use super::error::{ClusterError, CommandError};
-use super::managed::Managed;
+use super::managed::{Managed, Reader};
 use super::replica::COMMAND_BYTES_MAX;
 use super::state_type::StateType;
 use super::wire::{Call, Inspected, Request};
-use crate::meta::ReplicaState;
-use crate::requests::proposals::unique_u64;
+use crate::meta::{ClusterVersion, ReplicaState};
+use crate::requests::work_class;
 
 /// A group of a managed cluster. Created by [`Store::create_group`](crate::Store::create_group) and
 /// [`Store::group`](crate::Store::group); cheap to clone.
@@ -21,11 +23,16 @@ use crate::requests::proposals::unique_u64;
 /// It works on every store, with or without a replica, and follows the group when it moves. A request is retried
 /// through elections and failures for four [proposal timeouts](crate::NodeConfig::propose_timeout).
 #[derive(Clone, Debug)]
-pub struct GroupHandle {
-    pub(super) managed: Arc<Managed>,
+pub struct GroupHandle(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    managed: Arc<Managed>,
     id: GroupId,
-    pub(super) name: Arc<str>,
-    hints: Arc<Hints>,
+    name: String,
+    state_type: Result<Arc<StateType>, ClusterError>,
+    hints: Hints,
+    batcher: Arc<Batcher>,
 }
 
 /// The facts about a group that the clones of a handle have learned.
@@ -37,46 +44,37 @@ struct Hints {
     commit: AtomicU64,
     /// A lower bound of the version.
     version: AtomicU32,
-}
-
-/// One of the store's client ids, which returns to the pool when its command ends or is cancelled.
-struct Client<'a> {
-    managed: &'a Managed,
-    id: RequestId,
-}
-
-impl<'a> Client<'a> {
-    fn take(managed: &'a Managed) -> Self {
-        let idle = managed.idle_clients.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let last =
-            idle.unwrap_or_else(|| RequestId { client: unique_u64(managed.node.store()), sequence: 0 });
-        Self { managed, id: RequestId { sequence: last.sequence + 1, ..last } }
-    }
-}
-
-impl Drop for Client<'_> {
-    fn drop(&mut self) {
-        self.managed.idle_clients.lock().unwrap_or_else(PoisonError::into_inner).push(self.id);
-    }
+    /// Whether the handle has given the group its first version, or is doing so.
+    has_set_version: AtomicBool,
 }
 
 impl GroupHandle {
     pub(super) fn new(managed: Arc<Managed>, id: GroupId, name: &str) -> Self {
-        Self { managed, id, name: name.into(), hints: Arc::default() }
+        let state_type = managed.state_type(name).map(|(_, state_type)| Arc::clone(state_type));
+        let (hints, batcher) = Default::default();
+        Self(Arc::new(Inner { managed, id, name: name.to_owned(), state_type, hints, batcher }))
+    }
+
+    pub(super) fn managed(&self) -> &Arc<Managed> {
+        &self.0.managed
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.0.name
     }
 
     /// Returns the group's id, which is never reused.
     #[must_use]
     pub fn id(&self) -> GroupId {
-        self.id
+        self.0.id
     }
 
     /// Returns the stores that have a voter of the group, by this store's copy of the registry.
     #[must_use]
     pub fn stores(&self) -> Vec<StoreId> {
-        let registry = self.managed.registry();
+        let registry = self.0.managed.registry();
         registry
-            .group(self.id)
+            .group(self.0.id)
             .into_iter()
             .flat_map(|group| group.voters())
             .map(|voter| voter.id().store)
@@ -84,7 +82,8 @@ impl GroupHandle {
     }
 
     /// Replicates a command and returns the state machine's reply. The command is applied once, however often this
-    /// method retries it.
+    /// method retries it. Concurrent commands are applied in any order, and those of a [`MemoryState`](crate::MemoryState)
+    /// may share a log entry.
     ///
     /// # Errors
     /// The group was deleted, the command is invalid, too large or [too new](ClusterError::VersionTooLow), or all retries
@@ -93,8 +92,65 @@ impl GroupHandle {
     /// # Cancel safety
     /// If the future is dropped, the command may still be applied.
     pub async fn propose(&self, command: impl AsRef<[u8]>) -> Result<Bytes, ClusterError> {
-        let client = Client::take(&self.managed);
-        self.propose_once(client.id, command).await
+        let StateType { takes_batches, checked_suffix: suffix, .. } = self.check(command.as_ref()).await?;
+        let may_join = *takes_batches && work_class::current() == Class::Regular;
+        let joined =
+            may_join.then(|| self.0.batcher.join(command.as_ref(), suffix, || self.batch_proposer()));
+        let Some(outcome) = joined.flatten() else {
+            let (client, _in_flight) =
+                (self.0.managed.clients.take(self.0.managed.node.store()), self.0.batcher.count(1));
+            // Boxed, because every caller would otherwise move this future of several kilobytes.
+            return Box::pin(self.replicate(client.id.attach(command.as_ref(), suffix), None)).await;
+        };
+        // The batch has a copy. Memory is cheapest to free on the thread that has just allocated it.
+        drop(command);
+        outcome.await.unwrap_or_else(|_| {
+            Err(ClusterError::Unavailable {
+                reason: "the store's runtime has stopped".to_owned(),
+                outcome_is_unknown: true,
+            })
+        })
+    }
+
+    /// Returns the function that proposes a new batch, if this store has a replica that takes batches. Through another store, the
+    /// replies to a batch could exceed the size of one response.
+    fn batch_proposer(&self) -> Option<impl FnOnce(Open)> {
+        let managed = self.managed();
+        let reader = managed.reader(self.0.id).ok()?;
+        if reader.summary().version.is_none() {
+            self.enable_batches();
+            return None;
+        }
+        // A batch serves several callers, so it does not run on the runtime of one of them.
+        let propose = move |open| drop(managed.runtime.spawn(self.clone().propose_batch(reader, open)));
+        (managed.node.transport().command_bytes_max() >= ENTRY_BYTES_MAX).then_some(propose)
+    }
+
+    /// Pontoon 0.2.0 cannot apply batches, so they need a group with a version. A cluster that has never run that release has
+    /// nothing to roll back to, and its groups get version 0 here.
+    fn enable_batches(&self) {
+        let registry = self.0.managed.registry();
+        let is_new = registry.is_new() && registry.store_without(ClusterVersion::V0_3).is_none();
+        if is_new && !self.0.hints.has_set_version.swap(true, Ordering::Relaxed) {
+            let this = self.clone();
+            self.0.managed.runtime.spawn(async move {
+                let is_set = this.request(Call::Propose(version_entry(0))).await.is_ok();
+                this.0.hints.has_set_version.store(is_set, Ordering::Relaxed);
+            });
+        }
+    }
+
+    async fn propose_batch(self, reader: Arc<Reader>, open: Open) {
+        let mut batch = open.close().await;
+        let client = reader.batch_clients.take(self.0.managed.node.store());
+        let _in_flight = self.0.batcher.count(batch.len());
+        let entry = client.id.attach_to_batch(&std::mem::take(&mut batch.commands));
+        pontoon_platform::select! {
+            () = batch.abandoned() => {}
+            outcome = self.replicate(entry, None) => batch.finish(outcome),
+        }
+        // The group counts as busy until the first callers have proposed again.
+        tokio::task::yield_now().await;
     }
 
     /// Like [`propose`](Self::propose), with the caller's own request id. A repeated call, on any store and after any
@@ -141,24 +197,34 @@ impl GroupHandle {
         given: Option<LogIndex>,
         command: &[u8],
     ) -> Result<Bytes, ClusterError> {
+        let suffix = self.check(command).await?.checked_suffix;
+        self.replicate(id.attach(command, suffix), given).await
+    }
+
+    /// Checks that the group may get a command, and returns the group's state type.
+    async fn check(&self, command: &[u8]) -> Result<&StateType, ClusterError> {
         let state_type = self.state_type()?;
         let required = (state_type.check_command)(within_limit(command)?).map_err(|error| {
             ClusterError::refused(CommandError::Invalid { reason: error.to_string() }.to_string())
         })?;
-        if required > self.hints.version.load(Ordering::Relaxed) {
+        if required > self.0.hints.version.load(Ordering::Relaxed) {
             let current = Box::pin(self.inspect()).await?.version.unwrap_or(0);
             if required > current {
                 return Err(ClusterError::VersionTooLow { required, current });
             }
         }
-        let entry = id.attach(command, state_type.checked_suffix);
+        Ok(state_type)
+    }
+
+    /// Proposes an entry that has a request id until it is applied. `given` is the index of [`Self::propose_since`].
+    async fn replicate(&self, entry: Bytes, given: Option<LogIndex>) -> Result<Bytes, ClusterError> {
         let (mut since, mut is_first) = (given.unwrap_or_default().0, true);
         let attempt = |was_unknown: bool| {
             // The index may advance only while no attempt can have been applied.
             let is_retry = was_unknown || given.is_some();
             if !is_retry {
-                let local = self.managed.node.progress(self.id).map_or(0, |(commit, _)| commit.0);
-                since = local.max(self.hints.commit.load(Ordering::Relaxed));
+                let local = self.0.managed.node.progress(self.0.id).map_or(0, |(commit, _)| commit.0);
+                since = local.max(self.0.hints.commit.load(Ordering::Relaxed));
             }
             let request =
                 Request { since: Some(since), is_retry, ..Request::new(Call::Propose(entry.clone())) };
@@ -169,7 +235,7 @@ impl GroupHandle {
                     Reply::Lost => Err(ClusterError::ReplyLost),
                     Reply::Expired(_) if is_retry => Err(ClusterError::SessionExpired),
                     Reply::Expired(commit) => {
-                        self.hints.commit.fetch_max(commit.0, Ordering::Relaxed);
+                        self.0.hints.commit.fetch_max(commit.0, Ordering::Relaxed);
                         Err(ClusterError::unavailable(
                             &"the group evicts clients faster than it applies this command",
                         ))
@@ -177,7 +243,7 @@ impl GroupHandle {
                 }
             }
         };
-        self.managed.retry_with(attempt).await
+        self.0.managed.retry_with(attempt).await
     }
 
     /// Performs a linearizable read: a replica answers `query` from a state that includes every command acknowledged
@@ -191,37 +257,37 @@ impl GroupHandle {
     }
 
     pub(super) fn state_type(&self) -> Result<&StateType, ClusterError> {
-        Ok(self.managed.state_type(&self.name)?.1)
+        self.0.state_type.as_deref().map_err(Clone::clone)
     }
 
     /// Reads the store's part of the group's state, linearizably.
     pub(super) async fn inspect(&self) -> Result<Inspected, ClusterError> {
         let inspected = Inspected::of(self.request(Call::Inspect(())).await?)?;
-        self.hints.version.fetch_max(inspected.version.unwrap_or(0), Ordering::Relaxed);
+        self.0.hints.version.fetch_max(inspected.version.unwrap_or(0), Ordering::Relaxed);
         Ok(inspected)
     }
 
     /// Sends an idempotent call to the replicas until one responds.
     pub(super) async fn request(&self, call: Call) -> Result<Bytes, ClusterError> {
         let mut is_first = true;
-        self.managed.retry(|| self.attempt(Request::new(call.clone()), std::mem::take(&mut is_first))).await
+        self.0.managed.retry(|| self.attempt(Request::new(call.clone()), std::mem::take(&mut is_first))).await
     }
 
     /// Sends the request to one replica. The first attempt prefers the local one.
     async fn attempt(&self, request: Request, is_first: bool) -> Result<Bytes, ClusterError> {
-        let (node, cursor) = (&self.managed.node, self.hints.cursor.load(Ordering::Relaxed));
+        let (node, cursor) = (&self.0.managed.node, self.0.hints.cursor.load(Ordering::Relaxed));
         let store = {
-            let registry = self.managed.registry.borrow();
+            let registry = self.0.managed.registry.borrow();
             let group = registry
-                .group(self.id)
-                .ok_or_else(|| ClusterError::NoSuchGroup { name: self.name.to_string() })?;
+                .group(self.0.id)
+                .ok_or_else(|| ClusterError::NoSuchGroup { name: self.0.name.clone() })?;
             let local = group.on(node.store().0).filter(|own| is_first && own.state() == ReplicaState::Voter);
             let other = || group.voters().nth(cursor % group.voters().count().max(1));
             local.or_else(other).map_or_else(|| node.store(), |replica| replica.id().store)
         };
-        let result = self.managed.send(store, Request { group: self.id.0, ..request }).await;
+        let result = self.0.managed.send(store, Request { group: self.0.id.0, ..request }).await;
         if matches!(result, Err(ClusterError::Unavailable { .. })) {
-            self.hints.cursor.store(cursor.wrapping_add(1), Ordering::Relaxed);
+            self.0.hints.cursor.store(cursor.wrapping_add(1), Ordering::Relaxed);
         }
         result
     }

@@ -15,7 +15,8 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::entry::{RequestId, expired_reply, expiring_entry};
+use super::clients::Clients;
+use super::entry::{expired_reply, expiring_entry};
 use super::error::ClusterError;
 use super::sessions::{Observer, SharedSummary, Summary};
 use super::state_type::{Query, StateType};
@@ -31,12 +32,14 @@ const RETRY_TIMEOUTS: u32 = 4;
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// The read side of an open replica.
+/// The part of an open replica that requests use.
 pub(super) struct Reader {
     pub(super) query: Query,
     pub(super) summary: SharedSummary,
     /// The highest version that the state machine supports.
     pub(super) supported: u32,
+    /// A session keeps the replies of a whole batch, so batches have client ids of their own, of which they need few.
+    pub(super) batch_clients: Clients,
 }
 
 impl Reader {
@@ -47,6 +50,7 @@ impl Reader {
 
 pub(super) struct Managed {
     pub(super) node: Node,
+    pub(super) runtime: tokio::runtime::Handle,
     pub(super) cluster: u64,
     pub(super) registry: watch::Receiver<Arc<Registry>>,
     pub(super) caller: Caller,
@@ -58,8 +62,7 @@ pub(super) struct Managed {
     pub(super) readers: RwLock<BTreeMap<GroupId, Arc<Reader>>>,
     /// The names of the groups that this store is importing.
     pub(super) importing: Mutex<BTreeSet<String>>,
-    /// The last request ids of this process's clients that have no command in flight.
-    pub(super) idle_clients: Mutex<Vec<RequestId>>,
+    pub(super) clients: Clients,
     /// The groups whose replicas cannot be opened, with the reasons.
     pub(super) unopened: watch::Sender<BTreeMap<GroupId, String>>,
     pub(super) observer: Option<Observer>,

@@ -14,6 +14,9 @@ use crate::state_machine::{
     Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
 };
 
+/// The capacity that is reserved for each reply of a batch.
+const TYPICAL_REPLY_BYTES: usize = 128;
+
 /// Replicated state that fits in memory, for [`StoreBuilder::manage`](crate::StoreBuilder::manage) and
 /// [`Store::replicate`](crate::Store::replicate). A new group starts from `Default::default()`.
 ///
@@ -55,6 +58,16 @@ pub trait MemoryState: Default + Send + 'static {
     /// [`Store::failed`](crate::Store::failed). It continues from this command when it is opened again.
     fn try_apply(&mut self, command: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
         Ok(self.apply(command))
+    }
+
+    /// Like [`try_apply`](Self::try_apply), and appends the reply to `out`, which saves an allocation.
+    #[doc(hidden)]
+    fn apply_into(
+        &mut self,
+        command: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        self.try_apply(command).map(|reply| out.extend_from_slice(&reply))
     }
 
     /// Answers [`GroupHandle::query`](crate::GroupHandle::query), which may come from a store without a replica. The
@@ -193,15 +206,20 @@ impl<S: MemoryState> StateMachine for MemoryMachine<S> {
         let applied = &mut *self.shared.lock().applied;
         // If a command fails or panics, the index stays at zero, so no reader accepts the half-updated state.
         let before = std::mem::take(&mut applied.index);
-        let mut replies = Vec::with_capacity(batch.len());
+        let (mut replies, mut lengths) =
+            (Vec::with_capacity(batch.len() * TYPICAL_REPLY_BYTES), Vec::with_capacity(batch.len()));
         for entry in batch {
             let failed =
                 |error| MachineError::with_source(format!("cannot apply entry {}", entry.index), error);
-            let reply = entry.command.as_ref().map(|command| applied.state.try_apply(command));
-            replies.push(reply.transpose().map_err(failed)?.map_or_else(Bytes::new, Bytes::from));
+            let start = replies.len();
+            if let Some(command) = &entry.command {
+                applied.state.apply_into(command, &mut replies).map_err(failed)?;
+            }
+            lengths.push(replies.len() - start);
         }
         applied.index = batch.last().map_or(before, |entry| entry.index);
-        Ok(replies)
+        let mut replies = Bytes::from(replies);
+        Ok(lengths.into_iter().map(|len| replies.split_to(len)).collect())
     }
 
     fn has_slow_snapshots(&self) -> bool {

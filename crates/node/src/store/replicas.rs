@@ -12,6 +12,7 @@ use pontoon_storage::{Batch, GroupWrite};
 
 use super::Store;
 use super::blocking::blocking;
+use super::clients::Clients;
 use super::managed::{Managed, Reader};
 use super::members::IDLE_INTERVAL;
 use super::sessions::Deduplicated;
@@ -102,7 +103,12 @@ impl Replicas {
         let (machine, query) = (state_type.open)(group, &record.name, &dir.join("state"))?;
         let mut machine = Deduplicated::open(&dir, group, machine, state_type.version)?;
         machine.observer.clone_from(&self.managed.observer);
-        let reader = Reader { query, summary: machine.summary(), supported: state_type.version };
+        let reader = Reader {
+            query,
+            summary: machine.summary(),
+            supported: state_type.version,
+            batch_clients: Clients::default(),
+        };
         Ok((Box::new(machine), reader))
     }
 

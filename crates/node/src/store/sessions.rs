@@ -25,7 +25,7 @@ use pontoon_platform::hash::RandomState;
 use pontoon_platform::sync::{Mutex, MutexGuard};
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use super::entry::{Entry, REPLIED, REPLY_LOST, RequestId, expired_reply};
+use super::entry::{Entry, Items, NO_REPLY, REPLY_LOST, RequestId, expired_reply, put_reply};
 use super::snapshot_file::SnapshotFile;
 use crate::state_machine::{
     Admitted, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
@@ -35,10 +35,8 @@ use crate::state_machine::{
 /// The number of clients that a group remembers. Beyond it, the least recently active quarter is evicted. Replicas
 /// must agree on this value.
 const SESSIONS_MAX: usize = 1 << 16;
-/// The largest reply that is kept for a retry.
+/// The largest reply to one command that is kept for a retry.
 const REPLY_BYTES_MAX: usize = 4 << 10;
-/// The encoded length of an unknown reply.
-const NO_REPLY: u32 = u32::MAX;
 /// The size of the version and the horizon, which follow the sessions if the group has a version. They are shorter than
 /// a session, so 0.2.0 refuses such a table.
 const TRAILER_BYTES: usize = 12;
@@ -100,15 +98,10 @@ impl Table {
         self.summary.horizon = oldest.filter(|_| may_have_evicted).unwrap_or_default();
     }
 
-    /// Keeps the reply of a command that was just executed, if it is the client's latest.
-    fn record(&mut self, id: RequestId, reply: &[u8]) {
-        if let Some(session) = self.sessions.get_mut(&id.client)
-            && session.sequence == id.sequence
-            && reply.len() <= REPLY_BYTES_MAX
-        {
-            session.reply.reserve_exact(reply.len() + 1);
-            session.reply.extend_from_slice(reply);
-            session.reply.push(REPLIED);
+    /// Keeps the replies of an entry that was just executed, if it is the client's latest.
+    fn record(&mut self, id: RequestId, replies: &[Bytes], is_batch: bool) {
+        if let Some(session) = self.sessions.get_mut(&id.client).filter(|it| it.sequence == id.sequence) {
+            put_reply(&mut session.reply, replies, is_batch, REPLY_BYTES_MAX);
         }
     }
 
@@ -141,9 +134,9 @@ impl Table {
         while !bytes.is_empty() && bytes.len() != TRAILER_BYTES {
             let (client, sequence) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
             let (index, len) = (LogIndex(bytes.try_get_u64_le()?), bytes.try_get_u32_le()?);
-            let mut reply =
-                vec![0; if len == NO_REPLY { 0 } else { (len as usize).min(REPLY_BYTES_MAX + 1) }];
-            bytes.try_copy_to_slice(&mut reply)?;
+            let requested = if len == NO_REPLY { 0 } else { len as usize };
+            let available = bytes.len();
+            let reply = bytes.split_off(..requested).ok_or(TryGetError { requested, available })?.to_vec();
             table.sessions.insert(client, Session { sequence, index, reply });
         }
         if bytes.is_empty() {
@@ -200,13 +193,18 @@ fn load(file: &SnapshotFile, supported: u32) -> Result<Option<(LogIndex, Table)>
 enum Outcome {
     /// The wrapped state machine's reply is passed on.
     Plain,
-    /// The reply is recorded in this session, or comes from it.
-    Session(RequestId),
+    /// The replies are recorded in the client's session.
+    Executed {
+        id: RequestId,
+        is_batch: bool,
+    },
+    /// The reply comes from the client's session.
+    Skipped(RequestId),
     Expired,
 }
 
 /// Gets each batch that the application's state machine of a group has applied, with the replies and the state machine. A
-/// simulation checks the replicas with it.
+/// simulation checks the replicas with it. Commands that share a log entry have the same index.
 pub type Observer = Arc<dyn Fn(GroupId, &[Committed], &[Bytes], &mut dyn StateMachine) + Send + Sync>;
 
 /// A state machine that skips duplicates of commands.
@@ -283,20 +281,32 @@ impl Deduplicated {
         let included = self.inner.applied();
         let (mut outcomes, mut entries) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         for entry in batch {
-            let (outcome, command) = match Entry::of(entry) {
+            let (first, is_new) = (entries.len(), entry.index > included);
+            // Every replica keeps the reply, because the retry may reach any of them.
+            let unwrapped = |command| Committed { command, wants_reply: true, ..*entry };
+            let outcome = match Entry::of(entry) {
                 Entry::Command { since: Some(since), .. } if since < self.table.summary.horizon => {
-                    (Outcome::Expired, None)
+                    Outcome::Expired
                 }
-                Entry::Command { id, command, .. } => {
-                    (Outcome::Session(id), self.table.admit(id, entry.index).then_some(command))
+                Entry::Command { id, command, is_batch, .. } => {
+                    let is_executed = self.table.admit(id, entry.index) && is_new;
+                    match (is_executed, is_batch) {
+                        (true, true) => entries.extend(Items(command).map(unwrapped)),
+                        (true, false) => entries.push(unwrapped(Some(command))),
+                        (false, _) => {}
+                    }
+                    if is_executed { Outcome::Executed { id, is_batch } } else { Outcome::Skipped(id) }
                 }
-                Entry::Plain(command) => (Outcome::Plain, command),
-                Entry::Version(_) | Entry::Hash => (Outcome::Plain, None),
+                Entry::Plain(command @ Some(_)) if is_new => {
+                    entries.push(unwrapped(command));
+                    Outcome::Plain
+                }
+                Entry::Plain(_) | Entry::Version(_) | Entry::Hash => Outcome::Plain,
             };
-            outcomes.push(outcome);
-            if entry.index > included {
-                // Every replica keeps the reply, because the retry may reach any of them.
-                entries.push(Committed { command, wants_reply: true, ..*entry });
+            outcomes.push((outcome, first..entries.len()));
+            // An entry without a command still advances the applied index.
+            if is_new && entries.len() == first {
+                entries.push(unwrapped(None));
             }
         }
         let replies = if entries.is_empty() { Vec::new() } else { self.inner.apply(&entries)? };
@@ -310,21 +320,20 @@ impl Deduplicated {
         if let Some(observer) = &self.observer {
             observer(self.group, &entries, &replies, &mut *self.inner);
         }
-        let executed =
-            entries.iter().zip(replies).map(|(entry, reply)| entry.command.is_some().then_some(reply));
-        let executed = std::iter::repeat_n(None, batch.len() - entries.len()).chain(executed);
-        let reply = |((outcome, executed), entry): ((Outcome, Option<Bytes>), &Committed)| match (
-            outcome, executed,
-        ) {
-            (Outcome::Plain, executed) => executed.unwrap_or_default(),
-            (Outcome::Expired, _) => expired_reply(entry.index),
-            (Outcome::Session(id), None) => self.table.recorded(id),
-            (Outcome::Session(id), Some(reply)) => {
-                self.table.record(id, &reply);
-                if entry.wants_reply { [&reply[..], &[REPLIED]].concat().into() } else { Bytes::new() }
+        let replies = outcomes.into_iter().zip(batch).map(|((outcome, commands), entry)| match outcome {
+            Outcome::Plain => replies[commands].first().cloned().unwrap_or_default(),
+            Outcome::Expired => expired_reply(entry.index),
+            Outcome::Skipped(id) => self.table.recorded(id),
+            Outcome::Executed { id, is_batch } => {
+                let (replies, mut reply) = (&replies[commands], Vec::new());
+                self.table.record(id, replies, is_batch);
+                if entry.wants_reply {
+                    put_reply(&mut reply, replies, is_batch, usize::MAX);
+                }
+                reply.into()
             }
-        };
-        let replies = outcomes.into_iter().zip(executed).zip(batch).map(reply).collect();
+        });
+        let replies = replies.collect();
         self.applied = batch.last().map_or(self.applied, |entry| entry.index);
         Ok(replies)
     }
@@ -359,6 +368,10 @@ impl StateMachine for Deduplicated {
     }
 
     fn has_slow_snapshots(&self) -> bool {
+        true
+    }
+
+    fn is_read_through_barriers(&self) -> bool {
         true
     }
 

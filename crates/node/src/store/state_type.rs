@@ -26,6 +26,8 @@ pub struct StateType {
     pub(super) version: u32,
     pub(super) check_command: CheckCommand,
     pub(super) checked_suffix: &'static [u8],
+    /// Whether several commands may share a log index. An application's own state machine sees the indexes.
+    pub(super) takes_batches: bool,
 }
 
 impl fmt::Debug for StateType {
@@ -51,7 +53,13 @@ impl StateType {
             };
             Ok((Box::new(machine), Box::new(query)))
         });
-        Self { open, version: S::VERSION, check_command: S::check_command, checked_suffix: S::CHECKED_SUFFIX }
+        Self {
+            open,
+            version: S::VERSION,
+            check_command: S::check_command,
+            checked_suffix: S::CHECKED_SUFFIX,
+            takes_batches: true,
+        }
     }
 
     /// Returns the type of groups whose state machines have their own storage.
@@ -75,7 +83,7 @@ impl StateType {
             };
             Ok((Box::new(machine), Box::new(query)))
         });
-        Self { open, version: 0, check_command: |_| Ok(0), checked_suffix: &[] }
+        Self { open, version: 0, check_command: |_| Ok(0), checked_suffix: &[], takes_batches: false }
     }
 
     /// Sets the equivalents of [`MemoryState::VERSION`] and [`MemoryState::check_command`], for state on disk.

@@ -54,7 +54,7 @@ pub trait TypedState: Default + Serialize + DeserializeOwned + Send + 'static {
     }
 }
 
-/// The size up to which a message is encoded and decoded in a buffer on the stack.
+/// The size up to which a message is encoded with one allocation, and decoded in a small buffer on the stack.
 const SMALL_BYTES: usize = 256;
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ciborium::de::Error<std::io::Error>> {
@@ -67,14 +67,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ciborium::de::Error<st
 }
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, ClusterError> {
-    // A vector without spare capacity becomes `Bytes` without a second allocation.
-    let mut small = [0; SMALL_BYTES];
-    let mut rest = &mut small[..];
-    if ciborium::into_writer(value, &mut rest).is_ok() {
-        let len = SMALL_BYTES - rest.len();
-        return Ok(small[..len].to_vec());
-    }
-    let mut bytes = Vec::with_capacity(2 * SMALL_BYTES);
+    let mut bytes = Vec::with_capacity(SMALL_BYTES);
     ciborium::into_writer(value, &mut bytes)
         .map_err(|error| ClusterError::refused(format!("cannot encode the request: {error}")))?;
     Ok(bytes)
@@ -103,9 +96,24 @@ impl<S: TypedState> MemoryState for S {
     }
 
     fn try_apply(&mut self, command: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        let mut reply = Vec::new();
+        self.apply_into(command, &mut reply).map(|()| reply)
+    }
+
+    fn apply_into(
+        &mut self,
+        command: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let error = match decode(command) {
-            // An empty reply gives the caller `ClusterError::InvalidReply`.
-            Ok(command) => return Ok(encode(&self.execute(command)).unwrap_or_default()),
+            Ok(command) => {
+                let start = out.len();
+                if ciborium::into_writer(&self.execute(command), &mut *out).is_err() {
+                    // An empty reply gives the caller `ClusterError::InvalidReply`.
+                    out.truncate(start);
+                }
+                return Ok(());
+            }
             Err(error) => undecodable::<S::Command>(error),
         };
         // Without the suffix, 0.2.0 has proposed the command. It has also skipped it, unless the types have changed.
@@ -118,7 +126,7 @@ impl<S: TypedState> MemoryState for S {
         if SKIPPED.should_log() {
             tracing::error!(%error, "skipping a command that Pontoon 0.2.0 proposed, as that release does");
         }
-        Ok(Vec::new())
+        Ok(())
     }
 
     fn query(&self, query: &[u8]) -> Vec<u8> {
@@ -164,8 +172,9 @@ impl<S: TypedState> TypedHandle<S> {
     /// # Errors
     /// As that method, and [`ClusterError::InvalidReply`].
     pub async fn propose(&self, command: S::Command) -> Result<S::Reply, ClusterError> {
-        let command = encode(&command)?;
-        Self::decode(&self.group.propose(command).await?)
+        let encoded = encode(&command)?;
+        drop(command);
+        Self::decode(&self.group.propose(encoded).await?)
     }
 
     /// Calls [`GroupHandle::propose_once`].

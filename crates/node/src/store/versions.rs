@@ -68,7 +68,7 @@ impl GroupHandle {
     /// # Errors
     /// A store of the cluster is down or runs an earlier build. Every store counts, because replicas move.
     pub async fn finalize_upgrade(&self) -> Result<u32, ClusterError> {
-        let (managed, version) = (&self.managed, self.state_type()?.version);
+        let (managed, version) = (self.managed(), self.state_type()?.version);
         if let Some(current) = self.inspect().await?.version.filter(|current| *current >= version) {
             return Ok(current);
         }
@@ -76,7 +76,7 @@ impl GroupHandle {
             let registry = managed.current().await?;
             let may_host = |state| !matches!(state, StoreState::Reserved | StoreState::Kicked);
             let stores = registry.stores.values().filter(|store| may_host(store.state()));
-            managed.check_support(&self.name, Vec::from_iter(stores.map(|store| store.store)), version).await
+            managed.check_support(self.name(), Vec::from_iter(stores.map(|store| store.store)), version).await
         };
         managed.retry(check).await?;
         self.request(Call::Propose(version_entry(version))).await?;

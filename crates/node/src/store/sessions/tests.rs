@@ -1,7 +1,7 @@
 use pontoon_raft_core::types::{EntryId, Term};
 
 use super::*;
-use crate::store::entry::{Reply, expiring_entry, version_entry};
+use crate::store::entry::{Reply, expiring_entry, put_item, version_entry};
 use crate::store::memory::{MemoryMachine, MemoryState};
 
 #[derive(Default)]
@@ -156,4 +156,35 @@ fn the_formats_of_a_group_with_a_version_are_stable() {
     machine.apply(&batch(1, entries.map(Bytes::from_static))).unwrap();
     let session = b"\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x02\0\0\0\x01\0";
     assert_eq!(machine.table.encode(), [&session[..], b"\x01\0\0\0", &[0; 8]].concat());
+}
+
+#[test]
+fn a_batch_has_a_stable_format_and_is_applied_once_across_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut machine, mut commands) = (open(dir.path()), Vec::new());
+    put_item(&mut commands, Some(&[b"a", b"b"]));
+    put_item(&mut commands, Some(&[]));
+    let entry = RequestId { client: 7, sequence: 2 }.attach_to_batch(&commands);
+    assert_eq!(entry, &b"\x02\0\0\0ab\0\0\0\0\x07\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0PNSB"[..]);
+    let (entry, reply) = (expiring_entry(&entry, LogIndex(1)), &b"\x01\0\0\0\x01\x01\0\0\0\x02\0"[..]);
+    assert_eq!(
+        machine.apply(&batch(1, [version_entry(0), entry.clone(), entry.clone()])).unwrap()[1..],
+        [reply; 2]
+    );
+    machine.sync().unwrap();
+    let mut machine = open(dir.path());
+    assert_eq!(machine.apply(&batch(4, [entry])).unwrap(), [reply]);
+    assert_eq!(apply(&mut machine, &[(8, 1)]), [Some(3)]);
+}
+
+#[test]
+fn a_retried_batch_loses_only_its_large_replies() {
+    let (mut table, id) = (Table::default(), RequestId { client: 7, sequence: 1 });
+    let [kept, large] = [0, 1].map(|excess| Bytes::from(vec![1; REPLY_BYTES_MAX + excess]));
+    table.admit(id, LogIndex(1));
+    table.record(id, &[kept.clone(), large, kept.clone()], true);
+    let Reply::Applied(replies) = Reply::of(Table::decode(&table.encode()).unwrap().recorded(id)) else {
+        panic!("the batch has a reply");
+    };
+    assert_eq!(Vec::from_iter(Items(replies)), [Some(kept.clone()), None, Some(kept)]);
 }
