@@ -29,8 +29,7 @@ const STOP_STEPS_MAX: usize = 200;
 const ROUND_STEPS: usize = 50;
 /// The most connections that one round moves, until the stores that lack connections have gained some.
 const PROBE_CONNECTIONS: usize = 50;
-/// Later rounds move this many, or 1/N of the store's connections if that is more. Several stores move theirs at once, possibly while
-/// the next one stops.
+/// Later rounds move this many, or 1/N of the store's connections if that is more. Several stores move theirs at once.
 const ROUND_CONNECTIONS: usize = 125;
 const ROUND_DIVISOR: usize = 20;
 /// A store lacks connections if it is below the mean by a fifth, and by at least this many.
@@ -60,13 +59,21 @@ struct Balance {
     /// The other stores' total deficit in the previous round, and whether that round moved connections.
     deficit: usize,
     has_moved: bool,
+    /// The connections of all stores in the previous round.
+    total: Option<usize>,
     pause: usize,
     paused_for: usize,
 }
 
 impl Balance {
     fn round(&mut self, own: usize, others: &[usize]) -> usize {
-        let mean = (own + others.iter().sum::<usize>()) / (others.len() + 1);
+        let total = own + others.iter().sum::<usize>();
+        // Clients that arrive, as from a store that stops, need the handshakes more urgently.
+        if self.total.replace(total).is_some_and(|before| total > before + ROUND_CONNECTIONS) {
+            self.has_moved = false;
+            return 0;
+        }
+        let mean = total / (others.len() + 1);
         let tolerated = DEFICIT_MIN.max(mean / 5);
         let deficit =
             others.iter().map(|other| mean.saturating_sub(*other)).filter(|it| *it > tolerated).sum();
@@ -170,7 +177,7 @@ impl OpenConnections {
             let others =
                 others.filter_map(|store| Some(transport.link_report(store).client_connections? as usize));
             let count = balance.round(report(), &others.collect::<Vec<_>>());
-            let movable = self.movable(count);
+            let movable = self.movable(if stages.is_ready() { count } else { 0 });
             if !movable.is_empty() {
                 tracing::debug!(connections = movable.len(), "moving connections to stores that have fewer");
             }
@@ -229,6 +236,13 @@ mod tests {
         (stores[0].0, stores[1].0, stores[2].0) = (13_500, 13_500, 0);
         run(&mut stores, 3, 30);
         assert!(stores[2].0 >= 5000, "{stores:?}");
+    }
+
+    #[test]
+    fn no_connection_moves_while_those_of_a_stopping_store_arrive() {
+        let mut balance = Balance::default();
+        let moved = [0, 250, 500, 500].map(|arrived| balance.round(3000 + arrived, &[arrived]));
+        assert!(matches!(moved, [(1..), 0, 0, (1..)]), "{moved:?}");
     }
 
     #[test]
