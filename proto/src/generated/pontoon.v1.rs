@@ -2342,6 +2342,7 @@ pub struct StoreHealth {
     #[prost(uint64, tag = "50")]
     pub start: u64,
     /// The number of its replicas that have failed, are damaged or have lost their state, those of deleted keyspaces included.
+    /// At least 1 while it may have lost the end of its log.
     #[prost(uint64, tag = "51")]
     pub repairing: u64,
     /// Its readiness probe fails. Set only if the request asks for it.

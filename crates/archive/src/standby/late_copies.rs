@@ -1,7 +1,7 @@
 //! Opens the copies that the promotion of all keyspaces has left out, once an operator undeletes them or promotes them by name.
 //! The primary has confirmed nothing about them, so their revisions are raised.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs until the future is dropped. A copy that is undeleted while no store runs this must be promoted by name.
 pub(super) async fn open(cluster: &Cluster<'_>) {
-    let (mut deleted, mut logged) = (BTreeSet::new(), BTreeSet::new());
+    let (mut deleted, mut errors) = (BTreeSet::new(), BTreeMap::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         let registry = cluster.registry();
@@ -35,13 +35,17 @@ pub(super) async fn open(cluster: &Cluster<'_>) {
         let named = forced
             .filter_map(|(name, _)| registry.group_named(name))
             .filter(|it| registry.is_standby_copy(it.group));
+        let logged = std::mem::take(&mut errors);
         for record in undeleted.chain(named).collect::<Vec<_>>() {
             match open_one(cluster, record).await {
                 Ok(()) => _ = deleted.remove(&record.group),
-                Err(error) if logged.insert((record.group, one_line(&error))) => {
-                    tracing::warn!(record.name, "cannot open a standby's copy yet: {}", one_line(&error));
+                Err(error) => {
+                    let error = one_line(&error);
+                    if logged.get(&record.group) != Some(&error) {
+                        tracing::warn!(record.name, "cannot open a standby's copy yet: {error}");
+                    }
+                    errors.insert(record.group, error);
                 }
-                Err(_) => {}
             }
         }
     }

@@ -49,7 +49,7 @@ fn unfit_stores(registry: &Registry, health: &HealthResponse) -> BTreeMap<u64, S
             Some(report) if !report.failure.is_empty() => "is about to restart",
             Some(report) if report.disk.as_ref().is_some_and(|disk| disk.space_low) => "has a full disk",
             Some(report) if report.repairing > 0 || failed.contains(&store) => {
-                "has a replica that is being repaired"
+                "has a replica that is being repaired, or may have lost the end of its log"
             }
             Some(_) if lags.contains(&store) => "is catching up",
             Some(report) if report.unready => "is not ready",
@@ -140,7 +140,10 @@ mod tests {
     fn only_the_unfit_store_of_three_may_stop() {
         let faults: [(fn(&mut StoreHealth), _); 4] = [
             (|it| it.disk = Some(DiskHealth { space_low: true, ..Default::default() }), "n3 has a full disk"),
-            (|it| it.repairing = 1, "n3 has a replica that is being repaired"),
+            (
+                |it| it.repairing = 1,
+                "n3 has a replica that is being repaired, or may have lost the end of its log",
+            ),
             (|it| it.unready = true, "n3 is not ready"),
             (|it| it.store = 9, "n3 does not answer"),
         ];
