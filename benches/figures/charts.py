@@ -45,7 +45,7 @@ def cost_of_a_control_plane(figures: dict[str, page.Figure]) -> list[Panel]:
     rows = [("Pontoon", figures["planes"].rows()[0]), ("etcd", figures["planes-etcd"].rows()[0])]
 
     def panel(title: str, column: str, unit: str) -> Panel:
-        costs = [(f"{system}, with {row['tenants']} tenants", page.number(row[column]) / page.number(row["tenants"])) for system, row in rows]
+        costs = [(f"{system}, with {row['tenants']} tenants", page.per_tenant(row, column)) for system, row in rows]
         return Panel(title, [Bar(label, cost, f"{cost:.1f} {unit}") for label, cost in costs])
 
     return [

@@ -39,3 +39,7 @@ def number(cell: str) -> float:
     if not found:
         raise ValueError(f"the cell {cell!r} does not begin with a number")
     return float(found[0].replace(",", ""))
+
+
+def per_tenant(row: dict[str, str], column: str) -> float:
+    return number(row[column]) / number(row["tenants"])

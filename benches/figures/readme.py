@@ -20,7 +20,7 @@ def rounded(value: float) -> str:
 
 
 def cost(label: str, row: dict[str, str]) -> str:
-    cpu, memory, disk = (rounded(page.number(row[column]) / page.number(row["tenants"])) for column in ["CPU", "memory", "disk space"])
+    cpu, memory, disk = (rounded(page.per_tenant(row, column)) for column in ["CPU", "memory", "disk space"])
     return f"| {label}, with {row['tenants']} of them | {cpu} % | {memory} MiB | {disk} MiB |"
 
 
