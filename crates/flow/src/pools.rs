@@ -237,6 +237,12 @@ impl Pools {
         self.stores.values().any(waits).then(|| self.rate_limit.next_pass())
     }
 
+    /// Records whether replicas are moving, and returns the pause that two steps of moves must now keep.
+    #[doc(hidden)]
+    pub fn move_pause_ms(&mut self, is_moving: bool) -> u64 {
+        self.rate_limit.move_pause_ms(is_moving)
+    }
+
     /// Returns the current rate limit of elastic (background) work, in bytes per second.
     #[must_use]
     pub const fn elastic_bytes_per_second(&self) -> u64 {

@@ -11,6 +11,9 @@
 //! therefore catches up within minutes even on a busy store. The floor is lowered only when regular commands
 //! are so slow that they are about to be rejected. Elastic commands have no such guarantee, and may wait for
 //! a long time.
+//!
+//! The steps of replica moves have no size in bytes, so the same signal sets a pause between them. It doubles when regular
+//! commands slow down, and shrinks gradually otherwise.
 
 use crate::baseline::LatencyBaseline;
 
@@ -55,6 +58,12 @@ const BURST_MS: u64 = 20;
 const BURST_BYTES_MIN: u64 = 32 << 10;
 /// Interval at which the token bucket is refilled while background work waits for it, in milliseconds.
 const STEP_MS: u64 = 5;
+/// The pause between two steps of replica moves when regular commands first slow down.
+const MOVE_PAUSE_MS_MIN: u64 = 20;
+/// The longest pause. It is short because an operator who adds a store waits for hundreds of groups to move, and on a machine of
+/// varying speed, latency exceeds the baseline half of the time. With a limit four times as high, clients see the same p99, and
+/// the moves take more than three times as long.
+const MOVE_PAUSE_MS_MAX: u64 = 250;
 
 /// The rate limit for background work: a token bucket whose rate adapts to the latency of regular commands.
 #[derive(Clone, Debug)]
@@ -84,6 +93,9 @@ pub(crate) struct ElasticRateLimit {
     baseline: LatencyBaseline,
     /// Moving average of the latency of regular commands, in microseconds.
     recent: u64,
+    /// Whether replicas are moving, and the pause between two of their steps.
+    is_moving: bool,
+    move_pause_ms: u64,
 }
 
 impl Default for ElasticRateLimit {
@@ -102,6 +114,8 @@ impl Default for ElasticRateLimit {
             backlog: None,
             baseline: LatencyBaseline::default(),
             recent: 0,
+            is_moving: false,
+            move_pause_ms: 0,
         };
         limit.allowance = limit.burst();
         limit
@@ -116,6 +130,11 @@ impl ElasticRateLimit {
     /// Returns the permitted rate of background work, in bytes per second.
     pub(crate) const fn rate(&self) -> u64 {
         self.rate
+    }
+
+    pub(crate) fn move_pause_ms(&mut self, is_moving: bool) -> u64 {
+        self.is_moving = is_moving;
+        self.move_pause_ms
     }
 
     /// Returns the bytes of background work that the rate limit allows now.
@@ -186,7 +205,12 @@ impl ElasticRateLimit {
     }
 
     fn adapt_rate(&mut self, judged_ms: u64) {
-        let disturbed = self.baseline.judge(self.commands, self.micros, self.spent > 0);
+        let disturbed = self.baseline.judge(self.commands, self.micros, self.spent > 0 || self.is_moving);
+        self.move_pause_ms = if disturbed {
+            (self.move_pause_ms * 2).clamp(MOVE_PAUSE_MS_MIN, MOVE_PAUSE_MS_MAX)
+        } else {
+            self.move_pause_ms - self.move_pause_ms.div_ceil(8)
+        };
         if let Some(mean) = self.micros.checked_div(self.commands) {
             self.recent = self.recent - self.recent / 8 + mean / 8;
         }
@@ -231,6 +255,27 @@ impl ElasticRateLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_steps_of_moves_are_rare_while_clients_notice_and_never_end() {
+        let (mut limit, mut now, mut stepped_at) = (ElasticRateLimit::default(), 0, 0);
+        // Every 10 ms, `commands` complete after `micros` each.
+        let mut steps = |seconds: u64, commands, micros, is_moving| {
+            let may_step = |_: &u64| {
+                now += 10;
+                limit.pass(now, commands, commands * micros);
+                let may_step = now >= stepped_at + limit.move_pause_ms(is_moving);
+                stepped_at = if may_step { now } else { stepped_at };
+                may_step
+            };
+            (0..seconds * 100).filter(may_step).count()
+        };
+        assert_eq!(steps(3, 0, 0, true), 300, "there are no clients");
+        steps(5, 5, 2_000, false);
+        assert!(steps(5, 5, 2_100, true) >= 490);
+        assert!((80..=120).contains(&steps(20, 5, 6_000, true)));
+        assert!(steps(10, 5, 2_000, true) >= 300);
+    }
 
     /// Simulates a store on which a regular command takes 1 ms, and longer when background work exceeds
     /// `room` bytes per second. Returns the mean background rate and the mean latency of the last ten

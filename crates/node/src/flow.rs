@@ -30,6 +30,7 @@ use pontoon_storage::{GroupLog, LogStore};
 use pontoon_transport::{FEATURE_REPORTS, Report};
 
 use self::wait_queue::WaitQueue;
+use crate::monitoring::rejections::Rejections;
 use crate::shared::GroupShared;
 
 /// A group whose commands wait for flow-control tokens is woken when tokens are returned, and also polls at
@@ -64,6 +65,7 @@ pub(crate) struct Flow {
     reporting: RwLock<BTreeSet<StoreId>>,
     /// The wait queue of commands that lack flow-control tokens.
     pub(crate) queue: WaitQueue,
+    pub(crate) rejections: Rejections,
 }
 
 impl Flow {
@@ -79,6 +81,7 @@ impl Flow {
             next_pass: AtomicU64::new(u64::MAX),
             reporting: RwLock::default(),
             queue: WaitQueue::default(),
+            rejections: Rejections::default(),
         };
         flow.set_mode(mode);
         flow
@@ -123,6 +126,18 @@ impl Flow {
         if self.mode() == Mode::Off || self.passed_at.swap(now, Ordering::Relaxed) == now {
             return BTreeSet::new();
         }
+        let mut pools = self.sample(now);
+        self.next_pass.store(pools.next_pass().unwrap_or(u64::MAX), Ordering::Relaxed);
+        pools.take_wakes()
+    }
+
+    /// See [`Pools::move_pause_ms`]. It samples too, because the shards do not while they are idle or flow control is off.
+    pub(crate) fn move_pause(&self, now: u64, is_moving: bool) -> Duration {
+        Duration::from_millis(self.sample(now).move_pause_ms(is_moving))
+    }
+
+    /// Passes the latency of the commands since the last call to the pools.
+    fn sample(&self, now: u64) -> MutexGuard<'_, Pools> {
         // The command count and the latency total are not read atomically, so a concurrent command skews the
         // mean latency slightly.
         let mut pools = self.lock();
@@ -130,8 +145,7 @@ impl Flow {
         let commands_before = self.passed.swap(commands, Ordering::Relaxed);
         let micros_before = self.passed_micros.swap(micros, Ordering::Relaxed);
         pools.pass(now, commands - commands_before, micros - micros_before);
-        self.next_pass.store(pools.next_pass().unwrap_or(u64::MAX), Ordering::Relaxed);
-        pools.take_wakes()
+        pools
     }
 
     /// Returns the time by which a shard must next call `pass` to update the rate limit of background writes.

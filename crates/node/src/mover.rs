@@ -10,7 +10,6 @@
 //! The meta group swaps a learner and a voter in the same way (`mover/meta_swap.rs`).
 
 mod meta_swap;
-mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +23,6 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use self::meta_swap::MetaSwap;
-use self::throttle::MoveThrottle;
 use crate::error::{ChangeMembersError, ProposeError};
 use crate::failure::crash_points::DriverStep;
 use crate::meta::meta_command::{Change, MoveReplica, Step};
@@ -45,20 +43,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
-/// Throttles the groups' membership changes. It drives `MoveThrottle`, which computes an adaptive pause
-/// between changes, with the real clock.
-#[derive(Debug)]
+/// Keeps the pause between two membership changes that the store's limit of background work sets. Each change costs the group's
+/// stores some disk syncs and its clients a short stall.
+#[derive(Debug, Default)]
 pub struct StepThrottle {
-    origin: Instant,
-    pace: MoveThrottle,
+    pause: Duration,
+    stepped_at: Option<Instant>,
     /// The time at which each replica was first seen to be marked for removal.
     draining: BTreeMap<(GroupId, ReplicaId), Instant>,
-}
-
-impl Default for StepThrottle {
-    fn default() -> Self {
-        Self { origin: Instant::now(), pace: MoveThrottle::default(), draining: BTreeMap::new() }
-    }
 }
 
 impl StepThrottle {
@@ -79,22 +71,22 @@ impl StepThrottle {
         });
     }
 
-    fn now(&self) -> u64 {
-        u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX)
+    fn pause_left(&self) -> Duration {
+        self.stepped_at.map_or(Duration::ZERO, |at| self.pause.saturating_sub(at.elapsed()))
     }
 
     fn may_step(&self) -> bool {
-        self.pace.may_step(self.now())
+        self.pause_left().is_zero()
     }
 
     fn stepped(&mut self) {
-        self.pace.stepped(self.now());
+        self.stepped_at = Some(Instant::now());
     }
 
     /// Returns the time until the next poll while membership changes are in flight.
     #[must_use]
     pub fn wait(&self) -> Duration {
-        match self.pace.wait(self.now()) {
+        match self.pause_left() {
             Duration::ZERO => BUSY_INTERVAL,
             wait => wait.min(BUSY_INTERVAL),
         }
@@ -148,7 +140,7 @@ impl Mover {
         alive: &BTreeSet<u64>,
         pace: &mut StepThrottle,
     ) {
-        pace.pace.pass(pace.now(), self.node.write_latency_totals(), is_busy(registry));
+        pace.pause = self.node.move_pause(is_busy(registry));
         pace.forget_removed(registry);
         let may_swap = self.node.require(registry, ClusterVersion::V0_2).is_ok();
         let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());

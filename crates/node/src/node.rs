@@ -40,7 +40,7 @@ use crate::lineage::Lineages;
 use crate::meta::{ClusterVersion, META_GROUP, Registry};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::latency::{NodeTimes, Timed};
-use crate::monitoring::rejections::{Limiter, PENDING_READS, PENDING_WRITES};
+use crate::monitoring::rejections::Limiter;
 use crate::peers::callers::Callers;
 use crate::peers::features::{Features, Lacking};
 use crate::repair::doubts::DoubtTracker;
@@ -298,11 +298,11 @@ impl Node {
             .proposals
             .take(data.len())
             .ok_or(ProposeError::Overloaded { what: "this store's budget of waiting commands" })
-            .inspect_err(|_| PENDING_WRITES.count())?;
+            .inspect_err(|_| inner.flow.rejections.count(Limiter::PendingWrites))?;
         let _elastic_permit = match class {
             Class::Regular => None,
             Class::Elastic => Some(inner.elastic.take(data.len()).ok_or_else(|| {
-                PENDING_WRITES.count();
+                inner.flow.rejections.count(Limiter::PendingWrites);
                 ProposeError::Overloaded { what: "this store's budget of waiting elastic commands" }
             })?),
         };
@@ -357,7 +357,7 @@ impl Node {
             }
             return match waiters.remove(&id) {
                 Some(waiter) if !waiter.attempt.is_in_flight() && shared.waits_for_room() => {
-                    Limiter::of_flow_control(class, waiter.data.len()).count();
+                    inner.flow.rejections.count(Limiter::of_flow_control(class, waiter.data.len()));
                     Err(ProposeError::Overloaded { what: "the flow-control window of the replicas' stores" })
                 }
                 Some(waiter) if !waiter.attempt.is_in_flight() => Err(inner
@@ -387,7 +387,7 @@ impl Node {
             .reads
             .take(0)
             .ok_or(ReadError::Overloaded { what: "this store's budget of waiting reads" })
-            .inspect_err(|_| PENDING_READS.count())?;
+            .inspect_err(|_| inner.flow.rejections.count(Limiter::PendingReads))?;
         let (reader, answer) = oneshot::channel();
         inner.shards[shared.shard]
             .send(Input::Read { group, reader })
@@ -495,6 +495,17 @@ impl Node {
     #[doc(hidden)]
     pub fn flow(&self) -> FlowView {
         self.inner.flow.view()
+    }
+
+    /// Returns the name of each limiter, and the commands or reads that it has rejected as `Overloaded` on this store.
+    #[doc(hidden)]
+    pub fn rejections(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.inner.flow.rejections.by_name()
+    }
+
+    /// Records whether replicas are moving, and returns the pause that two steps of moves must now keep.
+    pub(crate) fn move_pause(&self, is_moving: bool) -> Duration {
+        self.inner.flow.move_pause(self.inner.clock.now(), is_moving)
     }
 
     /// Changes at run time which classes of work are subject to flow control.

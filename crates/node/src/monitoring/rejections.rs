@@ -4,51 +4,62 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use pontoon_flow::{Class, LARGE_BYTES};
 
-/// A limiter's name, and the number of requests that it has rejected in this process.
-#[derive(Debug)]
-pub(crate) struct Limiter(&'static str, AtomicU64);
+/// The limiters, in the order of [`NAMES`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Limiter {
+    PendingReads,
+    PendingWrites,
+    PeerSendQueue,
+    LargeWrites,
+    Tokens,
+    ElasticWrites,
+    UncommittedLog,
+    /// The leader's store has rejected a forwarded command. Its response does not say which of its limiters did.
+    RemoteLeader,
+}
 
-pub(crate) static PENDING_READS: Limiter = Limiter::new("pending_reads");
-pub(crate) static PENDING_WRITES: Limiter = Limiter::new("pending_writes");
-static LARGE_WRITES: Limiter = Limiter::new("large_writes");
-static ELASTIC_WRITES: Limiter = Limiter::new("elastic_writes");
-static TOKENS: Limiter = Limiter::new("tokens");
-pub(crate) static UNCOMMITTED_LOG: Limiter = Limiter::new("uncommitted_log");
-pub(crate) static PEER_SEND_QUEUE: Limiter = Limiter::new("peer_send_queue");
-/// Counts the forwarded commands that the leader's store rejected as overloaded. Its response does not say
-/// which of its limiters did.
-pub(crate) static REMOTE_LEADER: Limiter = Limiter::new("remote_leader");
+const NAMES: [&str; Limiter::RemoteLeader as usize + 1] = [
+    "pending_reads",
+    "pending_writes",
+    "peer_send_queue",
+    "large_writes",
+    "tokens",
+    "elastic_writes",
+    "uncommitted_log",
+    "remote_leader",
+];
+
+/// The sums for [`overload_rejections`].
+static OF_PROCESS: Rejections = Rejections([const { AtomicU64::new(0) }; NAMES.len()]);
 
 impl Limiter {
-    const fn new(name: &'static str) -> Self {
-        Self(name, AtomicU64::new(0))
-    }
-
     /// Returns the limiter for a command that has waited too long for flow control.
-    pub(crate) fn of_flow_control(class: Class, bytes: usize) -> &'static Self {
+    pub(crate) fn of_flow_control(class: Class, bytes: usize) -> Self {
         match class {
-            Class::Elastic => &ELASTIC_WRITES,
-            Class::Regular if bytes as u64 >= LARGE_BYTES => &LARGE_WRITES,
-            Class::Regular => &TOKENS,
+            Class::Elastic => Self::ElasticWrites,
+            Class::Regular if bytes as u64 >= LARGE_BYTES => Self::LargeWrites,
+            Class::Regular => Self::Tokens,
+        }
+    }
+}
+
+/// The rejections of one store.
+#[derive(Debug, Default)]
+pub(crate) struct Rejections([AtomicU64; NAMES.len()]);
+
+impl Rejections {
+    pub(crate) fn count(&self, limiter: Limiter) {
+        for counters in [self, &OF_PROCESS] {
+            counters.0[limiter as usize].fetch_add(1, Relaxed);
         }
     }
 
-    pub(crate) fn count(&self) {
-        self.1.fetch_add(1, Relaxed);
+    pub(crate) fn by_name(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        NAMES.into_iter().zip(self.0.iter().map(|count| count.load(Relaxed)))
     }
 }
 
 /// Returns the name of each limiter, and the commands or reads that it has rejected as `Overloaded` in this process.
 pub fn overload_rejections() -> impl Iterator<Item = (&'static str, u64)> {
-    let limiters = [
-        &PENDING_READS,
-        &PENDING_WRITES,
-        &PEER_SEND_QUEUE,
-        &LARGE_WRITES,
-        &TOKENS,
-        &ELASTIC_WRITES,
-        &UNCOMMITTED_LOG,
-        &REMOTE_LEADER,
-    ];
-    limiters.into_iter().map(|Limiter(name, rejected)| (*name, rejected.load(Relaxed)))
+    OF_PROCESS.by_name()
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{Shard, set_timer};
 use crate::error::ProposeError;
 use crate::group_host::RelayedCommand;
-use crate::monitoring::rejections::REMOTE_LEADER;
+use crate::monitoring::rejections::Limiter;
 use crate::shard::routing::RETRY_MS;
 
 impl Shard {
@@ -78,7 +78,7 @@ impl Shard {
                     if let Some(waiter) = waiters.remove(&reply.id) {
                         let error = ProposeError::refused(reply.outcome);
                         if matches!(error, ProposeError::Overloaded { .. }) {
-                            REMOTE_LEADER.count();
+                            self.flow.rejections.count(Limiter::RemoteLeader);
                         }
                         let _ = waiter.reply.send(Err(error));
                     }

@@ -17,7 +17,7 @@ use crate::error::{ProposeError, ReadError};
 use crate::flow::wait_queue::QueuePass;
 use crate::flow::{Flow, Gate};
 use crate::group_host::{GroupHost, ReadBatch, RelayedCommand};
-use crate::monitoring::rejections::{Limiter, PEER_SEND_QUEUE, UNCOMMITTED_LOG};
+use crate::monitoring::rejections::Limiter;
 use crate::requests::proposals::WaiterMap;
 
 /// The retry interval of a command or read that found no leader.
@@ -78,7 +78,7 @@ pub(crate) fn route_commands(
                 if look.waits(&mut waiter.slot, class, bytes) {
                     host.arrived.push(*id);
                 } else if let Some(waiter) = waiters.remove(id) {
-                    Limiter::of_flow_control(class, bytes).count();
+                    flow.rejections.count(Limiter::of_flow_control(class, bytes));
                     let what = "the flow-control window of the replicas' stores";
                     let _ = waiter.reply.send(Err(ProposeError::Overloaded { what }));
                 }
@@ -110,7 +110,7 @@ pub(crate) fn route_commands(
                 host.flow.not_begun();
                 for id in &ids {
                     if let Some(waiter) = waiters.remove(id) {
-                        UNCOMMITTED_LOG.count();
+                        flow.rejections.count(Limiter::UncommittedLog);
                         let _ = waiter.reply.send(Err(ProposeError::Overloaded {
                             what: "the group's budget of uncommitted bytes",
                         }));
@@ -142,7 +142,7 @@ pub(crate) fn route_commands(
                 if look.waits(&mut waiter.slot, waiter.class, waiter.data.len()) {
                     host.arrived.push(id);
                 } else {
-                    refuse_relay(&mut waiters, id);
+                    refuse_relay(flow, &mut waiters, id);
                 }
                 continue;
             }
@@ -163,7 +163,7 @@ pub(crate) fn route_commands(
                     large_wait = true;
                 }
                 Err(QueueFull { why: NotQueued::Messages { .. } | NotQueued::Bytes { .. }, .. }) => {
-                    refuse_relay(&mut waiters, id);
+                    refuse_relay(flow, &mut waiters, id);
                 }
                 // The link to the leader's store is down. Keep the command until the link is back or there is
                 // another leader.
@@ -179,9 +179,9 @@ pub(crate) fn route_commands(
     }
 }
 
-fn refuse_relay(waiters: &mut WaiterMap, id: EntryId) {
+fn refuse_relay(flow: &Flow, waiters: &mut WaiterMap, id: EntryId) {
     if let Some(waiter) = waiters.remove(&id) {
-        PEER_SEND_QUEUE.count();
+        flow.rejections.count(Limiter::PeerSendQueue);
         let _ = waiter.reply.send(Err(ProposeError::Overloaded { what: "the queue to the leader's store" }));
     }
 }
