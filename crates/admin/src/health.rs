@@ -23,6 +23,7 @@ use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::ConnectionLimit;
+use tokio::sync::Semaphore;
 use tonic::{Code, Extensions, Status};
 
 use self::merge::merged;
@@ -44,6 +45,9 @@ const BUSIEST_MAX: usize = 20;
 /// client's user time to look up why.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
 
+/// The most keyspaces that a store saves concurrently: each stream holds a snapshot of the key-value engine. Further calls wait.
+const SAVES_MAX: usize = 4;
+
 /// The parts of a store that only the `Health` RPC needs, to build the store's health report.
 #[derive(Debug)]
 pub struct HealthFacts {
@@ -55,6 +59,8 @@ pub struct HealthFacts {
     settings: Vec<api::StoreSetting>,
     metrics: Option<MetricsPage>,
     recent_log: fn() -> String,
+    /// Permits for the keyspaces that are being saved. They are here because [`AdminService`] can get no further field.
+    pub(crate) saves: Arc<Semaphore>,
 }
 
 impl HealthFacts {
@@ -69,6 +75,7 @@ impl HealthFacts {
             settings: Vec::new(),
             metrics: None,
             recent_log: String::new,
+            saves: Arc::new(Semaphore::new(SAVES_MAX)),
         }
     }
 
@@ -375,7 +382,7 @@ impl AdminService {
         let (load, config) = (self.node.load(), self.node.config());
         let mut usages: Vec<_> = self.files.places().into_iter().map(places).collect();
         usages.extend(files::open().map(|open| usage("open files", open, self.files.limit)));
-        usages.extend(pontoon_gateway::stream_pools().map(|(what, used, max)| usage(what, used, max)));
+        usages.extend(self.health.lately.stream_pools().map(|(what, used, max)| usage(what, used, max)));
         usages.push(usage("waiting commands", load.proposals, config.proposals_max));
         usages.push(usage("bytes of waiting commands", load.proposal_bytes, config.proposal_bytes_max));
         usages.push(usage("waiting reads", load.reads, config.reads_max));

@@ -123,6 +123,7 @@
 //! - `follower.rs`, `credits.rs`: the receiving side. `check.rs`: the invariant checker.
 //! - `large_commands.rs`: limits large commands in flight, to avoid head-of-line blocking of small ones.
 //! - [`fair`]: fair queueing of client requests among tenants.
+//! - `tenant_pool.rs`: the shares of tenants and connections in a store's memory, request slots and other pools.
 //! - `limit_share.rs`: divides one rate limit among stores.
 //! - `deprecated`: former names, and the throttle that [`fair`] replaces.
 //!
@@ -153,6 +154,8 @@ mod pools;
 mod queues;
 mod rate_limit;
 mod stream;
+#[doc(hidden)]
+pub mod tenant_pool;
 mod window;
 
 pub use baseline::LatencyBaseline;

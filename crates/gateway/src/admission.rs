@@ -1,6 +1,6 @@
 //! Limits on what one connection or tenant can make a store hold.
 //!
-//! Each limited resource is a [`Pool`] that connections and tenants share by the rule in `admission/pool.rs`. Every request runs
+//! Each limited resource is a [`Pool`] that connections and tenants share by the rule in [`pontoon_flow::tenant_pool`]. Every request runs
 //! in the [`scope`] of an [`Account`], which names its connection and, once the request is routed, its tenant.
 //!
 //! | pool | holds | charged in |
@@ -8,60 +8,36 @@
 //! | connections | connections that serve a keyspace, by client address | `admission/connections.rs` |
 //! | watchers | watchers of all streams | `listener/router.rs` |
 //! | requests, reserved requests, probe requests | open requests and streams | `admission/layer.rs` |
-//! | [`REQUEST_BYTES`] | request bodies | `listener/http2.rs`, `admission/receiving.rs`, `json/requests.rs` |
-//! | [`RESPONSE_BYTES`] | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs`, `json/websocket.rs` |
+//! | request bytes | request bodies | `listener/http2.rs`, `admission/receiving.rs`, `json/requests.rs` |
+//! | response bytes | unsent responses that `pontoon_kv` does not charge | `admission/sending.rs`, `forward/response.rs`, `json/websocket.rs` |
 
+mod charge;
 mod connections;
 pub(crate) mod layer;
 pub(crate) mod metrics;
-mod pool;
+mod pools;
 pub(crate) mod receiving;
 pub(crate) mod sending;
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use pontoon_flow::tenant_pool::Holder;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::EvictionHandle;
 use tokio::task::futures::TaskLocalFuture;
 
-pub(crate) use connections::connection_pool;
-pub(crate) use pool::{Charge, Pool};
+pub(crate) use charge::Charge;
+pub(crate) use pontoon_kv::Pool;
+pub(crate) use pools::Pools;
 
 use crate::sender::Sender;
 use connections::Slot;
 
-/// The initial capacity of each of the two memory pools, for requests and for responses. It is four times the
-/// node's memory budget for pending Raft proposals, because the pools also hold requests that propose nothing,
-/// such as reads.
-const POOL_BYTES: usize = 256 << 20;
-
-/// A connection that holds at most this many bytes counts as *light*, and may exceed its tenant's usual share
-/// (see `admission/pool.rs`). This fits the largest request, both as JSON and as protobuf.
-const LIGHT_BYTES: usize = 4 << 20;
-
 /// Requests and responses up to this size are not charged to the memory pools. The limit on concurrent
 /// requests bounds their total size, and a store that is out of memory for large requests still serves them.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
-
-/// The memory for request bodies, over all client listeners of the process.
-pub(crate) static REQUEST_BYTES: LazyLock<Arc<Pool>> =
-    LazyLock::new(|| Pool::new(POOL_BYTES, LIGHT_BYTES, &metrics::REQUEST_BYTES));
-
-/// The memory for responses that wait for their clients, over all client listeners of the process.
-pub(crate) static RESPONSE_BYTES: LazyLock<Arc<Pool>> =
-    LazyLock::new(|| Pool::new(POOL_BYTES, LIGHT_BYTES, &metrics::RESPONSE_BYTES));
-
-/// A connection with at most this many watchers counts as *light*, and may exceed its tenant's usual share
-/// (see `admission/pool.rs`).
-const LIGHT_WATCHERS: usize = 64;
-
-/// Returns the pool that limits the number of clients' watchers. It leaves 1/32 of the store's limit to the
-/// console.
-pub(crate) fn watcher_pool(watchers_max: usize) -> Arc<Pool> {
-    Pool::new(watchers_max - watchers_max / 32, LIGHT_WATCHERS, &metrics::WATCHERS)
-}
 
 /// A keyspace, or a class of requests that have no keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +45,7 @@ pub(crate) struct Tenant(u64);
 
 impl Tenant {
     /// The tenant of a request that has not been routed to a keyspace yet.
-    const UNASSIGNED: Self = Self(u64::MAX);
+    const UNASSIGNED: Self = Self(Holder::UNROUTED);
     /// Requests for keyspaces that do not exist or that the client may not use. They share one tenant, so a
     /// client gains nothing by inventing names and cannot use up the share of a private keyspace.
     pub(crate) const UNKNOWN: Self = Self(u64::MAX - 1);
@@ -89,6 +65,7 @@ impl From<GroupId> for Tenant {
 #[derive(Debug)]
 pub(crate) struct Account {
     connection: u64,
+    pub(crate) pools: Arc<Pools>,
     tenant: AtomicU64,
     sender: OnceLock<Sender>,
     /// The account of the connection, if this is the account of a request.
@@ -98,26 +75,27 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    fn new(connection: u64, tenant: Tenant) -> Self {
-        Self { connection, tenant: tenant.0.into(), sender: OnceLock::new(), parent: None, slot: None }
+    fn new(connection: u64, pools: Arc<Pools>) -> Self {
+        Self {
+            connection,
+            pools,
+            tenant: Tenant::UNASSIGNED.0.into(),
+            sender: OnceLock::new(),
+            parent: None,
+            slot: None,
+        }
     }
 
-    /// Creates the account of a new connection. Its tenant is that of the connection's latest request.
+    /// Creates the account of a connection that belongs to no store.
     pub(crate) fn for_connection() -> Arc<Self> {
-        Self::for_accepted(None, None)
+        Self::for_accepted(None, Arc::default())
     }
 
-    /// Like [`Account::for_connection`], for a connection that a listener has accepted. The connection may
-    /// serve a keyspace only after it has obtained a place in `pool`, which limits the number of such
-    /// connections.
-    pub(crate) fn for_accepted(
-        eviction_handle: Option<Arc<EvictionHandle>>,
-        pool: Option<Arc<Pool>>,
-    ) -> Arc<Self> {
+    /// Creates the account of a new connection to the store with these pools. Its tenant is that of its latest request.
+    pub(crate) fn for_accepted(eviction_handle: Option<Arc<EvictionHandle>>, pools: Arc<Pools>) -> Arc<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let connection = NEXT.fetch_add(1, Relaxed);
-        let slot = eviction_handle.map(|eviction_handle| Box::new(Slot::new(eviction_handle, pool)));
-        Arc::new(Self { slot, ..Self::new(connection, Tenant::UNASSIGNED) })
+        let slot = eviction_handle.map(|eviction_handle| Box::new(Slot::new(eviction_handle)));
+        Arc::new(Self { slot, ..Self::new(NEXT.fetch_add(1, Relaxed), pools) })
     }
 
     /// Returns the connection's id. Later connections have higher ones.
@@ -127,13 +105,27 @@ impl Account {
 
     /// Creates the account of a request on this connection.
     pub(crate) fn for_request(self: &Arc<Self>) -> Arc<Self> {
-        Arc::new(Self { parent: Some(Arc::clone(self)), ..Self::new(self.connection, Tenant::UNASSIGNED) })
+        Arc::new(Self {
+            parent: Some(Arc::clone(self)),
+            ..Self::new(self.connection, Arc::clone(&self.pools))
+        })
     }
 
-    /// Returns the account to which the running request's resources are billed. A call from inside the
-    /// process counts as a connection of its own.
+    /// Returns the account to which the running request's resources are billed.
     pub(crate) fn current() -> Arc<Self> {
         CURRENT.try_with(|scope| Arc::clone(&scope.account)).unwrap_or_else(|_| Self::for_connection())
+    }
+
+    /// Like [`Account::current`], for code that also serves calls from inside the process. Each counts as a connection of its own.
+    pub(crate) fn current_in(pools: &Arc<Pools>) -> Arc<Self> {
+        CURRENT
+            .try_with(|scope| Arc::clone(&scope.account))
+            .unwrap_or_else(|_| Self::for_accepted(None, Arc::clone(pools)))
+    }
+
+    /// Returns a charge of zero against the memory for unsent responses.
+    pub(crate) fn response_charge(self: &Arc<Self>) -> Charge {
+        Charge::new(&self.pools.response_bytes, Arc::clone(self))
     }
 
     /// Sets the tenant that this account bills, unless it is set already.
@@ -178,13 +170,17 @@ impl Account {
     /// Returns `false` if the keyspace or the client address would exceed its share of the connection pool.
     pub(crate) fn claim_connection(&self) -> bool {
         let slot = self.parent.as_ref().and_then(|connection| connection.slot.as_ref());
-        slot.zip(self.keyspace()).is_none_or(|(slot, keyspace)| slot.claim(keyspace.into()))
+        slot.zip(self.keyspace()).is_none_or(|(slot, keyspace)| slot.claim(&self.pools.connections, keyspace))
     }
 
     /// Returns whether the account has been assigned to a tenant. No tenant's share limits the total that
     /// unassigned accounts hold, so each of them must be allowed only a small amount.
     pub(crate) fn is_assigned(&self) -> bool {
         self.tenant() != Tenant::UNASSIGNED
+    }
+
+    fn holder(&self) -> Holder {
+        Holder { tenant: self.tenant().0, connection: Some(self.connection) }
     }
 
     fn tenant(&self) -> Tenant {

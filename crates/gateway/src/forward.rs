@@ -44,7 +44,7 @@ use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::access::private_keyspaces::Admitted;
 use crate::admission::layer::assign_tenant;
 use crate::admission::receiving::ReceivingLayer;
-use crate::admission::{Account, RESPONSE_BYTES, Tenant};
+use crate::admission::{Account, Pools, Tenant};
 use crate::forward::channels::{Channels, Traffic};
 use crate::forward::lookup::KeyspaceLookup;
 use crate::listener::stage::{Stages, StartupStage};
@@ -82,6 +82,7 @@ struct Shared {
     lookups: KeyspaceLookup,
     channels: Channels,
     limiter: DistributedLimiter,
+    pools: Arc<Pools>,
 }
 
 impl ForwardLayer {
@@ -91,10 +92,11 @@ impl ForwardLayer {
         registry: watch::Receiver<Arc<Registry>>,
         stages: Stages,
         channels: Channels,
+        pools: Arc<Pools>,
     ) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let limiter = DistributedLimiter::default();
-        Self(Arc::new(Shared { node, directory, registry, stages, lookups, channels, limiter }))
+        Self(Arc::new(Shared { node, directory, registry, stages, lookups, channels, limiter, pools }))
     }
 
     /// Runs distributed rate limiting for this store's keyspaces until the future is dropped.
@@ -140,6 +142,7 @@ struct Upstream {
     /// The stores that have the keyspace, in the order in which to try them.
     stores: Vec<StoreId>,
     channels: Channels,
+    pools: Arc<Pools>,
 }
 
 /// The routing decision for a request.
@@ -191,8 +194,8 @@ impl Shared {
             if hops(request.headers()) >= HOPS_MAX {
                 return Route::NotOpen(name.to_owned());
             }
-            let channels = self.channels.clone();
-            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores), channels })
+            let (channels, pools) = (self.channels.clone(), Arc::clone(&self.pools));
+            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores), channels, pools })
         });
         // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))
@@ -308,7 +311,7 @@ fn attach_keyspace<B>(found: Option<FoundKeyspace>, request: &mut Request<B>) {
 
 /// Forwards a request to another store.
 async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Body> {
-    let Upstream { name, stores, channels } = upstream;
+    let Upstream { name, stores, channels, pools } = upstream;
     let dialled = dialled_address(request.headers(), request.extensions());
     if let Some(dialled) = dialled.and_then(|dialled| HeaderValue::from_str(&dialled).ok()) {
         request.headers_mut().insert(DIALLED, dialled);
@@ -340,7 +343,7 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
         Status::unavailable(format!("pontoon: the store of the keyspace cannot be reached: {error}"))
     };
     // Set no limit on the size of messages here, because the upstream store checks it.
-    let (head, mut body) = ReceivingLayer::new(usize::MAX).wrap(request).into_parts();
+    let (head, mut body) = ReceivingLayer::new(Arc::clone(&pools), usize::MAX).wrap(request).into_parts();
     let rejected = body.watch_failure();
     let (mut body, mut failure) = (Body::new(body), None);
     // A store that is starting or stopping has live links, but refuses tunnels and new streams.
@@ -355,7 +358,7 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
         let (unsent, lent) = Unsent::lend(body);
         let error = match channel.oneshot(Request::from_parts(head.clone(), lent)).await {
             Ok(response) => {
-                let charge = RESPONSE_BYTES.charge(Account::current());
+                let charge = Account::current_in(&pools).response_charge();
                 return response.map(|body| Body::new(ForwardedBody::new(body, slot, charge)));
             }
             Err(error) => unreachable(&error),

@@ -25,7 +25,7 @@ use tower::ServiceBuilder;
 
 use crate::access::exposure::Exposure;
 use crate::admission::receiving::ReceivingLayer;
-use crate::admission::{Account, Tenant};
+use crate::admission::{Account, Pools, Tenant};
 use crate::files::Files;
 use crate::listener::connections;
 use crate::listener::http2::ListenerState;
@@ -36,6 +36,7 @@ use metrics::{AdminMetrics, KeyspaceMetrics, NodeMetrics, ProcessMetrics};
 use replication::ReplicationMetrics;
 use space::SpaceMetrics;
 
+mod admission;
 mod backups;
 mod calls;
 mod damage;
@@ -100,7 +101,11 @@ pub fn routes(
     ours.register_collector(Box::new(exposure.expiry_metrics()));
     ours.register_collector(Box::new(AdminMetrics(exposure)));
     ours.register_collector(Box::new(BackupMetrics(engine.clone())));
-    ours.register_collector(Box::new(crate::admission::metrics::AdmissionMetrics));
+    ours.register_collector(Box::new(admission::PoolMetrics(
+        node.clone(),
+        engine.clone(),
+        measured.requests.clone(),
+    )));
     ours.register_collector(Box::new(measured));
     let shared = Arc::new(HealthState { node, engine, metrics });
     Router::new()
@@ -121,13 +126,27 @@ pub fn serve(
     routes: Router,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
+    serve_within(Arc::default(), listener, tls, places, routes, stop)
+}
+
+/// Like [`serve`], and charges the requests' memory to `pools`.
+pub(crate) fn serve_within(
+    pools: Arc<Pools>,
+    listener: TcpListener,
+    tls: Option<ServerTls>,
+    places: Arc<ConnectionLimit>,
+    routes: Router,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
     let accepted = pontoon_tls::accept_until(listener, tls, places, stop.clone().cancelled_owned());
     let bill_operators = |request: http::Request<Body>| {
         Account::current().assign(Tenant::OPERATORS);
         request
     };
-    let service = ServiceBuilder::new().map_request(bill_operators).layer(ReceivingLayer::new(usize::MAX));
-    let mut state = ListenerState::new(service.service(routes), None);
+    let service = ServiceBuilder::new()
+        .map_request(bill_operators)
+        .layer(ReceivingLayer::new(Arc::clone(&pools), usize::MAX));
+    let mut state = ListenerState::new(service.service(routes), None, pools);
     state.rules.streams_max = STREAMS_MAX;
     connections::serve(accepted.boxed(), state, stop).boxed()
 }

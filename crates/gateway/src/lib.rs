@@ -33,8 +33,6 @@ pub use access::audit::{Audited, Auditor, Record};
 pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::Caller;
 pub use access::exposure::Exposure;
-#[doc(hidden)]
-pub use admission::metrics::stream_pools;
 pub use forward::channels::StoreChannel;
 pub use forward::client_port::keep_secret;
 pub use forward::relay::Relay;

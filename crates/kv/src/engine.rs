@@ -42,6 +42,7 @@ use self::background::{Background, Clear, Job};
 use self::tables::{EngineOptions, Tables};
 use crate::db::{Batch, DiskUsage, Table};
 use crate::error::StoreError;
+use crate::limits::pool::Pool;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 use crate::mvcc::state::Keyspace;
 
@@ -278,6 +279,13 @@ impl Engine {
     /// The engine fails.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
         Ok(self.disk_usage().physical_bytes)
+    }
+
+    /// Returns the pools of response memory, for metrics.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pools(&self) -> [Arc<Pool>; 3] {
+        self.tables().answers.pools()
     }
 
     /// The size of the engine's files, and the free space of their file system.

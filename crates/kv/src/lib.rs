@@ -106,10 +106,13 @@ pub use error::{EtcdError, StoreError, outcome};
 pub use etcd::{FromEtcdError, saved_from_etcd, saved_from_etcd_prefix};
 pub use idempotency_key::IdempotencyKey;
 pub use limits::demand::Demand;
+pub use limits::pool::PoolUsage;
+#[doc(hidden)]
+pub use limits::pool::{Permit as PoolPermit, Pool};
 pub use limits::responses::{ChargedStream, ResponseCharge};
 pub use limits::shares::{WatcherShare, on_connection};
 pub use limits::slow_watcher::StreamAbort;
-pub use limits::stats::{PoolUsage, pool_usage};
+pub use limits::stats::pool_usage;
 pub use maintenance::autocompact::Retention;
 pub use maintenance::lease_expiry::expire_leases;
 pub use maintenance::task::{MaintenanceStats, run_maintenance};

@@ -4,6 +4,7 @@
 pub(crate) mod demand;
 pub(crate) mod hashing;
 pub(crate) mod low_priority;
+pub(crate) mod pool;
 pub(crate) mod responses;
 pub(crate) mod shares;
 pub(crate) mod slow_watcher;

@@ -33,6 +33,8 @@ struct State {
     stalled_until: Option<Instant>,
     /// The free space to report, while the drive is nearly full.
     free_bytes: Option<u64>,
+    /// The bandwidth of the log, if it is limited.
+    log_bytes_per_ms: Option<u64>,
     /// The number of syncs in flight.
     syncs: usize,
     /// Whether the next process finds the last record of the log corrupt.
@@ -46,7 +48,7 @@ impl Drive {
 
     /// Opens or creates a directory for one process.
     pub fn open(self: &Arc<Self>, name: &str, life: &Life) -> Arc<dyn Disk> {
-        let access = Access { drive: Arc::clone(self), life: life.clone() };
+        let access = Access { drive: Arc::clone(self), life: life.clone(), is_log: name == LOG };
         Arc::new(Directory { memory: self.directory(name), access })
     }
 
@@ -90,6 +92,11 @@ impl Drive {
         lock(&self.state).stalled_until = Some(Instant::now() + duration);
     }
 
+    /// Makes a write to the log take time in proportion to its bytes, apart from zeros. That gives the store a capacity.
+    pub fn limit_log(&self, bytes_per_ms: Option<u64>) {
+        lock(&self.state).log_bytes_per_ms = bytes_per_ms;
+    }
+
     /// Makes the log's syncs fail, or succeed again.
     pub fn fail_log_syncs(&self, fail: bool) {
         self.directory(LOG).fail_syncs_after(if fail { 0 } else { u64::MAX });
@@ -117,6 +124,7 @@ impl Drive {
 struct Access {
     drive: Arc<Drive>,
     life: Life,
+    is_log: bool,
 }
 
 impl Access {
@@ -209,6 +217,12 @@ impl DiskFile for File {
     }
 
     fn write_some_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        let limit = lock(&self.access.drive.state).log_bytes_per_ms.filter(|_| self.access.is_log);
+        if let Some(bytes_per_ms) = limit {
+            thread::sleep(Duration::from_millis(
+                bytes.iter().filter(|byte| **byte != 0).count() as u64 / bytes_per_ms,
+            ));
+        }
         self.access.check()?;
         self.access.drive.world.add_to_digest(bytes);
         self.memory.write_some_at(offset, bytes)

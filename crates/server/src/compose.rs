@@ -250,7 +250,7 @@ impl Store {
         };
         let serve = |listener, tls, pages| {
             let places = Arc::clone(&files.metrics);
-            runtime.spawn(health::serve(listener, tls, places, pages, runtime.stop.clone()));
+            runtime.spawn(server.serve_pages(listener, tls, places, pages, runtime.stop.clone()));
         };
         if let Some((listener, metrics_tls)) = metrics {
             let has_console = !config.no_console && console.is_none();

@@ -40,9 +40,11 @@
 //! acknowledges its writes, no revision is used twice, and the last owner has every acknowledged write. Only an operator who
 //! uses force may lose the former owner's last writes.
 //!
+//! [`Scenario::Overload`] sends gRPC clients through the gateway to stores with slow disks; `overload.rs` lists its properties.
+//!
 //! # Limits
-//! The limits of `pontoon-node-sim` apply. Clients call the etcd services in process, so the gateway,
-//! authentication and rate limits do not run. In one cluster, the operator proposes registry changes directly. Stores start and stop
+//! The limits of `pontoon-node-sim` apply. In the other scenarios, clients call the etcd services in process. Authentication,
+//! rate limits and the forwarding of calls do not run, and CPU time is free. In one cluster, the operator proposes registry changes directly. Stores start and stop
 //! through `pontoon_cluster::runtime`, as in the server, but have no TLS, and all run the same build. The engine's cache
 //! never evicts. A restore is assembled and parsed, but not loaded into a cluster.
 //!
@@ -59,6 +61,7 @@ mod bucket;
 mod clients;
 mod cluster;
 mod damage;
+mod gateway;
 mod growth;
 mod history;
 mod host;
@@ -70,6 +73,7 @@ mod mutation;
 mod nemesis;
 mod operator;
 mod outcome;
+mod overload;
 mod ownership;
 mod permits;
 mod placement;

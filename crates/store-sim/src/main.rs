@@ -29,6 +29,9 @@ struct Arguments {
     /// Make the operators add --force to their commands, to test the scenarios switchover and moves.
     #[arg(long)]
     force_secretly: bool,
+    /// Turn the fair queue off, to test the scenario overload.
+    #[arg(long)]
+    skip_fair_queue: bool,
 }
 
 fn main() -> ExitCode {
@@ -40,6 +43,7 @@ fn main() -> ExitCode {
         trust_readiness,
         ignore_callers,
         force_secretly,
+        skip_fair_queue,
     } = Arguments::parse();
     sweep.run(|seed| {
         let simulation = Simulation::new(seed).seconds(duration).trace(sweep.trace);
@@ -48,7 +52,8 @@ fn main() -> ExitCode {
             .discard_engines(discard_engines)
             .trust_readiness(trust_readiness)
             .ignore_callers(ignore_callers)
-            .force_secretly(force_secretly);
+            .force_secretly(force_secretly)
+            .skip_fair_queue(skip_fair_queue);
         simulation.run().map_err(|failure| (failure.at, format!("seed {seed}: {failure}")))
     })
 }

@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use pontoon_kv::{EngineOptions, Limits};
+use pontoon_node::storage::Options;
+use pontoon_node::{NodeConfig, StoreId};
 use pontoon_node_sim::profile::{Profile as RuntimeProfile, one_of};
 use pontoon_node_sim::{Fault, Rng};
+
+use crate::gateway;
 
 /// The number of stores that can join while the random faults last.
 pub(crate) const SPARE_STORES: u64 = 2;
@@ -34,6 +38,8 @@ pub enum Scenario {
     Switchover,
     /// Random faults while a keyspace moves between two clusters, by commands that are killed and that overlap.
     Moves,
+    /// Only tenants that ask for more than the stores can serve, and keep retrying.
+    Overload,
 }
 
 impl Scenario {
@@ -66,6 +72,7 @@ pub(crate) struct Profile {
     /// Whether the first start has the founding delay. The start of a wiped store always has it.
     pub(crate) delays_founding: bool,
     pub(crate) has_admin_api: bool,
+    pub(crate) gateway: Option<gateway::Settings>,
 }
 
 impl Profile {
@@ -97,6 +104,7 @@ impl Profile {
             discovers_peers: true,
             delays_founding: scenario == Scenario::Wipes,
             has_admin_api: scenario.has_several_clusters(),
+            gateway: None,
         };
         // As in the server.
         profile.runtime.log.repair = true;
@@ -117,6 +125,24 @@ impl Profile {
             // Without the gateway, a request needs a loaded replica on the store that it reaches.
             (profile.founders, profile.dormant_above, profile.has_damage) =
                 (one_of(rng, [1, 3]), usize::MAX, false);
+        }
+        if scenario == Scenario::Overload {
+            // The server's limits on a quiet machine, so that the log's bandwidth is the only bottleneck.
+            let RuntimeProfile { node, log, transport, .. } = &mut profile.runtime;
+            *node = NodeConfig {
+                shards: node.shards,
+                apply_threads: node.apply_threads,
+                ..NodeConfig::new(StoreId(0))
+            };
+            (*log, *transport) = (Options::default(), Default::default());
+            (log.segment_bytes, log.live_segments_max, log.repair) = (1 << 20, 64, true);
+            (profile.runtime.sync_ms_max, profile.runtime.latency_ms_max) =
+                (one_of(rng, [1, 3]), one_of(rng, [1, 4]));
+            (profile.runtime.preemption_permille, profile.engine) = (0, EngineOptions::default());
+            (profile.founders, profile.keyspaces, profile.dormant_above) = (3, 0, usize::MAX);
+            profile.rebuild_after = Duration::from_secs(3600);
+            profile.gateway =
+                Some(gateway::Settings { requests_max: one_of(rng, [400, 50_000]), has_fair_queue: true });
         }
         profile
     }

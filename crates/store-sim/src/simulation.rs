@@ -24,7 +24,7 @@ use crate::operator::Operator;
 use crate::outcome::Failure;
 use crate::profile::Scenario;
 use crate::site::Site;
-use crate::{damage, growth, mutation, nemesis, ownership, permits, procedures};
+use crate::{damage, growth, mutation, nemesis, overload, ownership, permits, procedures};
 
 /// The number of procedures, or of rounds of damage, in a scenario that has nothing else.
 const ROUNDS: usize = 3;
@@ -41,6 +41,7 @@ pub struct Simulation {
     trusts_readiness: bool,
     ignores_callers: bool,
     forces_secretly: bool,
+    skips_fair_queue: bool,
 }
 
 impl Simulation {
@@ -55,6 +56,7 @@ impl Simulation {
             trusts_readiness: false,
             ignores_callers: false,
             forces_secretly: false,
+            skips_fair_queue: false,
         }
     }
 
@@ -92,6 +94,11 @@ impl Simulation {
         Self { forces_secretly, ..self }
     }
 
+    /// Runs the stores with `--fair-queueing off`. [`Scenario::Overload`] must then find a tenant that is not served.
+    pub fn skip_fair_queue(self, skips_fair_queue: bool) -> Self {
+        Self { skips_fair_queue, ..self }
+    }
+
     /// Prints the run's events and the stores' log messages to standard output. The run itself does not change.
     pub fn trace(self, trace: bool) -> Self {
         Self { trace, ..self }
@@ -114,10 +121,14 @@ impl Simulation {
             trusts_readiness,
             ignores_callers,
             forces_secretly,
+            skips_fair_queue,
         } = self;
         let mut site = Site::new(seed, scenario);
-        Arc::get_mut(&mut site.profile).expect("no other cluster exists yet").discovers_peers =
-            !ignores_callers;
+        let profile = Arc::get_mut(&mut site.profile).expect("no other cluster exists yet");
+        profile.discovers_peers = !ignores_callers;
+        if let Some(gateway) = &mut profile.gateway {
+            gateway.has_fair_queue = !skips_fair_queue;
+        }
         let cluster = Cluster::new(site);
         let world = &cluster.site.world;
         let _panics = panics::watch(Arc::clone(world));
@@ -139,12 +150,13 @@ impl Simulation {
             let outcome = supervise(&*cluster, stores, RECOVERY_TIMEOUT, phases).await;
             let scenario = scenario.to_possible_value().expect("no scenario is hidden");
             let replay = format!(
-                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
+                "cargo run -p pontoon-store-sim -- --scenario {}{}{}{}{}{} --duration {seconds} --first {seed} --seeds 1 --trace",
                 scenario.get_name(),
                 if discards_engines { " --discard-engines" } else { "" },
                 if trusts_readiness { " --trust-readiness" } else { "" },
                 if ignores_callers { " --ignore-callers" } else { "" },
                 if forces_secretly { " --force-secretly" } else { "" },
+                if skips_fair_queue { " --skip-fair-queue" } else { "" },
             );
             outcome.map_err(|Violation { property, detail, at }| Failure { property, detail, at, replay })
         };
@@ -191,6 +203,7 @@ async fn run_phases(cluster: Arc<Cluster>, settings: Simulation) -> anyhow::Resu
         }
         Scenario::Permits => permits::check(&cluster, &operator, settings.trusts_readiness).await?,
         Scenario::DamagedValues => damage::check_values(&cluster, &operator).await?,
+        Scenario::Overload => overload::check(&cluster, &operator).await?,
         Scenario::Wipes => growth::check_wipes(&cluster, &mut operator).await?,
         Scenario::MissedChanges => growth::check_missed_changes(&cluster, &mut operator).await?,
         Scenario::Switchover | Scenario::Moves => unreachable!("these scenarios have their own phases"),

@@ -22,6 +22,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response, header};
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use crate::gateway::Gateway;
 use crate::site::{CLUSTER_ID, Site};
 use crate::startup::ELECTION_TIMEOUT;
 
@@ -36,6 +37,8 @@ pub(crate) struct Services {
     pub(crate) readiness: Arc<CatchUp>,
     /// The admin API, in the scenarios that use it.
     pub(crate) admin: Option<Routes>,
+    /// The client listener, in the scenario that uses it.
+    pub(crate) gateway: Option<Gateway>,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
@@ -64,6 +67,7 @@ impl Services {
             engine: engine.clone(),
             directory: Arc::clone(directory),
             admin: site.profile.has_admin_api.then(|| crate::admin::routes(runtime, site, &etcd)),
+            gateway: site.profile.gateway.map(|settings| Gateway::start(runtime, &etcd, settings)),
             etcd,
             readiness: Arc::new(CatchUp::new(node.clone(), registry.clone()).with_dormant(positions)),
             registry: registry.clone(),

@@ -91,3 +91,19 @@ fn one_of_a_primary_and_two_standbys_acknowledges_writes() {
 fn one_of_the_two_clusters_of_a_move_acknowledges_writes() {
     check_ownership(Scenario::Moves, "keyspace moved");
 }
+
+fn overload(seed: u64) -> Simulation {
+    Simulation::new(seed).seconds(0).scenario(Scenario::Overload)
+}
+
+#[test]
+fn tenants_are_isolated_and_an_overload_ends_by_itself() {
+    let report = overload(3).run().unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.events.contains_key("an overload ends by itself"), "{report:?}");
+}
+
+#[test]
+fn the_overload_check_finds_stores_without_a_fair_queue() {
+    let failure = overload(3).skip_fair_queue(true).run().expect_err("the check finds the fault");
+    assert_eq!(failure.property, "a quiet tenant is served", "{failure}");
+}

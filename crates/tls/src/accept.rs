@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use pontoon_measure::log_limit::LogLimit;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Sleep;
@@ -60,6 +60,7 @@ enum Io {
     Plain(TcpStream),
     Tls(Box<ServerStream>),
     Local(UnixStream),
+    Memory(DuplexStream),
 }
 
 /// Accepts connections until the stream is dropped, and sets TCP_NODELAY and keep-alive. With `tls`, yields only connections
@@ -241,6 +242,16 @@ impl ClientStream {
         Self { io, info, preface, expiry: None, revocation: None, is_revoked: false, peeked: None, slot }
     }
 
+    /// Accepts a connection of a simulation.
+    ///
+    /// # Errors
+    /// `limit` is reached.
+    #[doc(hidden)]
+    pub fn in_memory(pipe: DuplexStream, limit: &Arc<ConnectionLimit>) -> io::Result<Self> {
+        let slot = limit.take().ok_or(io::ErrorKind::ConnectionRefused)?;
+        Ok(Self::new(Io::Memory(pipe), ConnectionInfo::default(), slot))
+    }
+
     /// Returns the connection's first byte without consuming it. Call it before any read.
     ///
     /// # Errors
@@ -315,6 +326,7 @@ impl AsyncRead for ClientStream {
             Io::Plain(io) => Pin::new(io).poll_read(cx, buf),
             Io::Tls(io) => Pin::new(io).poll_read(cx, buf),
             Io::Local(io) => Pin::new(io).poll_read(cx, buf),
+            Io::Memory(io) => Pin::new(io).poll_read(cx, buf),
         };
         let Some(preface) = &mut self.preface else { return read };
         if read.is_pending() {
@@ -335,6 +347,7 @@ impl AsyncWrite for ClientStream {
             Io::Plain(io) => Pin::new(io).poll_write(cx, buf),
             Io::Tls(io) => Pin::new(io).poll_write(cx, buf),
             Io::Local(io) => Pin::new(io).poll_write(cx, buf),
+            Io::Memory(io) => Pin::new(io).poll_write(cx, buf),
         }
     }
 
@@ -349,6 +362,7 @@ impl AsyncWrite for ClientStream {
             Io::Plain(io) => Pin::new(io).poll_write_vectored(cx, bufs),
             Io::Tls(io) => Pin::new(io).poll_write_vectored(cx, bufs),
             Io::Local(io) => Pin::new(io).poll_write_vectored(cx, bufs),
+            Io::Memory(io) => Pin::new(io).poll_write_vectored(cx, bufs),
         }
     }
 
@@ -357,6 +371,7 @@ impl AsyncWrite for ClientStream {
             Io::Plain(io) => io.is_write_vectored(),
             Io::Tls(io) => io.is_write_vectored(),
             Io::Local(io) => io.is_write_vectored(),
+            Io::Memory(io) => io.is_write_vectored(),
         }
     }
 
@@ -367,6 +382,7 @@ impl AsyncWrite for ClientStream {
             Io::Plain(io) => Pin::new(io).poll_flush(cx),
             Io::Tls(io) => Pin::new(io).poll_flush(cx),
             Io::Local(io) => Pin::new(io).poll_flush(cx),
+            Io::Memory(io) => Pin::new(io).poll_flush(cx),
         }
     }
 
@@ -375,6 +391,7 @@ impl AsyncWrite for ClientStream {
             Io::Plain(io) => Pin::new(io).poll_shutdown(cx),
             Io::Tls(io) => Pin::new(io).poll_shutdown(cx),
             Io::Local(io) => Pin::new(io).poll_shutdown(cx),
+            Io::Memory(io) => Pin::new(io).poll_shutdown(cx),
         }
     }
 }

@@ -19,15 +19,12 @@ use pontoon_proto::v1::{ChangesRequest, ChangesResponse, ChangesSummary, SaveReq
 use pontoon_raft_core::types::StoreId;
 use pontoon_tls::ConnectionInfo;
 use prost::Message as _;
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::{Request, Status};
 
 use crate::bulk::Answers;
 use crate::{AdminService, LEADER_TIMEOUT};
 
-/// Limits the keyspaces that are saved concurrently: each stream holds a snapshot of the
-/// key-value engine. Further calls wait.
-static STREAMS: Semaphore = Semaphore::const_new(4);
 /// A client that reads nothing of a keyspace's backup stream for this long is disconnected, which releases
 /// the engine's snapshot.
 const STALL_MAX: Duration = Duration::from_secs(60);
@@ -40,8 +37,8 @@ const OWN_USER: &str = "unix-socket";
 
 /// The result of [`AdminService::locate`].
 enum Located<T> {
-    /// A snapshot of the local replica, and a place among [`STREAMS`].
-    Here(T, Arc<Keyspace>, Option<SemaphorePermit<'static>>),
+    /// A snapshot of the local replica, and a permit to save it.
+    Here(T, Arc<Keyspace>, Option<OwnedSemaphorePermit>),
     /// A store with a replica. The request is marked as forwarded.
     Elsewhere(KeyspacesClient<StoreChannel>),
 }
@@ -63,7 +60,7 @@ fn role<T>(request: &Request<T>) -> Option<OperatorRole> {
 
 /// Streams the messages that `read` returns until it returns `None` or fails. `read` runs on a blocking thread.
 fn stream_of<M: Send + 'static>(
-    permit: Option<SemaphorePermit<'static>>,
+    permit: Option<OwnedSemaphorePermit>,
     mut read: impl FnMut() -> io::Result<Option<M>> + Send + 'static,
 ) -> Answers<M> {
     let (sender, mut receiver) = mpsc::channel(2);
@@ -177,7 +174,12 @@ impl AdminService {
         // A fenced keyspace's clients wait for this stream, so it does not queue behind backups.
         let permit = match keyspace.move_state() {
             state if state.fence != 0 && !state.finished => None,
-            _ => Some(STREAMS.acquire().await.map_err(|error| outcome::internal(error.to_string()))?),
+            _ => Some(
+                Arc::clone(&self.health.saves)
+                    .acquire_owned()
+                    .await
+                    .map_err(|error| outcome::internal(error.to_string()))?,
+            ),
         };
         let check = || {
             if keyspace.is_auth_enabled() && !is_admin {

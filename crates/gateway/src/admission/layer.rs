@@ -27,15 +27,8 @@ use tonic::Status;
 use tower::{Layer, Service};
 
 use crate::admission::receiving::ETCD_CALLS;
-use crate::admission::{Account, Charge, Pool, Tenant, metrics};
+use crate::admission::{Account, Charge, Pools, Tenant};
 use crate::protocol::{SCRAPE_CALL, is_diagnosis};
-
-/// The capacity of the pool that only operators may use, and of the pool for probes.
-const RESERVED_SLOTS: usize = 2_000;
-
-/// A connection that holds at most this many request slots counts as *light*, and may exceed its tenant's
-/// usual share (see `pool.rs`).
-const LIGHT_SLOTS: usize = 16;
 
 /// A request takes one extra slot per this many bytes of headers, because HPACK lets a client repeat large
 /// headers at almost no cost.
@@ -50,9 +43,7 @@ const HEADER_ENTRY_BYTES: usize = 100;
 /// tenant's share later.
 #[derive(Clone, Debug)]
 pub(crate) struct AdmissionLayer {
-    slots: Arc<Pool>,
-    reserved: Arc<Pool>,
-    probes: Arc<Pool>,
+    pools: Arc<Pools>,
     callers: Arc<dyn IdentifyOrigin>,
 }
 
@@ -108,14 +99,8 @@ fn is_routed(path: &str) -> bool {
 }
 
 impl AdmissionLayer {
-    /// Allows `requests_max` requests and streams at a time, and [`RESERVED_SLOTS`] more each for operators and for probes.
-    pub(crate) fn new(requests_max: usize) -> Self {
-        Self {
-            slots: Pool::new(requests_max, LIGHT_SLOTS, &metrics::REQUESTS),
-            reserved: Pool::new(RESERVED_SLOTS, LIGHT_SLOTS, &metrics::RESERVED_REQUESTS),
-            probes: Pool::new(RESERVED_SLOTS, LIGHT_SLOTS, &metrics::PROBE_REQUESTS),
-            callers: Arc::new(Origin::Anonymous),
-        }
+    pub(crate) fn new(pools: Arc<Pools>) -> Self {
+        Self { pools, callers: Arc::new(Origin::Anonymous) }
     }
 
     /// Returns a layer with the same pools that identifies callers with `callers`.
@@ -126,7 +111,7 @@ impl AdmissionLayer {
     /// Takes `slots` request slots if the shares of the account's connection and tenant allow it. A failure
     /// is not counted as a rejection in the metrics.
     pub(crate) fn try_take(&self, account: &Arc<Account>, slots: usize) -> Option<Charge> {
-        let mut charge = self.slots.charge(Arc::clone(account));
+        let mut charge = Charge::new(&self.pools.requests, Arc::clone(account));
         charge.try_resize(slots).then_some(charge)
     }
 
@@ -136,16 +121,16 @@ impl AdmissionLayer {
         let origin = || self.callers.origin(path, request.headers(), request.extensions());
         let billed = if is_routed(path) {
             (is_diagnosis(path) && origin() == Origin::Operator)
-                .then_some((Tenant::OPERATORS, &self.reserved))
+                .then_some((Tenant::OPERATORS, &self.pools.reserved_requests))
         } else {
             Some(match origin() {
-                Origin::Operator => (Tenant::OPERATORS, &self.reserved),
-                Origin::Tenant(keyspace) => (keyspace.into(), &self.probes),
-                Origin::Anonymous if is_probe(path) => (Tenant::PROBES, &self.probes),
-                Origin::Anonymous => (Tenant::UNKNOWN, &self.slots),
+                Origin::Operator => (Tenant::OPERATORS, &self.pools.reserved_requests),
+                Origin::Tenant(keyspace) => (keyspace.into(), &self.pools.probe_requests),
+                Origin::Anonymous if is_probe(path) => (Tenant::PROBES, &self.pools.probe_requests),
+                Origin::Anonymous => (Tenant::UNKNOWN, &self.pools.requests),
             })
         };
-        let mut last_resort = &self.slots;
+        let mut last_resort = &self.pools.requests;
         if let Some((tenant, pool)) = billed {
             account.assign(tenant);
             if tenant != Tenant::PROBES
@@ -155,7 +140,7 @@ impl AdmissionLayer {
             }
             last_resort = pool;
         }
-        let mut charge = last_resort.charge(account);
+        let mut charge = Charge::new(last_resort, account);
         charge.resize(slots).then_some(charge)
     }
 }
@@ -295,6 +280,12 @@ mod tests {
 
     use super::*;
 
+    fn with_slots(slots: usize) -> AdmissionLayer {
+        let pools = Pools::default();
+        pools.requests.set_capacity(slots);
+        AdmissionLayer::new(Arc::new(pools))
+    }
+
     /// Sends a request on a new connection. Returns its response, which holds its slot, if it is admitted.
     async fn call(layer: &AdmissionLayer, origin: Origin, path: &str) -> Option<Response<Held<String>>> {
         let service =
@@ -314,7 +305,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_holds_its_slot_until_it_ends_and_operators_have_a_reserve() {
-        let layer = AdmissionLayer::new(2);
+        let layer = with_slots(2);
         let first = call(&layer, Origin::Anonymous, "/etcdserverpb.Watch/Watch").await;
         assert!(first.is_some() && call(&layer, Origin::Anonymous, "/etcdserverpb.KV/Put").await.is_none());
         assert!(call(&layer, Origin::Operator, "/pontoon.v1.Admin/Status").await.is_some());
@@ -328,7 +319,7 @@ mod tests {
     #[tokio::test]
     async fn no_combination_of_calls_lets_one_caller_lock_out_another() {
         for greedy in [Origin::Tenant(GroupId(1)), Origin::Anonymous] {
-            let (layer, mut held) = (AdmissionLayer::new(1000), Vec::new());
+            let (layer, mut held) = (with_slots(1000), Vec::new());
             for path in [
                 "/etcdserverpb.Watch/Watch",
                 "/grpc.health.v1.Health/Watch",

@@ -1,50 +1,15 @@
-//! Process-wide metrics of the admission pools, and of the limiters in `pontoon_kv` and `pontoon_node`.
+//! The metrics of a store's pools, and of the limiters in `pontoon_node`.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::Arc;
 
-use pontoon_cluster::diagnosis::{REQUEST_SLOTS, WATCHER_SLOTS};
+use pontoon_kv::{Pool, PoolUsage};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
-pub(crate) static REQUESTS: PoolStats = PoolStats::new("requests");
-pub(crate) static RESERVED_REQUESTS: PoolStats = PoolStats::new("reserved_requests");
-pub(super) static PROBE_REQUESTS: PoolStats = PoolStats::new("probe_requests");
-pub(super) static CONNECTIONS: PoolStats = PoolStats::new("connections");
-pub(super) static WATCHERS: PoolStats = PoolStats::new("watchers");
-pub(super) static REQUEST_BYTES: PoolStats = PoolStats::new("request_bytes");
-pub(super) static RESPONSE_BYTES: PoolStats = PoolStats::new("response_bytes");
-
-/// Requests that failed because the client did not complete them in time.
-pub(crate) static RECEIVE_TIMEOUTS: AtomicU64 = AtomicU64::new(0);
-
-/// Responses and streams that were dropped because their clients read too slowly.
-pub(crate) static SEND_TIMEOUTS: AtomicU64 = AtomicU64::new(0);
-
-#[derive(Debug)]
-pub(crate) struct PoolStats {
-    /// The value of the label `pool`.
-    name: &'static str,
-    pub(super) used: AtomicUsize,
-    pub(super) capacity: AtomicUsize,
-    pub(super) rejected: AtomicU64,
-}
-
-impl PoolStats {
-    pub(crate) const fn new(name: &'static str) -> Self {
-        Self { name, used: AtomicUsize::new(0), capacity: AtomicUsize::new(0), rejected: AtomicU64::new(0) }
-    }
-}
-
-/// Returns the name, the use and the capacity of the pools that long-lived streams fill.
-#[doc(hidden)]
-#[must_use]
-pub fn stream_pools() -> [(&'static str, usize, usize); 2] {
-    [(REQUEST_SLOTS, &REQUESTS), (WATCHER_SLOTS, &WATCHERS)]
-        .map(|(what, pool)| (what, pool.used.load(Relaxed), pool.capacity.load(Relaxed)))
-}
+use super::Pools;
 
 /// Encodes a family of counters with one label.
 fn encode_counters(
@@ -61,34 +26,29 @@ fn encode_counters(
     Ok(())
 }
 
-/// Exports the statistics of all admission control pools as metrics.
+/// The pools of one store, and the rejections by each of its node's limiters at one scrape.
 #[derive(Debug)]
-pub(crate) struct AdmissionMetrics;
+pub(crate) struct AdmissionMetrics {
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) of_engine: Vec<Arc<Pool>>,
+    pub(crate) rejections: Vec<(&'static str, u64)>,
+}
 
 impl Collector for AdmissionMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let pools = [
-            &REQUESTS,
-            &RESERVED_REQUESTS,
-            &PROBE_REQUESTS,
-            &REQUEST_BYTES,
-            &RESPONSE_BYTES,
-            &CONNECTIONS,
-            &WATCHERS,
-        ];
-        let of_services = pontoon_kv::pool_usage();
+        let pools =
+            self.pools.of_listeners().into_iter().chain(&self.of_engine).chain(&self.pools.of_services);
+        let usages: Vec<PoolUsage> = pools.map(|pool| pool.usage()).collect();
         let help = "Slots, bytes, connections or watchers that clients hold in an admission pool";
         let mut family = encoder.encode_descriptor("admission_used", help, None, MetricType::Gauge)?;
-        let used = pools.iter().map(|pool| (pool.name, pool.used.load(Relaxed) as u64));
-        for (pool, used) in used.chain(of_services.iter().map(|pool| (pool.name, pool.used))) {
-            ConstGauge::new(used as f64).encode(family.encode_family(&[("pool", pool)])?)?;
+        for pool in &usages {
+            ConstGauge::new(pool.used as f64).encode(family.encode_family(&[("pool", pool.name)])?)?;
         }
         let help = "Requests rejected, or streams reset, because a connection or keyspace exceeded its share of a pool";
-        let rejected = pools.iter().map(|pool| (pool.name, pool.rejected.load(Relaxed)));
-        let rejected = rejected.chain(of_services.iter().map(|pool| (pool.name, pool.rejected)));
+        let rejected = usages.iter().map(|pool| (pool.name, pool.rejected));
         encode_counters(&mut encoder, "admission_rejected", help, "pool", rejected)?;
         let help = "Requests that waited for an admission pool, or continued in smaller steps";
-        let delayed = of_services.iter().map(|pool| (pool.name, pool.delayed));
+        let delayed = usages.iter().map(|pool| (pool.name, pool.delayed));
         encode_counters(&mut encoder, "admission_delayed", help, "pool", delayed)?;
         let help = "Reads and writes of this store's clients that a limiter of the replication path rejected";
         encode_counters(
@@ -96,27 +56,36 @@ impl Collector for AdmissionMetrics {
             "replication_rejected",
             help,
             "limiter",
-            pontoon_node::overload_rejections(),
+            self.rejections.iter().copied(),
         )?;
         let help = "Large responses and streams that were dropped because their clients read too slowly";
-        let timeouts = ConstCounter::new(SEND_TIMEOUTS.load(Relaxed));
+        let timeouts = ConstCounter::new(self.pools.response_bytes.usage().timed_out);
         timeouts.encode(encoder.encode_descriptor("send_timeouts", help, None, MetricType::Counter)?)?;
         let help = "Requests that their clients did not complete within the receive timeout";
-        let timeouts = ConstCounter::new(RECEIVE_TIMEOUTS.load(Relaxed));
+        let timeouts = ConstCounter::new(self.pools.request_bytes.usage().timed_out);
         timeouts.encode(encoder.encode_descriptor("receive_timeouts", help, None, MetricType::Counter)?)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use pontoon_flow::tenant_pool::Size;
     use prometheus_client::registry::Registry;
 
     use super::*;
 
     #[test]
     fn metrics_have_their_documented_names() {
+        let metrics = AdmissionMetrics {
+            pools: Arc::default(),
+            of_engine: pontoon_kv::pool_usage()
+                .iter()
+                .map(|pool| Pool::new(pool.name, Size::of(0, 0)))
+                .collect(),
+            rejections: pontoon_node::overload_rejections().collect(),
+        };
         let mut registry = Registry::with_prefix("pontoon");
-        registry.register_collector(Box::new(AdmissionMetrics));
+        registry.register_collector(Box::new(metrics));
         let mut page = String::new();
         prometheus_client::encoding::text::encode(&mut page, &registry).unwrap();
         for name in [

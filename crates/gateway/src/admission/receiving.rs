@@ -1,7 +1,7 @@
 //! Memory accounting and the timeout for gRPC request bodies.
 //!
 //! A service buffers a request completely before any other limit sees it. tonic allocates the buffer as soon as it has
-//! the message's length. So that length is charged to [`REQUEST_BYTES`] at once, and the client must complete the request
+//! the message's length. So that length is charged to the request memory at once, and the client must complete the request
 //! within the [`ReceiveTimeout`].
 //!
 //! | call | charged | timeout |
@@ -26,7 +26,7 @@ use tower::{Layer, Service};
 
 pub(crate) use timeout::ReceiveTimeout;
 
-use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, SMALL_BYTES};
+use crate::admission::{self, Account, Charge, Pools, SMALL_BYTES};
 use crate::protocol::methods;
 
 /// The path prefixes of etcd's API, and of Pontoon's own keyspace calls, which get the same message size
@@ -55,14 +55,14 @@ pub(crate) fn chargeable(bytes: usize) -> usize {
 /// [`Received`].
 #[derive(Clone, Debug)]
 pub(crate) struct ReceivingLayer {
-    pool: Arc<Pool>,
+    pools: Arc<Pools>,
     message_bytes_max: usize,
 }
 
 impl ReceivingLayer {
     /// A message to etcd's services that exceeds `message_bytes_max` is rejected with the error that etcd's clients expect.
-    pub(crate) fn new(message_bytes_max: usize) -> Self {
-        Self { pool: Arc::clone(&REQUEST_BYTES), message_bytes_max }
+    pub(crate) fn new(pools: Arc<Pools>, message_bytes_max: usize) -> Self {
+        Self { pools, message_bytes_max }
     }
 
     /// Adds memory accounting and a timeout to the body of a unary call to one of etcd's services.
@@ -85,7 +85,7 @@ impl ReceivingLayer {
 
     /// Returns a charge of zero against the request memory pool, billed to the running request.
     pub(crate) fn charge(&self) -> Charge {
-        self.pool.charge(Account::current())
+        Charge::new(&self.pools.request_bytes, Account::current_in(&self.pools))
     }
 }
 
@@ -255,7 +255,9 @@ where
             let frame = match Pin::new(&mut self.body).poll_frame(cx) {
                 // A stream may be idle between messages.
                 Poll::Pending if self.is_stream && self.framing.received == 0 => return Poll::Pending,
-                Poll::Pending => return self.timeout.poll_expired(cx).map(|status| Some(Err(status))),
+                Poll::Pending => {
+                    return self.timeout.poll_expired(cx, self.charge.pool()).map(|status| Some(Err(status)));
+                }
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(body_error(error.into())))),
                 Poll::Ready(Some(Ok(frame))) => frame,

@@ -7,12 +7,11 @@
 //! Long lists are already produced in chunks, and wait in their body.
 //!
 //! `pontoon_kv` does not charge responses up to 64 KiB, but one HTTP/2 connection can leave thousands of them unread. They
-//! are charged to [`RESPONSE_BYTES`] here, as are the messages of streams that `pontoon_kv` does not charge.
+//! are charged to the response memory here, as are the messages of streams that `pontoon_kv` does not charge.
 
 use std::error::Error;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -23,8 +22,7 @@ use http_body::{Body, Frame, SizeHint};
 use pontoon_kv::{ChargedStream, ResponseCharge, StreamAbort};
 use tower::{Layer, Service};
 
-use crate::admission::metrics::SEND_TIMEOUTS;
-use crate::admission::{Account, Charge, RESPONSE_BYTES, SMALL_BYTES, Tenant, take_retained};
+use crate::admission::{Account, Charge, Pool, Pools, SMALL_BYTES, Tenant, take_retained};
 use crate::protocol::is_grpc;
 
 /// The chunk size: a few HTTP/2 frames. Unread data thus stays here, where it can be dropped, and not in the connection.
@@ -104,13 +102,17 @@ pub(crate) fn send<B>(mut response: Response<B>) -> Response<Sent<B>> {
 }
 
 /// Runs the task that serves a response until it ends, or until the service aborts the stream through `abort`.
-pub(crate) async fn unless_aborted<T>(abort: StreamAbort, task: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn unless_aborted<T>(
+    abort: StreamAbort,
+    pools: &Pools,
+    task: impl Future<Output = T>,
+) -> Option<T> {
     tokio::select! {
         biased;
         done = task => Some(done),
         () = abort.requested() => {
             tracing::info!("closing a watch stream because its client reads too slowly");
-            SEND_TIMEOUTS.fetch_add(1, Relaxed);
+            pools.response_bytes.count_timeout();
             None
         }
     }
@@ -129,12 +131,12 @@ impl AsRef<[u8]> for ChargedBytes {
     }
 }
 
-/// Charges the size of `bytes`, but at least [`SMALL_BYTES`], to the memory pool [`RESPONSE_BYTES`] until the
+/// Charges the size of `bytes`, but at least [`SMALL_BYTES`], to the response memory until the
 /// returned bytes are dropped. Returns `None` if that exceeds the account's share of the pool.
 pub(crate) fn charge(account: &Arc<Account>, bytes: Bytes) -> Option<Bytes> {
     // A request that was rejected before it was routed has no tenant yet, so bill it to `Tenant::UNKNOWN`.
     account.assign(Tenant::UNKNOWN);
-    let mut charge = RESPONSE_BYTES.charge(Arc::clone(account));
+    let mut charge = account.response_charge();
     let fits = charge.resize(bytes.len().max(SMALL_BYTES));
     fits.then(|| Bytes::from_owner(ChargedBytes { bytes, _charge: charge }))
 }
@@ -143,7 +145,8 @@ pub(crate) fn charge(account: &Arc<Account>, bytes: Bytes) -> Option<Bytes> {
 struct LargeResponse {
     /// The unsent data, shared with the watchdog task that checks whether the client keeps reading.
     shared: Arc<Mutex<Unsent>>,
-    is_watched: bool,
+    /// The pool that counts a timeout. The watchdog takes it when it starts.
+    pool: Option<Arc<Pool>>,
 }
 
 /// The unsent part of a response.
@@ -176,7 +179,10 @@ fn lock(unsent: &Mutex<Unsent>) -> MutexGuard<'_, Unsent> {
 impl LargeResponse {
     fn new(charge: ResponseCharge) -> Self {
         let unsent = Unsent { bytes: Bytes::new(), charge: Some(charge), read_bytes: 0, is_dropped: false };
-        Self { shared: Arc::new(Mutex::new(unsent)), is_watched: false }
+        Self {
+            shared: Arc::new(Mutex::new(unsent)),
+            pool: Some(Arc::clone(&Account::current().pools.response_bytes)),
+        }
     }
 
     /// Returns the next chunk of the large response frame that `pass` has held back.
@@ -201,9 +207,8 @@ impl LargeResponse {
     /// Accepts a frame from the response body. Returns it if it fits in one chunk, and otherwise holds it for
     /// `next` to send in chunks.
     fn pass(&mut self, bytes: Bytes) -> Option<Bytes> {
-        if !self.is_watched {
-            self.is_watched = true;
-            tokio::spawn(watch(Arc::downgrade(&self.shared)));
+        if let Some(pool) = self.pool.take() {
+            tokio::spawn(watch(Arc::downgrade(&self.shared), pool));
         }
         let mut unsent = lock(&self.shared);
         if bytes.len() <= CHUNK_BYTES {
@@ -216,7 +221,7 @@ impl LargeResponse {
 }
 
 /// The watchdog: drops a response whose client reads too slowly.
-async fn watch(unsent: Weak<Mutex<Unsent>>) {
+async fn watch(unsent: Weak<Mutex<Unsent>>, pool: Arc<Pool>) {
     let mut read_bytes = 0;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -225,7 +230,7 @@ async fn watch(unsent: Weak<Mutex<Unsent>>) {
         let left = unsent.left();
         if left > 0 && unsent.read_bytes - read_bytes < READ_BYTES_MIN {
             tracing::info!(left, "dropping a large response because its client reads too slowly");
-            SEND_TIMEOUTS.fetch_add(1, Relaxed);
+            pool.count_timeout();
             unsent.throw_away();
             return;
         }

@@ -140,10 +140,10 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use http_body::Body as _;
+    use pontoon_flow::tenant_pool::Size;
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::admission::metrics::PoolStats;
     use crate::admission::{Account, Pool};
 
     struct Upstream(mpsc::UnboundedReceiver<Bytes>);
@@ -165,11 +165,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lagging_streams_are_charged_and_cancelled_beyond_the_pool() {
-        static STATS: PoolStats = PoolStats::new("test");
-        let pool = Pool::new(3 << 20, 3 << 20, &STATS);
+        let pool = Pool::new("test", Size::of(3 << 20, 3 << 20));
         let open = async || {
             let (upstream, data) = mpsc::unbounded_channel();
-            let charge = pool.charge(Account::for_connection());
+            let charge = Charge::new(&pool, Account::for_connection());
             let mut body = ForwardedBody::new(Body::new(Upstream(data)), StreamSlot::default(), charge);
             upstream.send(Bytes::from_static(b"event")).unwrap();
             assert!(next(&mut body).await.unwrap().is_data());

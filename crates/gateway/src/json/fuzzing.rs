@@ -67,8 +67,13 @@ fn translate(call: &'static Call, text: &[u8], chunk_bytes: usize) -> (Vec<Bytes
         .map(|chunk| Ok::<_, std::io::Error>(Bytes::copy_from_slice(chunk)))
         .collect();
     let body = Body::new(FullBody::from_stream(stream::iter(chunks)));
-    let (mut requests, _) =
-        Requests::new(body, call, ReceivingLayer::new(BYTES_MAX).charge(), BYTES_MAX, usize::MAX);
+    let (mut requests, _) = Requests::new(
+        body,
+        call,
+        ReceivingLayer::new(std::sync::Arc::default(), BYTES_MAX).charge(),
+        BYTES_MAX,
+        usize::MAX,
+    );
     let mut messages = Vec::new();
     loop {
         match Pin::new(&mut requests).poll_frame(&mut Context::from_waker(Waker::noop())) {

@@ -228,7 +228,7 @@ impl http_body::Body for Requests {
                 if this.call.streams_requests && this.text.is_empty() {
                     return Poll::Pending;
                 }
-                let status = ready!(this.timeout.poll_expired(cx));
+                let status = ready!(this.timeout.poll_expired(cx, this.charge.pool()));
                 return this.refuse(status);
             };
             let data = match next {
@@ -288,7 +288,8 @@ mod tests {
     fn open(path: &str, chunks: &[&str]) -> (mpsc::UnboundedSender<String>, Requests) {
         let (client, source) = mpsc::unbounded_channel();
         chunks.iter().for_each(|chunk| client.send((*chunk).to_owned()).unwrap());
-        let (call, charge) = (SCHEMA.call(path).unwrap(), ReceivingLayer::new(usize::MAX).charge());
+        let (call, charge) =
+            (SCHEMA.call(path).unwrap(), ReceivingLayer::new(Arc::default(), usize::MAX).charge());
         (client, Requests::new(Body::new(Chunks(source)), call, charge, 4 << 20, 128).0)
     }
 

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::schema::{Call, SCHEMA};
 use super::{errors, print};
-use crate::admission::{Account, Charge, RESPONSE_BYTES, Tenant};
+use crate::admission::{Account, Charge, Tenant};
 
 /// Splits a response body into gRPC messages.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ where
     pub(super) fn new(call: &'static Call, body: B, extensions: Extensions) -> Self {
         let account = Account::current();
         account.assign(Tenant::UNKNOWN);
-        let messages = Messages { charge: Some(RESPONSE_BYTES.charge(account)), ..Messages::new(body) };
+        let messages = Messages { charge: Some(account.response_charge()), ..Messages::new(body) };
         Self { messages, call, first: None, is_done: false, extensions }
     }
 
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn a_message_of_a_stream_is_assembled_only_if_its_memory_is_granted() {
         let poll = |length| {
-            let charge = Some(RESPONSE_BYTES.charge(Account::current()));
+            let charge = Some(Account::current().response_charge());
             let mut messages = Messages { charge, ..Messages::new(Announces(Some(length))) };
             let polled = messages.poll(&mut Context::from_waker(Waker::noop()));
             (polled.map_err(|status| status.code()), messages.charge.as_ref().map(Charge::amount))

@@ -13,7 +13,6 @@
 use std::error::Error;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -37,7 +36,6 @@ use tower::Service;
 use super::responses::{JsonBody, Lines};
 use super::schema::Call;
 use super::{JsonLayer, errors, refusal};
-use crate::admission::metrics::SEND_TIMEOUTS;
 use crate::admission::sending::{self, CHECK_INTERVAL, READ_BYTES_MIN, unless_aborted};
 use crate::admission::{self, Account, SMALL_BYTES};
 
@@ -114,7 +112,12 @@ where
         let answer = async { answer.await.map_err(|status| refused.get().cloned().unwrap_or(status)) };
         // An I/O error means that the client is gone, so it cannot be reported.
         let socket = Socket::new(upgraded, layer.bytes_max);
-        let _ = unless_aborted(abort, socket.run(texts, call.streams_requests, answer)).await;
+        let _ = unless_aborted(
+            abort,
+            &Account::current().pools,
+            socket.run(texts, call.streams_requests, answer),
+        )
+        .await;
     }));
     let mut response = Response::new(JsonBody::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -279,7 +282,7 @@ async fn send(
         };
         tokio::time::timeout(timeout, write)
             .await
-            .inspect_err(|_| _ = SEND_TIMEOUTS.fetch_add(1, Relaxed))??;
+            .inspect_err(|_| Account::current().pools.response_bytes.count_timeout())??;
     }
     Ok(())
 }

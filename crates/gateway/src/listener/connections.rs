@@ -149,7 +149,7 @@ pub(crate) async fn serve(
         tokio::time::sleep(SHUTDOWN_GRACE).await;
     });
     loop {
-        let connection = tokio::select! {
+        let connection = pontoon_platform::select! {
             connection = connections.next() => connection,
             () = &mut ended => None,
         };
@@ -160,7 +160,7 @@ pub(crate) async fn serve(
         let sniffed = Box::pin(SniffedStream::sniff_in_time(io, stop.clone()));
         tasks.spawn(async move {
             let Some(connection) = sniffed.await else { return };
-            let account = Account::for_accepted(connection.io.eviction_handle(), state.connections.clone());
+            let account = Account::for_accepted(connection.io.eviction_handle(), Arc::clone(&state.pools));
             if connection.ready.starts_with(PREFACE) {
                 let (rules, info) = (state.rules, connection.io.connect_info());
                 let dismissal = Arc::<Dismissal>::default();
@@ -205,7 +205,7 @@ async fn serve_http1(
     stop: CancellationToken,
 ) -> hyper::Result<()> {
     let (info, abort) = (io.io.connect_info(), StreamAbort::default());
-    let abort_handle = abort.clone();
+    let (abort_handle, pools) = (abort.clone(), Arc::clone(&state.pools));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         account.mark_active();
         let (mut request, unread) = UnreadBody::track(request);
@@ -224,7 +224,7 @@ async fn serve_http1(
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HTTP1_BUFFER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service).with_upgrades());
     tokio::select! {
-        ended = unless_aborted(abort, &mut connection) => return ended.unwrap_or(Ok(())),
+        ended = unless_aborted(abort, &pools, &mut connection) => return ended.unwrap_or(Ok(())),
         () = stop.cancelled() => connection.as_mut().graceful_shutdown(),
     }
     connection.await
@@ -282,7 +282,8 @@ mod tests {
         stop.cancel();
         let places = ConnectionLimit::new(usize::MAX);
         let accepted = pontoon_tls::accept_until(listener, None, places, stop.clone().cancelled_owned());
-        serve(accepted.boxed(), ListenerState::new(tower::service_fn(answer), None), stop).await;
+        serve(accepted.boxed(), ListenerState::new(tower::service_fn(answer), None, Arc::default()), stop)
+            .await;
         for client in clients {
             let received = client.await.expect("no panic").expect("no reset");
             assert!(received.contains(&GO_AWAY), "{received:?}");

@@ -8,7 +8,7 @@
 //! - The store stops, or has more than its share of the connections (`listener/balance.rs`). Watch and keep-alive streams then
 //!   end too, because they would hold the connection open. etcd's clients resume them.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use http::{HeaderMap, Response};
@@ -31,8 +31,8 @@ pub(crate) struct Dismissal {
     moved: Notify,
     /// Cancelled once the connection has sent GOAWAY, so that the client does not resume a stream on it.
     streams_end: CancellationToken,
-    /// Whether the client has dialled a name that several stores share.
-    pub(super) is_movable: AtomicBool,
+    /// Whether the client has dialled a name that several stores share. Its first request tells.
+    pub(super) is_movable: OnceLock<bool>,
 }
 
 /// Whether a response is a rejection by a fence.
@@ -59,7 +59,7 @@ impl Dismissal {
     }
 
     pub(super) fn is_movable(&self) -> bool {
-        self.is_movable.load(Relaxed)
+        self.is_movable.get() == Some(&true)
     }
 
     /// Completes when the connection must send GOAWAY. Call it when the connection begins.

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
@@ -18,7 +17,7 @@ use tower::{Service, ServiceExt as _};
 use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::admission::layer::slots_of;
 use crate::admission::sending::unless_aborted;
-use crate::admission::{self, Account, Charge, Pool, REQUEST_BYTES, Tenant};
+use crate::admission::{self, Account, Charge, Pools, Tenant};
 use crate::listener::balance::OpenConnections;
 use crate::listener::dismissal::{Dismissal, is_resumable};
 use crate::listener::fast_path::{self, FastPath};
@@ -43,8 +42,7 @@ pub(crate) struct ListenerState {
     pub(crate) service: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     fast_path: Option<Arc<FastPath>>,
     pub(crate) rules: Rules,
-    /// The pool that limits the number of client connections to keyspaces; see `admission/connections.rs`.
-    pub(crate) connections: Option<Arc<Pool>>,
+    pub(crate) pools: Arc<Pools>,
     /// The list through which the store dismisses this listener's connections, if it is one for clients.
     pub(super) open: Option<Arc<OpenConnections>>,
     /// Whether the connections are tunnels, on which stores state their callers' identities.
@@ -52,7 +50,7 @@ pub(crate) struct ListenerState {
 }
 
 impl ListenerState {
-    pub(crate) fn new<S, B>(service: S, fast_path: Option<FastPath>) -> Self
+    pub(crate) fn new<S, B>(service: S, fast_path: Option<FastPath>, pools: Arc<Pools>) -> Self
     where
         S: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
@@ -64,7 +62,7 @@ impl ListenerState {
             service,
             fast_path: fast_path.map(Arc::new),
             rules: Rules::default(),
-            connections: None,
+            pools,
             open: None,
             is_for_stores: false,
         }
@@ -87,7 +85,7 @@ pub(crate) struct Head {
     fast_path: OnceLock<(Arc<Account>, usize)>,
 }
 
-/// Charges a connection's buffers against [`REQUEST_BYTES`], the memory pool for requests.
+/// Charges a connection's buffers against the memory pool for requests.
 #[derive(Debug)]
 struct SharedBudget {
     charge: Charge,
@@ -97,7 +95,7 @@ struct SharedBudget {
 impl Budget for SharedBudget {
     fn resize(&mut self, bytes: usize) -> bool {
         if bytes > BUFFER_BYTES_MAX {
-            self.charge.count_rejection();
+            self.charge.pool().count_rejection();
             return false;
         }
         if !self.account.is_assigned() {
@@ -167,7 +165,7 @@ impl Handler for Client {
             self.state.fast_path.as_ref().and_then(|fast_path| fast_path.prepare(&mut request));
         self.account.mark_active();
         if let Some((open, dialled)) = self.state.open.as_ref().zip(request.uri().authority()) {
-            self.dismissal.is_movable.store(open.is_shared(dialled), Relaxed);
+            self.dismissal.is_movable.get_or_init(|| open.is_shared(dialled));
         }
         let method = methods::at(request.uri().path());
         let (decision, dismissal) = (Mutex::default(), Arc::clone(&self.dismissal));
@@ -179,7 +177,10 @@ impl Handler for Client {
 
     fn budget(&self) -> Box<dyn Budget> {
         let account = Arc::clone(&self.account);
-        Box::new(SharedBudget { charge: REQUEST_BYTES.charge(Arc::clone(&account)), account })
+        Box::new(SharedBudget {
+            charge: Charge::new(&account.pools.request_bytes, Arc::clone(&account)),
+            account,
+        })
     }
 
     fn call(&self, head: &Arc<Head>, own: pontoon_http2::Request, answer: Answer) -> Call {
@@ -224,22 +225,29 @@ impl Handler for Client {
         match abort {
             None => Call::Here(call),
             // Dropping the call resets its stream.
-            Some(abort) => Call::Apart(Box::pin(async { _ = unless_aborted(abort, call).await })),
+            Some(abort) => {
+                let pools = Arc::clone(&self.state.pools);
+                Call::Apart(Box::pin(async move { _ = unless_aborted(abort, &pools, call).await }))
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+
+    use pontoon_flow::tenant_pool::Size;
+
     use super::*;
-    use crate::admission::metrics::PoolStats;
+    use crate::admission::Pool;
 
     #[test]
     fn connections_without_a_keyspace_leave_request_memory_for_keyspaces() {
-        static STATS: PoolStats = PoolStats::new("test");
-        let pool = Pool::new(256 << 20, 4 << 20, &STATS);
-        let budget =
-            |account: Arc<Account>| SharedBudget { charge: pool.charge(Arc::clone(&account)), account };
+        let pool = Pool::new("test", Size::of(256 << 20, 4 << 20));
+        let budget = |account: Arc<Account>| SharedBudget {
+            charge: Charge::new(&pool, Arc::clone(&account)),
+            account,
+        };
         let mut unrouted: Vec<_> = (0..1_000).map(|_| budget(Account::for_connection())).collect();
         let granted = unrouted.iter_mut().map(|budget| budget.resize(1 << 20)).filter(|fits| *fits).count();
         assert!((200..300).contains(&granted), "{granted}");

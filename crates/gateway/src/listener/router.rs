@@ -17,7 +17,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::{Service, ServiceExt as _};
 
-use crate::admission::{Account, Pool};
+use crate::admission::{Account, Charge, Pool};
 use crate::health::KeyspaceEndpoint;
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::is_scrape;
@@ -52,7 +52,7 @@ impl InnerRouter {
         let (outcomes, keyspace) = (Arc::clone(&self.metrics.calls.outcomes), account.keyspace());
         let sender = account.sender();
         let share = WatcherShare::new(move |weight| {
-            let mut charge = pool.charge(Arc::clone(&account));
+            let mut charge = Charge::new(&pool, Arc::clone(&account));
             charge.resize(weight).then_some(charge)
         });
         share.reporting_causes_to(move |cause| {

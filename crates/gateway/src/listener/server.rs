@@ -18,6 +18,7 @@ use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_proto::v1::turns_server::TurnsServer;
 use pontoon_tls::{ClientStream, ConnectionLimit, ServerTls};
+use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -33,14 +34,14 @@ use crate::access::audit::Auditor;
 use crate::access::browsers::Browsers;
 use crate::access::guard::GuardLayer;
 use crate::access::private_keyspaces::Admitted;
+use crate::admission::Pools;
 use crate::admission::layer::AdmissionLayer;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::SendingLayer;
-use crate::admission::{Pool, REQUEST_BYTES, RESPONSE_BYTES, connection_pool, watcher_pool};
 use crate::forward::ForwardLayer;
 use crate::forward::channels::Channels;
 use crate::forward::leases::LeaderLeases;
-use crate::health::KeyspaceEndpoint;
+use crate::health::{self, KeyspaceEndpoint};
 use crate::json::JsonLayer;
 use crate::listener::balance::OpenConnections;
 use crate::listener::connections;
@@ -58,9 +59,6 @@ use crate::tenancy::legacy_throttle::Turns;
 use crate::tenancy::work_class::WorkClassLayer;
 use crate::tls::Tls;
 
-/// The default limit on concurrent requests and streams on one store, over all listeners. Further ones get
-/// RESOURCE_EXHAUSTED.
-const REQUESTS_MAX: usize = 50_000;
 /// The polling interval of the gRPC health service.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -147,9 +145,8 @@ pub struct ClientServer {
     times: RequestTimes,
     traces: Option<Traces>,
     browsers: Arc<Browsers>,
-    connections: Arc<Pool>,
+    pools: Arc<Pools>,
     open: Arc<OpenConnections>,
-    watchers: Arc<Pool>,
     /// The store's default limits; `None` if `/metrics/keyspace` is disabled.
     keyspace_metrics: Option<Limits>,
 }
@@ -164,12 +161,18 @@ impl ClientServer {
         let leases = LeaderLeases { channels: channels.clone(), registry: registry.clone() };
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));
         let open = OpenConnections::new(registry.clone());
-        let forward = ForwardLayer::new(node.clone(), directory, registry, stages.clone(), channels);
+        let pools = Arc::new(Pools::new(places.max(), etcd.watchers_max(), etcd.pools().into()));
+        let forward = ForwardLayer::new(
+            node.clone(),
+            directory,
+            registry,
+            stages.clone(),
+            channels,
+            Arc::clone(&pools),
+        );
         Self {
             node,
-            receiving: ReceivingLayer::new(etcd.message_bytes_max()),
-            connections: connection_pool(places.max()),
-            watchers: watcher_pool(etcd.watchers_max()),
+            receiving: ReceivingLayer::new(Arc::clone(&pools), etcd.message_bytes_max()),
             open,
             keyspace_metrics: None,
             etcd,
@@ -178,7 +181,8 @@ impl ClientServer {
             console: axum::Router::new(),
             guard,
             forward,
-            admission: AdmissionLayer::new(REQUESTS_MAX),
+            admission: AdmissionLayer::new(Arc::clone(&pools)),
+            pools,
             tls: tls.clients.clone(),
             stages,
             places,
@@ -192,16 +196,18 @@ impl ClientServer {
     #[must_use]
     pub fn timed_by(self, times: RequestTimes) -> Self {
         self.guard.count_in(&times.calls.outcomes);
+        times.pools.get_or_init(|| Arc::clone(&self.pools));
         Self { times, ..self }
     }
 
     /// Limits the number of concurrent requests and streams, and sets the capacity in bytes of the two memory pools for requests
-    /// and responses. All servers of the process share those pools.
+    /// and responses.
     #[must_use]
     pub fn admitting(self, requests_max: usize, pool_bytes: usize) -> Self {
-        REQUEST_BYTES.set_capacity(pool_bytes);
-        RESPONSE_BYTES.set_capacity(pool_bytes);
-        Self { admission: AdmissionLayer::new(requests_max), ..self }
+        self.pools.requests.set_capacity(requests_max);
+        self.pools.request_bytes.set_capacity(pool_bytes);
+        self.pools.response_bytes.set_capacity(pool_bytes);
+        self
     }
 
     /// With a name, holds back changes and calls to keyspaces until [`AuditLog::add_first_admin`](crate::AuditLog) has added that
@@ -333,6 +339,31 @@ impl ClientServer {
         .boxed()
     }
 
+    /// Serves the clients of a simulation until `stop` is cancelled.
+    #[doc(hidden)]
+    pub fn serve_in_memory(
+        self,
+        pipes: BoxStream<'static, DuplexStream>,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        let places = Arc::clone(&self.places);
+        let accepted = pipes.map(move |pipe| ClientStream::in_memory(pipe, &places)).boxed();
+        self.serve(accepted, Callers::Clients { bound: None, has_admin: false }, stop).boxed()
+    }
+
+    /// Like [`health::serve`], and charges the requests' memory to this store's pools.
+    #[doc(hidden)]
+    pub fn serve_pages(
+        &self,
+        listener: TcpListener,
+        tls: Option<ServerTls>,
+        places: Arc<ConnectionLimit>,
+        routes: axum::Router,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        health::serve_within(Arc::clone(&self.pools), listener, tls, places, routes, stop)
+    }
+
     /// Serves the calls of the other stores until `stop` is cancelled.
     pub fn serve_tunnels(self, tunnels: Tunnels, stop: CancellationToken) -> BoxFuture<'static, ()> {
         self.serve(tunnels.until(stop.clone()), Callers::Stores, stop).boxed()
@@ -400,11 +431,11 @@ impl ClientServer {
             .service(InnerRouter {
                 keys: etcd.kv_fast_path(),
                 others: routes.prepare(),
-                watchers: self.watchers,
+                watchers: Arc::clone(&self.pools.watchers),
                 metrics: Arc::new(metrics),
             });
-        let mut state = ListenerState::new(service, Some(fast_path));
-        (state.connections, state.is_for_stores) = (Some(self.connections), is_for_stores);
+        let mut state = ListenerState::new(service, Some(fast_path), self.pools);
+        state.is_for_stores = is_for_stores;
         state.open = (!is_for_stores).then_some(self.open);
         connections::serve(accepted, state, stop).await;
         watching.abort();
@@ -431,7 +462,7 @@ async fn report_health(health: HealthReporter, node: Node, stages: Stages, stop:
         if stop.is_cancelled() {
             return;
         }
-        tokio::select! {
+        pontoon_platform::select! {
             () = stop.cancelled() => {}
             () = tokio::time::sleep(HEALTH_INTERVAL) => {}
         }

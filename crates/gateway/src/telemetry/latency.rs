@@ -5,7 +5,7 @@
 
 use std::array;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -15,6 +15,7 @@ use pontoon_measure::{Histogram, Times};
 use pontoon_proto::metadata::{CLASS, FORWARDED};
 use tower::{Layer, Service};
 
+use crate::admission::Pools;
 use crate::telemetry::calls::Calls;
 use crate::telemetry::traces::{Parent, Traces};
 use crate::tenancy::FairQueue;
@@ -81,6 +82,8 @@ pub struct RequestTimes {
     by_method: Arc<[PerClass<Histogram>; METHODS.len()]>,
     queue: FairQueue,
     pub(crate) calls: Arc<Calls>,
+    /// The pools of the server that records here.
+    pub(crate) pools: Arc<OnceLock<Arc<Pools>>>,
 }
 
 impl Default for RequestTimes {
@@ -93,7 +96,12 @@ impl RequestTimes {
     /// Creates empty statistics for a store whose requests go through `queue`.
     #[must_use]
     pub fn with_fair_queue(queue: FairQueue) -> Self {
-        Self { by_method: Arc::new(array::from_fn(|_| PerClass::default())), queue, calls: Arc::default() }
+        Self {
+            by_method: Arc::new(array::from_fn(|_| PerClass::default())),
+            queue,
+            calls: Arc::default(),
+            pools: Arc::default(),
+        }
     }
 
     pub(crate) fn fair_queue(&self) -> &FairQueue {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use pontoon_cluster::KeyspaceDirectory;
 use pontoon_cluster::diagnosis::Explanation;
+use pontoon_cluster::diagnosis::{REQUEST_SLOTS, WATCHER_SLOTS};
 use pontoon_measure::Times;
 use pontoon_node::meta::Registry;
 use pontoon_node::{ChangedGroups, Node};
@@ -196,6 +197,17 @@ impl RecentStats {
         let name_of =
             |group| Some(registry.group(group).filter(|record| record.retired.is_none())?.name.clone());
         self.requests.calls.outcomes.clients(named, name_of)
+    }
+
+    /// Returns the name, the use and the capacity of the pools that long-lived streams fill.
+    #[doc(hidden)]
+    pub fn stream_pools(&self) -> impl Iterator<Item = (&'static str, usize, usize)> {
+        let pools = self
+            .requests
+            .pools
+            .get()
+            .map(|it| [(REQUEST_SLOTS, &it.requests), (WATCHER_SLOTS, &it.watchers)]);
+        pools.into_iter().flatten().map(|(what, pool)| (what, pool.used(), pool.capacity()))
     }
 
     /// Returns how long the store's threads have run and waited for a CPU; `None` if the kernel does not report that.

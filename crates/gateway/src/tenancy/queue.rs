@@ -5,7 +5,7 @@
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -68,7 +68,7 @@ impl FairQueue {
     #[must_use]
     pub fn new(is_enabled: bool) -> Self {
         let state = Mutex::new(State { scheduler: Scheduler::with_pacing(), is_ticking: false });
-        let offset = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let offset = pontoon_platform::time::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self(Arc::new(Shared { is_enabled, started: Instant::now(), offset, state, waits: Waits::default() }))
     }
 

@@ -4,22 +4,32 @@
 use std::sync::Arc;
 use std::thread;
 
+use pontoon_node::flow_control::tenant_pool::Size;
 use pontoon_platform::fair_semaphore::FairSemaphore;
 use pontoon_raft_core::types::GroupId;
 
-use super::stats::PASSWORD_HASHES;
+use super::pool::Pool;
+use super::shares::of_keyspace;
+use super::stats::{PASSWORD_HASHES, listed_pool};
 
 /// A store hashes one password for every two cores at a time, and at least this many.
 const HASHES_MIN: usize = 2;
 
 /// The password hashes of one store.
 #[derive(Debug)]
-pub(crate) struct Hashing(Arc<FairSemaphore>);
+pub(crate) struct Hashing {
+    turns: Arc<FairSemaphore>,
+    /// Counts the running hashes for the metrics, and limits nothing.
+    pub(crate) running: Arc<Pool>,
+}
 
 impl Hashing {
     pub(crate) fn new() -> Self {
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        Self(FairSemaphore::new(HASHES_MIN.max(cores / 2)))
+        Self {
+            turns: FairSemaphore::new(HASHES_MIN.max(cores / 2)),
+            running: listed_pool(PASSWORD_HASHES, Size::of(usize::MAX, 0)),
+        }
     }
 
     /// Waits for a turn of `keyspace`, and runs `hash`. Returns `None` if no thread could complete it.
@@ -28,11 +38,12 @@ impl Hashing {
         keyspace: GroupId,
         hash: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        if self.0.is_exhausted() {
-            PASSWORD_HASHES.count_delay();
+        if self.turns.is_exhausted() {
+            self.running.count_delay();
         }
         // The thread holds the permit, because the hash continues if the client cancels its call.
-        let permit = (self.0.acquire(keyspace.0).await, PASSWORD_HASHES.count_use(1));
+        let permit =
+            (self.turns.acquire(keyspace.0).await, self.running.try_acquire(of_keyspace(keyspace), 1));
         let hash = move || {
             let _permit = permit;
             pontoon_platform::thread::lower_priority(pontoon_platform::nice::BULK);

@@ -54,8 +54,7 @@ fn start() -> Option<Sender<Work>> {
 }
 
 fn serve(queue: &Receiver<Work>) {
-    // If lowering the priority is not permitted, the thread keeps its normal one.
-    let _ = rustix::process::setpriority_process(None, pontoon_platform::nice::IDLE);
+    pontoon_platform::thread::lower_priority(pontoon_platform::nice::IDLE);
     IS_LOW.set(true);
     for work in queue {
         // Keep the thread alive if a job panics. The panic hook has reported it, and the waiting caller sees

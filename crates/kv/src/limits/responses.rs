@@ -13,7 +13,7 @@
 //! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]). A watch cannot split an
 //! event, so it takes the memory for a large one, and for a part of a large revision, from the first pool (`limits/slow_watcher.rs`).
 //!
-//! Connections and keyspaces each get a share of these pools; see `limits/shares.rs`.
+//! Connections and keyspaces each get a share of these pools; see `limits/pool.rs`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,24 +22,23 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_node::flow_control::tenant_pool::{Holder, Size};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::Semaphore;
 use tonic::{Response, Status};
 
 use crate::error::{EtcdError, ResponseError};
-use crate::limits::shares::{Holder, Permit, SharedPool};
-use crate::limits::stats::{LARGE_RESPONSES, STREAM_BUFFERS, WRITE_RESPONSES};
+use crate::limits::pool::{Permit, Pool};
+use crate::limits::shares::{of_keyspace, of_request};
+use crate::limits::stats::{LARGE_RESPONSES, STREAM_BUFFERS, WRITE_RESPONSES, listed_pool};
 
 /// The first bytes of each response, which are not charged to a memory pool. At the store's limit of 50,000
 /// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.
 pub(crate) const UNCHARGED_BYTES: usize = 64 << 10;
 
-/// The memory that a growing response takes from its pool at a time, so that not every key touches the
-/// semaphore.
+/// The memory that a growing response takes from its pool at a time, so that not every key takes the
+/// pool's lock.
 const CHARGE_STEP_BYTES: usize = 1 << 20;
-
-/// The bytes that one semaphore permit of a response memory pool stands for.
-const UNIT_BYTES: usize = 1 << 10;
 
 /// The memory charged per key of a response, in addition to its key and value.
 pub(crate) const KEY_OVERHEAD_BYTES: usize = 128;
@@ -52,7 +51,7 @@ const STREAMS_BYTES_MIN: usize = 4 << 20;
 /// The bytes of responses that each stream may queue without using the memory pool that all streams share.
 const STREAM_BYTES: usize = 64 << 10;
 
-/// The bytes that one semaphore permit of the streams' memory pool stands for: about one small watch event.
+/// The granularity with which a stream's responses are charged: about one small watch event.
 const STREAM_UNIT_BYTES: usize = 256;
 
 /// The longest wait for memory, which is a little below clients' usual timeout.
@@ -65,11 +64,11 @@ pub(crate) struct ResponsePools(Arc<Pools>, GroupId);
 
 struct Pools {
     /// The memory pool for responses to reads, and for all responses while they are sent.
-    reads: Arc<SharedPool>,
+    reads: Arc<Pool>,
     /// The memory pool for responses to writes, from the time they are applied until sending starts.
-    applied: Arc<SharedPool>,
+    applied: Arc<Pool>,
     /// The memory pool for data queued on streams.
-    streams: Arc<SharedPool>,
+    streams: Arc<Pool>,
     bytes_max: usize,
     wait_max: Duration,
 }
@@ -77,18 +76,6 @@ struct Pools {
 impl fmt::Debug for ResponsePools {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Answers").field("bytes_max", &self.0.bytes_max).finish_non_exhaustive()
-    }
-}
-
-/// Memory taken from a pool. Dropping it returns the memory.
-#[derive(Debug)]
-pub(crate) struct Charge {
-    permit: Permit,
-}
-
-impl Charge {
-    fn bytes(&self) -> usize {
-        self.permit.units() * UNIT_BYTES
     }
 }
 
@@ -222,10 +209,6 @@ fn wake(mut queue: MutexGuard<'_, Queue>) {
     }
 }
 
-fn units(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
-}
-
 impl ResponsePools {
     /// Creates a memory pool of `bytes_max` for responses to reads, and another of that size for responses to
     /// writes.
@@ -234,13 +217,15 @@ impl ResponsePools {
     }
 
     fn waiting(bytes_max: u64, wait_max: Duration) -> Self {
-        let bytes_max =
-            usize::try_from(bytes_max).unwrap_or(usize::MAX).clamp(CHARGE_STEP_BYTES, Semaphore::MAX_PERMITS);
-        let pool = |stats| Arc::new(SharedPool::of_memory(bytes_max / UNIT_BYTES, UNIT_BYTES, stats));
-        let (reads, applied) = (pool(&LARGE_RESPONSES), pool(&WRITE_RESPONSES));
-        let streams = (bytes_max / STREAM_POOL_DIVISOR).max(STREAMS_BYTES_MIN) / STREAM_UNIT_BYTES;
-        let streams = Arc::new(SharedPool::of_memory(streams, STREAM_UNIT_BYTES, &STREAM_BUFFERS));
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX).max(CHARGE_STEP_BYTES);
+        let pool = |name, bytes| listed_pool(name, Size::for_tenant(bytes));
+        let (reads, applied) = (pool(LARGE_RESPONSES, bytes_max), pool(WRITE_RESPONSES, bytes_max));
+        let streams = pool(STREAM_BUFFERS, (bytes_max / STREAM_POOL_DIVISOR).max(STREAMS_BYTES_MIN));
         Self(Arc::new(Pools { reads, applied, streams, bytes_max, wait_max }), GroupId(0))
+    }
+
+    pub(crate) fn pools(&self) -> [Arc<Pool>; 3] {
+        [&self.0.reads, &self.0.applied, &self.0.streams].map(Arc::clone)
     }
 
     /// Returns a handle to the same memory pools that charges the share of `keyspace`.
@@ -251,18 +236,18 @@ impl ResponsePools {
     /// Creates the memory budget for the queued responses of a new stream.
     pub(crate) fn stream(&self) -> StreamMemory {
         let own = Arc::new(Semaphore::new(STREAM_BYTES / STREAM_UNIT_BYTES));
-        StreamMemory { own, pools: self.clone(), holder: Holder::current(self.1) }
+        StreamMemory { own, pools: self.clone(), holder: of_request(self.1) }
     }
 
     /// Creates a memory meter for a read's response. If memory runs out, the read can wait and build the
     /// response again.
     pub(crate) fn meter(&self) -> Meter {
-        Meter::of(&self.0.reads, Holder::current(self.1), self.0.bytes_max)
+        Meter::of(&self.0.reads, of_request(self.1), self.0.bytes_max)
     }
 
     /// Creates a meter for the response to a command.
     pub(crate) fn meter_applied(&self) -> Meter {
-        Meter::of(&self.0.applied, Holder::keyspace(self.1), self.0.bytes_max)
+        Meter::of(&self.0.applied, of_keyspace(self.1), self.0.bytes_max)
     }
 
     /// Waits for `bytes` from the memory pool for reads, and returns a meter that holds them for a response.
@@ -274,15 +259,13 @@ impl ResponsePools {
         if bytes > self.0.bytes_max {
             return Err(ResponseError::TooLarge { bytes_max: self.0.bytes_max });
         }
-        let taken = self.0.reads.acquire(meter.holder, units(bytes));
-        match tokio::time::timeout(self.0.wait_max, taken).await {
-            // `acquire` returns `None` only if the pool is closed, which never happens.
-            Ok(Some(permit)) => meter.charge = Some(Charge { permit }),
-            Ok(None) | Err(_) => {
-                LARGE_RESPONSES.count_rejection();
-                return Err(ResponseError::Full { wanted: bytes });
-            }
-        }
+        let Ok(permit) =
+            tokio::time::timeout(self.0.wait_max, self.0.reads.acquire(meter.holder, bytes)).await
+        else {
+            self.0.reads.count_rejection();
+            return Err(ResponseError::Full { wanted: bytes });
+        };
+        meter.charge = Some(permit);
         Ok(meter)
     }
 
@@ -321,9 +304,9 @@ impl StreamMemory {
         if let Ok(own) = Arc::clone(&self.own).try_acquire_many_owned(units) {
             return Some(ResponseCharge::new(own));
         }
-        let mut shared = None;
-        if !self.pools.0.streams.try_grow(self.holder, &mut shared, units) {
-            STREAM_BUFFERS.count_delay();
+        let shared = self.pools.0.streams.try_acquire(self.holder, bytes.next_multiple_of(STREAM_UNIT_BYTES));
+        if shared.is_none() {
+            self.pools.0.streams.count_delay();
         }
         shared.map(ResponseCharge::new)
     }
@@ -336,8 +319,7 @@ impl StreamMemory {
     /// Like [`meter`](Self::meter), but first waits for `bytes`, without a timeout.
     pub(crate) async fn meter_with(&self, bytes: usize) -> Meter {
         let mut meter = self.meter();
-        let permit = meter.pool.acquire(self.holder, units(bytes.min(meter.page_bytes_max()))).await;
-        meter.charge = permit.map(|permit| Charge { permit });
+        meter.charge = Some(meter.pool.acquire(self.holder, bytes.min(meter.page_bytes_max())).await);
         meter
     }
 }
@@ -345,17 +327,17 @@ impl StreamMemory {
 /// Counts and charges the memory of one response while it is built.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    pool: Arc<SharedPool>,
+    pool: Arc<Pool>,
     holder: Holder,
     bytes_max: usize,
     /// Whether `bytes_max` is the keyspace's limit rather than the store's.
     is_own_limit: bool,
     used: usize,
-    charge: Option<Charge>,
+    charge: Option<Permit>,
 }
 
 impl Meter {
-    fn of(pool: &Arc<SharedPool>, holder: Holder, bytes_max: usize) -> Self {
+    fn of(pool: &Arc<Pool>, holder: Holder, bytes_max: usize) -> Self {
         Self { pool: Arc::clone(pool), holder, bytes_max, is_own_limit: false, used: 0, charge: None }
     }
 
@@ -368,7 +350,7 @@ impl Meter {
     }
 
     fn granted(&self) -> usize {
-        UNCHARGED_BYTES + self.charge.as_ref().map_or(0, Charge::bytes)
+        UNCHARGED_BYTES + self.charge.as_ref().map_or(0, Permit::amount)
     }
 
     /// Adds `bytes` to the response's size, and charges them to its memory pool.
@@ -405,11 +387,11 @@ impl Meter {
         if self.used <= granted {
             return Ok(());
         }
-        let more = (self.used - granted).max(CHARGE_STEP_BYTES).min(self.bytes_max);
+        let more = (self.used - granted).max(CHARGE_STEP_BYTES);
         let full = ResponseError::Full { wanted: self.used.saturating_mul(times).min(self.bytes_max) };
-        let mut permit = self.charge.take().map(|charge| charge.permit);
-        let is_granted = self.pool.try_grow(self.holder, &mut permit, units(more));
-        self.charge = permit.map(|permit| Charge { permit });
+        let mut permit = self.charge.take().unwrap_or_else(|| self.pool.empty_permit(self.holder));
+        let is_granted = permit.resize(self.holder, (permit.amount() + more).min(self.bytes_max));
+        self.charge = Some(permit).filter(|permit| permit.amount() > 0);
         if is_granted { Ok(()) } else { Err(full) }
     }
 
@@ -428,7 +410,7 @@ impl Meter {
     }
 
     /// Returns the response's size so far and its memory pool; `None` if no memory has been taken from the pool.
-    pub(super) fn held(&self) -> Option<(usize, Arc<SharedPool>)> {
+    pub(super) fn held(&self) -> Option<(usize, Arc<Pool>)> {
         self.charge.as_ref().map(|_| (self.used, Arc::clone(&self.pool)))
     }
 
@@ -467,7 +449,7 @@ impl Meter {
 
 struct Held {
     bytes: Bytes,
-    _charge: Charge,
+    _charge: Permit,
 }
 
 impl AsRef<[u8]> for Held {
@@ -507,7 +489,7 @@ impl Reply {
     /// be built.
     pub(crate) fn leave_out(&mut self) {
         if !std::mem::replace(&mut self.left_out, true) {
-            WRITE_RESPONSES.count_rejection();
+            self.answers.0.applied.count_rejection();
         }
         self.meter = self.answers.meter_applied();
     }

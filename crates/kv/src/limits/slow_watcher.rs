@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
+use super::pool::Pool;
 use super::responses::Meter;
-use super::shares::SharedPool;
 
 /// The read timeout of a large watch response, per complete MiB. A response below 1 MiB gets this time too.
 const READ_TIME_PER_MIB: Duration = Duration::from_secs(30);
@@ -71,7 +71,7 @@ impl Drop for PageCharge {
 }
 
 /// Aborts the stream once it has made no progress for `read_time` and another response waits for the pool.
-async fn watchdog(progress: Arc<Notify>, read_time: Duration, pool: Arc<SharedPool>, abort: StreamAbort) {
+async fn watchdog(progress: Arc<Notify>, read_time: Duration, pool: Arc<Pool>, abort: StreamAbort) {
     let mut wait = read_time;
     loop {
         wait = match timeout(wait, progress.notified()).await {

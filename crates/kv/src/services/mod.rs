@@ -34,6 +34,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Frame;
+use pontoon_node::flow_control::tenant_pool::Size;
 use pontoon_proto::etcdserverpb::auth_server::AuthServer;
 use pontoon_proto::etcdserverpb::cluster_server::ClusterServer;
 use pontoon_proto::etcdserverpb::kv_server::KvServer;
@@ -60,9 +61,10 @@ use crate::error::{EtcdError, Fault, ResponseError, outcome};
 use crate::idempotency_key::IdempotencyKey;
 use crate::keyspace::Directory;
 use crate::limits::hashing::Hashing;
+use crate::limits::pool::{Permit, Pool};
 use crate::limits::responses::Meter;
-use crate::limits::shares::{Holder, Permit, SharedPool};
-use crate::limits::stats::SNAPSHOTS;
+use crate::limits::shares::of_keyspace;
+use crate::limits::stats::{SNAPSHOTS, listed_pool};
 use crate::mvcc::state::Keyspace;
 
 /// The etcd version whose behaviour Pontoon implements and reports. Clients check it: etcd's client library may
@@ -81,7 +83,7 @@ struct Inner<C> {
     directory: Arc<dyn Directory>,
     limits: Limits,
     /// Permits for snapshots that are streamed to or from clients.
-    snapshots: SharedPool,
+    snapshots: Arc<Pool>,
     /// Permits for the watchers of all streams; see [`Limits::watchers_max`].
     watchers: Arc<Semaphore>,
     hashing: Hashing,
@@ -114,11 +116,7 @@ impl<C: Consensus> EtcdServices<C> {
             consensus,
             directory,
             limits,
-            snapshots: SharedPool::of_slots(
-                snapshot::KEYSPACE_SNAPSHOTS_MAX,
-                snapshot::SNAPSHOTS_MAX,
-                &SNAPSHOTS,
-            ),
+            snapshots: listed_pool(SNAPSHOTS, Size::for_tenant(snapshot::KEYSPACE_SNAPSHOTS_MAX)),
             watchers,
             hashing: Hashing::new(),
             leader_monitors: leaders::Monitors::default(),
@@ -151,6 +149,13 @@ impl<C: Consensus> EtcdServices<C> {
     #[must_use]
     pub fn watchers_max(&self) -> usize {
         self.0.limits.watchers_max
+    }
+
+    /// Returns the pools of password hashes and snapshots, for metrics.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pools(&self) -> [Arc<Pool>; 2] {
+        [&self.0.hashing.running, &self.0.snapshots].map(Arc::clone)
     }
 
     /// `etcdserverpb.KV`.
@@ -245,10 +250,8 @@ impl<C: Consensus> EtcdServices<C> {
     }
 
     fn take_snapshot_permit(&self, keyspace: &Keyspace) -> Result<Permit, Status> {
-        let mut permit = None;
-        self.0.snapshots.try_grow(Holder::keyspace(keyspace.group()), &mut permit, 1);
-        permit.ok_or_else(|| {
-            SNAPSHOTS.count_rejection();
+        self.0.snapshots.try_acquire(of_keyspace(keyspace.group()), 1).ok_or_else(|| {
+            self.0.snapshots.count_rejection();
             Status::resource_exhausted(format!(
                 "pontoon: this store is already saving or restoring {} keyspaces, or this keyspace {} times, which is its \
                  limit; try again later",

@@ -26,14 +26,14 @@ use tonic::{Code, Status};
 
 use super::session::Session;
 use crate::etcd;
-use crate::limits::shares::Permit;
+use crate::limits::pool::Permit;
 use crate::snapshot_file::SnapshotWriter;
 
 /// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
 pub(super) const SNAPSHOTS_MAX: usize = 5;
 
-/// The maximum number of concurrent snapshot streams of one keyspace. It is one below the store's limit, so
-/// that one keyspace cannot block the snapshots of others.
+/// The maximum number of concurrent snapshot streams of one keyspace. The pool then has one more for
+/// other keyspaces.
 pub(super) const KEYSPACE_SNAPSHOTS_MAX: usize = SNAPSHOTS_MAX - 1;
 
 /// The maximum number of snapshot chunks that are queued for the client's connection.

@@ -70,9 +70,9 @@ impl MemoryPools {
 
     /// Returns the memory that all pools hold when they are full.
     fn total(&self) -> u64 {
-        // Responses to reads and to writes have one pool each, and streams a quarter of one. Each pool is a quarter larger than a
+        // Responses to reads and to writes have one pool each, and streams a quarter of one. Each pool is 9/7 of a
         // keyspace's share.
-        let answers = (self.answers_bytes / 16).saturating_mul(45);
+        let answers = (self.answers_bytes / 28).saturating_mul(81);
         let counted = self.requests as u64 * REQUEST_BYTES + self.watchers as u64 * WATCHER_BYTES;
         let others = (2 * self.client_bytes + self.proposal_bytes) as u64 + self.peer_bytes + counted;
         self.budget.saturating_add(answers).saturating_add(others)

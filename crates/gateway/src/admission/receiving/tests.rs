@@ -3,11 +3,12 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use pontoon_flow::tenant_pool::Size;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::admission::metrics::PoolStats;
+use crate::admission::Pool;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -28,8 +29,8 @@ impl Body for Chunks {
 }
 
 fn layer(pool_bytes: usize, message_bytes_max: usize) -> ReceivingLayer {
-    static STATS: PoolStats = PoolStats::new("test");
-    ReceivingLayer { pool: Pool::new(pool_bytes, pool_bytes, &STATS), message_bytes_max }
+    let request_bytes = Pool::new("test", Size::of(pool_bytes, pool_bytes));
+    ReceivingLayer::new(Arc::new(Pools { request_bytes, ..Pools::default() }), message_bytes_max)
 }
 
 fn open(
@@ -66,9 +67,9 @@ async fn unfinished_requests_are_bounded_and_small_ones_still_pass() {
         }
         assert_eq!(next(&mut open(&layer, PUT, &first).1).await, Err(Code::ResourceExhausted));
         next(&mut open(&layer, PUT, &[message(1_000, 1_000)]).1).await.unwrap();
-        assert_eq!(layer.pool.used(), 10 * 100_005);
+        assert_eq!(layer.pools.request_bytes.used(), 10 * 100_005);
         drop(held);
-        assert_eq!(layer.pool.used(), 0);
+        assert_eq!(layer.pools.request_bytes.used(), 0);
     }
 }
 
@@ -77,10 +78,10 @@ async fn a_unary_request_stays_charged_until_it_is_done() {
     let layer = layer(1 << 20, usize::MAX);
     let request = async {
         next(&mut open(&layer, PUT, &[message(100_000, 100_000)]).1).await.unwrap();
-        assert_eq!(layer.pool.used(), 100_005);
+        assert_eq!(layer.pools.request_bytes.used(), 100_005);
     };
     admission::scope(Account::for_connection(), request).await;
-    assert_eq!(layer.pool.used(), 0);
+    assert_eq!(layer.pools.request_bytes.used(), 0);
 }
 
 #[tokio::test]
@@ -95,7 +96,7 @@ async fn a_stream_is_charged_for_its_largest_message_however_it_is_chunked() {
             received.extend_from_slice(&next(&mut body).await.unwrap());
         }
         assert!(received == sent);
-        assert_eq!(layer.pool.used(), 300_005, "chunks of {size}");
+        assert_eq!(layer.pools.request_bytes.used(), 300_005, "chunks of {size}");
     }
 }
 

@@ -1,14 +1,12 @@
 //! The timeout for a client that starts a message and does not complete it.
 
 use std::pin::Pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use pontoon_kv::Pool;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
-
-use crate::admission::metrics::RECEIVE_TIMEOUTS;
 
 /// The time that a client has to complete a message: enough for 1.5 MiB at 50 KiB/s.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,8 +25,9 @@ pub(crate) struct ReceiveTimeout {
 }
 
 impl ReceiveTimeout {
-    /// Call this whenever the body is pending within a message. Returns the error once the timeout has expired.
-    pub(crate) fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+    /// Call this whenever the body is pending within a message. Returns the error once the timeout has expired, and counts it
+    /// for `pool`.
+    pub(crate) fn poll_expired(&mut self, cx: &mut Context<'_>, pool: &Pool) -> Poll<Status> {
         let length = RECEIVE_TIMEOUT / TICKS;
         let tick = self.tick.get_or_insert_with(|| Box::pin(tokio::time::sleep(length)));
         while self.elapsed_ticks < TICKS {
@@ -36,7 +35,7 @@ impl ReceiveTimeout {
             self.elapsed_ticks += 1;
             tick.as_mut().reset(Instant::now() + length);
         }
-        RECEIVE_TIMEOUTS.fetch_add(1, Relaxed);
+        pool.count_timeout();
         let seconds = RECEIVE_TIMEOUT.as_secs();
         Poll::Ready(Status::deadline_exceeded(format!("the request was still incomplete after {seconds} s")))
     }

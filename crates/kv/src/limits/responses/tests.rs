@@ -24,6 +24,12 @@ fn only_large_responses_are_charged() {
 }
 
 #[test]
+fn a_response_may_grow_in_steps_to_the_limit() {
+    let mut meter = ResponsePools::new(5 << 19).meter();
+    assert!((0..40).all(|_| meter.add(64 << 10).is_ok()));
+}
+
+#[test]
 fn a_keyspace_limit_applies_even_if_memory_is_free() {
     let answers = ResponsePools::new(4 << 20);
     let mut own = answers.meter().within(Some(10_000));
@@ -36,7 +42,7 @@ fn a_keyspace_limit_applies_even_if_memory_is_free() {
 #[test]
 fn all_charges_are_returned_to_the_pool() {
     let answers = ResponsePools::new(8 << 20);
-    let free = || 8 * MIB - answers.0.reads.used() * UNIT_BYTES;
+    let free = || 8 * MIB - answers.0.reads.used();
     for keys in [1, 2, 10, 100] {
         let mut meter = answers.meter();
         for _ in 0..keys {
