@@ -93,7 +93,9 @@ impl Replicas {
     /// Opens the state machine of a replica, and returns it with its read side. Blocks.
     fn open_state(&self, placed: &Placed) -> Result<(Box<dyn StateMachine>, Reader), HostError> {
         let Placed { record, own, has_leftover } = placed;
-        let (group, dir) = (record.id(), self.dir_of(record.id(), *own));
+        let group = record.id();
+        // After a restart, the registry may still name a replica that has left this store, although the log is that of a later one.
+        let dir = self.dir_of(group, self.node().log().replica(group).unwrap_or(*own));
         // A crash may have interrupted an import.
         if *has_leftover || (record.kind() == IMPORTED && self.node().log().replica(group).is_none()) {
             self.destroy_states(&[group])?;
