@@ -22,12 +22,15 @@ use crate::eviction::EvictionHandle;
 use crate::handshake::{Established, Handshakes};
 use crate::preface::PrefaceTimeout;
 use crate::reload::ServerTls;
+use crate::revocation::Revocations;
 use crate::server_stream::ServerStream;
 
 /// The timeout for a connected client to send the HTTP/2 preface or its first HTTP/1 request header.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The back-off after `accept` fails, for example for lack of file descriptors. An immediate retry would fail again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The listener yields to the runtime after this many connections, so that connected clients do not wait behind a storm of new ones.
+const ACCEPTS_PER_ROUND: u64 = 16;
 /// TCP keep-alive: the idle time before the first probe, the interval between probes, and their number. A dead client is
 /// detected after 90 seconds; the kernel's default is two hours.
 const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(30);
@@ -49,6 +52,8 @@ pub struct ClientStream {
     /// Fires when the client's certificate is revoked. The connection is then closed, so that the client
     /// reconnects with its renewed certificate.
     revocation: Option<oneshot::Receiver<()>>,
+    /// Keeps the source of that signal running after the listener has closed.
+    _revocations: Option<Arc<Revocations>>,
     is_revoked: bool,
     /// The first byte, if [`Self::peek`] has read it and the server has not.
     peeked: Option<u8>,
@@ -141,8 +146,11 @@ async fn accept_all(
     let refusals = Arc::new(RejectionLog::new("a TLS handshake failed"));
     let full = RejectionLog::new("rejected a connection: the connection limit is reached");
     let failures = RejectionLog::new("cannot accept a connection");
-    loop {
+    for attempt in 1_u64.. {
         let accepted = if let Some(open) = &listener {
+            if attempt.is_multiple_of(ACCEPTS_PER_ROUND) {
+                tokio::task::yield_now().await;
+            }
             tokio::select! {
                 // The caller dropped the stream of accepted connections, so close the listener.
                 () = ready.closed() => return,
@@ -185,14 +193,13 @@ async fn accept_all(
                 established = handshakes.run(socket, remote) => established,
                 () = std::future::poll_fn(|cx| slot.poll_evicted(cx)) => return,
             };
-            let Established { stream, info, lifetime, verifier } = match established {
+            let Established { stream, info, lifetime, revocation } = match established {
                 Ok(established) => established,
                 Err(reason) => return refusals.log(Some(remote), &reason),
             };
-            let watched = verifier.zip(info.belongings.credential.clone());
             let mut stream = ClientStream::new(Io::Tls(stream), info, slot);
             stream.expiry = lifetime.map(|lifetime| Box::pin(tokio::time::sleep(lifetime)));
-            stream.revocation = watched.and_then(|(verifier, credential)| verifier.watch(credential));
+            (stream.revocation, stream._revocations) = revocation.unzip();
             // Passing the connection to the server fails only when the listener is being closed.
             let _ = ready.send(Ok(stream)).await;
         });
@@ -239,7 +246,17 @@ impl RejectionLog {
 impl ClientStream {
     fn new(io: Io, info: ConnectionInfo, slot: ConnectionSlot) -> Self {
         let preface = Some(PrefaceTimeout::within(PREFACE_TIMEOUT));
-        Self { io, info, preface, expiry: None, revocation: None, is_revoked: false, peeked: None, slot }
+        Self {
+            io,
+            info,
+            preface,
+            expiry: None,
+            revocation: None,
+            _revocations: None,
+            is_revoked: false,
+            peeked: None,
+            slot,
+        }
     }
 
     /// Accepts a connection of a simulation.

@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 pub(crate) const KEYSPACE_URI: &str = "pontoon://keyspace/";
 
 /// The identity in a verified certificate.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PeerCertificate {
     /// The subject's common name: in etcd, the user's name. The last one, if there are several.
     pub common_name: Option<Arc<str>>,
@@ -23,14 +23,10 @@ pub struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// Reads a certificate that the handshake has verified. A certificate that cannot be parsed has no common
-    /// name, and fails closed: it may have been meant for certain keyspaces, so it is restricted to a
-    /// nonexistent keyspace.
-    pub(crate) fn read(der: &CertificateDer<'_>) -> Self {
-        let Ok((_, certificate)) = X509Certificate::from_der(der) else {
-            return Self { common_name: None, keyspaces: BTreeSet::from([String::new()]) };
-        };
-        Self::of(&certificate)
+    /// The identity in a certificate that cannot be parsed. It fails closed: the certificate may have been meant for certain
+    /// keyspaces, so it is restricted to a nonexistent one.
+    pub(crate) fn unreadable() -> Self {
+        Self { common_name: None, keyspaces: BTreeSet::from([String::new()]) }
     }
 
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
@@ -38,7 +34,7 @@ impl PeerCertificate {
         let names = match certificate.subject_alternative_name() {
             Ok(Some(names)) => names.value.general_names.as_slice(),
             Ok(None) => &[],
-            Err(_) => return Self { common_name: None, keyspaces: BTreeSet::from([String::new()]) },
+            Err(_) => return Self::unreadable(),
         };
         let keyspaces = names
             .iter()
@@ -84,7 +80,7 @@ mod tests {
         let again = DnType::CustomDnType(vec![2, 5, 4, 3]);
         params.distinguished_name.push(again, DnValue::Utf8String("bob".to_owned()));
         let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signs");
-        let read = PeerCertificate::read(certificate.der());
+        let read = PeerCertificate::of(&X509Certificate::from_der(certificate.der()).expect("DER").1);
         assert_eq!(read.common_name.as_deref(), Some("bob"));
     }
 

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pontoon_platform::fair_semaphore::FairSemaphore;
@@ -16,16 +16,17 @@ use rustls::server::Acceptor;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::certificate::{PeerCertificate, validity};
 use crate::connect::HANDSHAKE_MAX;
 use crate::connection_info::ConnectionInfo;
 use crate::eviction::source_of;
 use crate::reload::{Audience, ServerTls};
+use crate::revocation::Revocations;
 use crate::server_stream::{ServerStream, invalid};
-use crate::trust::{Verifier, report, with_refused_certificate};
+use crate::trust::{Identity, Verifier, report, with_verdict};
 use crate::verify::describe;
 
 /// The longest wait for a turn. gRPC clients give up after 20 s.
@@ -48,10 +49,11 @@ fn thread_count() -> usize {
 }
 
 /// The handshakes of one listener.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Handshakes {
     tls: ServerTls,
     turns: Arc<FairSemaphore>,
+    revocations: OnceLock<Arc<Revocations>>,
 }
 
 /// A connection whose handshake has succeeded.
@@ -60,7 +62,8 @@ pub(crate) struct Established {
     pub(crate) info: ConnectionInfo,
     /// The time after which the connection must end, because the client's certificate expires.
     pub(crate) lifetime: Option<Duration>,
-    pub(crate) verifier: Option<Arc<Verifier>>,
+    /// The signal that the client's certificate is revoked, and its source.
+    pub(crate) revocation: Option<(oneshot::Receiver<()>, Arc<Revocations>)>,
 }
 
 /// A client's first bytes.
@@ -85,6 +88,8 @@ async fn read_hello(socket: &mut TcpStream) -> io::Result<Hello> {
                 Ok(None) => {}
                 Ok(Some(accepted)) => {
                     let server_name = accepted.client_hello().server_name().map(str::to_owned);
+                    // Thousands of clients may wait for their turn.
+                    bytes.shrink_to_fit();
                     return Ok(Hello { bytes, server_name });
                 }
                 Err((error, mut alert)) => {
@@ -113,12 +118,17 @@ fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
 }
 
 impl Handshakes {
-    pub(crate) fn new(tls: ServerTls) -> Self {
-        Self { tls, turns: FairSemaphore::new(TURNS_PER_THREAD * thread_count()) }
+    pub(crate) fn new(tls: ServerTls) -> Arc<Self> {
+        let turns = FairSemaphore::new(TURNS_PER_THREAD * thread_count());
+        Arc::new(Self { tls, turns, revocations: OnceLock::new() })
     }
 
     /// Runs one handshake. The error is the reason for the log.
-    pub(crate) async fn run(self, mut socket: TcpStream, remote: SocketAddr) -> Result<Established, String> {
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        mut socket: TcpStream,
+        remote: SocketAddr,
+    ) -> Result<Established, String> {
         let too_long = |_| "the handshake took too long".to_owned();
         let reason = |error: io::Error| tls_error(&error).map_or_else(|| error.to_string(), describe);
         let hello = timeout(HANDSHAKE_MAX, read_hello(&mut socket)).await.map_err(too_long)?;
@@ -136,100 +146,91 @@ impl Handshakes {
             }
         };
         let threads = THREADS.as_ref().map_err(|error| format!("no thread can run handshakes: {error}"))?;
+        let (tls, client) = (self.tls.clone(), (remote, server_name.clone()));
         let handshake = threads.spawn(async move {
-            let (config, verifier) = self.tls.config();
-            let (stream, refused) = with_refused_certificate(async {
+            let (config, verifier) = tls.config();
+            let (stream, verdict) = with_verdict(async {
                 let mut stream = ServerStream::start(socket, config, bytes)?;
                 drop(turn);
                 stream.finish_handshake().await.map(|()| stream)
             })
             .await;
-            match stream {
-                Ok(stream) => self.identify(stream, verifier, (remote, server_name)),
-                Err(error) => {
+            match (stream, verdict, verifier) {
+                (Ok(stream), Some(Ok(identity)), _) => Ok((Some(identity), stream)),
+                (Ok(stream), _, Some(verifier)) => {
+                    Ok((Some(identify_resumed(&stream, &verifier, client)?), stream))
+                }
+                (Ok(stream), _, None) => Ok((None, stream)),
+                (Err(error), verdict, _) => {
                     if let Some(error) = tls_error(&error) {
-                        report(&self.tls.trust(), error, (remote, server_name), refused);
+                        report(&tls.trust(), error, client, verdict.and_then(Result::err));
                     }
                     Err(reason(error))
                 }
             }
         });
         let ended = timeout(HANDSHAKE_MAX, AbortOnDropHandle::new(handshake)).await.map_err(too_long)?;
-        ended.map_err(|error| error.to_string())?
-    }
-
-    /// Decides what the client's certificate allows.
-    fn identify(
-        &self,
-        stream: Box<ServerStream>,
-        verifier: Option<Arc<Verifier>>,
-        (remote, server_name): (SocketAddr, Option<String>),
-    ) -> Result<Established, String> {
-        let chain = stream.peer_certificates().and_then(<[_]>::split_first);
-        let mut info = ConnectionInfo {
+        let (identity, stream) = ended.map_err(|error| error.to_string())??;
+        let info = ConnectionInfo {
             remote: Some(remote),
             encrypted: true,
-            server_name: server_name.as_deref().map(Arc::from),
-            certificate: chain.map(|(leaf, _)| Arc::new(PeerCertificate::read(leaf))),
+            server_name: server_name.map(Arc::from),
             ..ConnectionInfo::default()
         };
-        if let Some(verifier) = &verifier
-            && let Err(error) = bind(&mut info, &stream, verifier)
-        {
-            let refused = chain.map(|chain| verifier.refusal(chain, error.clone(), true));
-            report(&self.tls.trust(), &error, (remote, server_name), refused);
-            return Err(error.to_string());
+        let mut established = Established { stream, info, lifetime: None, revocation: None };
+        if let Some(identity) = identity {
+            self.authorize(&mut established, identity)?;
         }
-        let is_bound = info.certificate.as_ref().is_some_and(|shown| !shown.keyspaces.is_empty());
-        let mut lifetime = time_to_expiry(&stream, &info);
-        match self.tls.audience() {
-            Audience::Clients => {}
+        Ok(established)
+    }
+
+    /// Gives a connection the rights and the lifetime of its client's certificate.
+    fn authorize(&self, connection: &mut Established, identity: Identity) -> Result<(), &'static str> {
+        let Identity { certificate, credential, expiry } = identity;
+        let (is_bound, mut certificate) = (!certificate.keyspaces.is_empty(), Arc::new(certificate));
+        if let Some((credential, trust)) = credential.zip(self.tls.trust().get()) {
+            let revocations = self.revocations.get_or_init(|| Revocations::new(Arc::clone(trust)));
+            let (shared, revoked) = revocations.register((certificate, Arc::new(credential)));
+            (certificate, connection.info.belongings.credential) = (shared.0, Some(shared.1));
+            connection.revocation = Some((revoked, Arc::clone(revocations)));
+        }
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let lifetime = expiry.map(|expiry| expiry.saturating_sub(now));
+        (connection.info.certificate, connection.lifetime) = match self.tls.audience() {
+            Audience::Clients => (Some(certificate), lifetime),
             Audience::Peers if is_bound => {
-                return Err("a certificate that is bound to keyspaces cannot act as a store".to_owned());
+                return Err("a certificate that is bound to keyspaces cannot act as a store");
             }
             Audience::Monitors if is_bound => {
-                return Err(
-                    "a certificate that is bound to keyspaces cannot read the store's metrics".to_owned()
-                );
+                return Err("a certificate that is bound to keyspaces cannot read the store's metrics");
             }
-            Audience::Peers => lifetime = None,
-            Audience::Monitors => info.certificate = None,
-        }
-        Ok(Established { stream, info, lifetime, verifier })
+            Audience::Peers => (Some(certificate), None),
+            Audience::Monitors => (None, lifetime),
+        };
+        Ok(())
     }
 }
 
-/// Restricts a connection to the keyspaces that accept its client certificate. This verifies the chain a
-/// second time: rustls does not return the verifier's result, and skips the verifier for a resumed session.
-fn bind(info: &mut ConnectionInfo, stream: &ServerStream, verifier: &Verifier) -> Result<(), rustls::Error> {
-    // If per-keyspace certificates are not enabled, only the listener's own CAs can have accepted the chain.
-    if verifier.trust.get().is_none() {
-        return Ok(());
-    }
+/// Identifies the client of a resumed session, for which rustls skips the verifier. The error is the reason for the log.
+fn identify_resumed(
+    stream: &ServerStream,
+    verifier: &Verifier,
+    client: (SocketAddr, Option<String>),
+) -> Result<Identity, String> {
     let chain = stream.peer_certificates().and_then(<[_]>::split_first);
-    let (leaf, intermediates) = chain.ok_or(rustls::Error::NoCertificatesPresented)?;
-    let Some(credential) = verifier.identify(leaf, intermediates, UnixTime::now())? else { return Ok(()) };
-    if let Some(accepted) = &credential.accepted_by {
-        // Reject the certificate if the pinned certificate or CA that accepted it lists no keyspace. An empty
-        // set of keyspaces means "unrestricted", and would grant access to all of them.
-        if accepted.keyspaces.is_empty() {
-            return Err(rustls::CertificateError::UnknownIssuer.into());
-        }
-        let keyspaces = accepted.keyspaces.iter().cloned().collect();
-        info.certificate = Some(Arc::new(PeerCertificate { keyspaces, ..PeerCertificate::read(leaf) }));
-    }
-    info.belongings.credential = Some(Arc::new(credential));
-    Ok(())
-}
-
-/// The time until the client's certificate or its keyspace's CA expires; `None` without a certificate.
-fn time_to_expiry(stream: &ServerStream, info: &ConnectionInfo) -> Option<Duration> {
-    // Use only the leaf certificate's expiry: clients may send further certificates that the verified chain
-    // does not use.
-    let leaf = stream.peer_certificates()?.get(..1)?;
-    // Add a second, because a certificate's `notAfter` names its last valid second.
-    let end = Duration::from_secs(u64::try_from(validity(leaf)?.end).ok()? + 1);
-    let accepted = info.bound_credential().and_then(|credential| credential.accepted_by.as_ref());
-    let end = accepted.map_or(end, |accepted| end.min(accepted.expiry()));
-    Some(end.saturating_sub(SystemTime::now().duration_since(UNIX_EPOCH).ok()?))
+    let identified = match chain {
+        None => Err(rustls::Error::NoCertificatesPresented),
+        // Only the listener's own CAs can have accepted the chain, and a change of those ends all sessions.
+        Some((leaf, _)) if verifier.trust.get().is_none() => Ok(Identity::read(leaf).0),
+        Some((leaf, intermediates)) => verifier.identify(leaf, intermediates, UnixTime::now()),
+    };
+    identified.map_err(|error| {
+        report(
+            &verifier.trust,
+            &error,
+            client,
+            chain.map(|chain| verifier.refusal(chain, error.clone(), true)),
+        );
+        error.to_string()
+    })
 }

@@ -46,6 +46,7 @@ mod policy;
 mod preface;
 mod reload;
 mod reloader;
+mod revocation;
 mod self_check;
 mod server_stream;
 mod summary;

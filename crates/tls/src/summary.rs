@@ -73,7 +73,10 @@ impl Summary {
     /// Reads a certificate in DER; `None` if it is malformed.
     #[must_use]
     pub fn read(der: &[u8]) -> Option<Self> {
-        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        X509Certificate::from_der(der).ok().map(|(_, certificate)| Self::of(&certificate))
+    }
+
+    pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
         let (mut subject_key, mut issuer_key, mut hosts) = (None, None, Vec::new());
         for extension in certificate.extensions() {
             match extension.parsed_extension() {
@@ -87,10 +90,10 @@ impl Summary {
                 _ => {}
             }
         }
-        let PeerCertificate { common_name, keyspaces } = PeerCertificate::of(&certificate);
+        let PeerCertificate { common_name, keyspaces } = PeerCertificate::of(certificate);
         let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
         let (subject, issuer) = (certificate.subject().as_raw(), certificate.issuer().as_raw());
-        Some(Self {
+        Self {
             key: sha256(certificate.public_key().raw),
             common_name: common_name.as_deref().unwrap_or_default().to_owned(),
             begins_ms: ms(certificate.validity().not_before.timestamp()),
@@ -101,7 +104,7 @@ impl Summary {
             hosts,
             subject_digests: name_digests(subject, subject_key),
             issuer_digests: name_digests(issuer, issuer_key),
-        })
+        }
     }
 
     /// Reads the certificates of a PEM text, each with its DER; `None` if one is malformed or there is none.

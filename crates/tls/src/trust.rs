@@ -18,8 +18,10 @@ use rustls::{
     AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error, InvalidMessage,
     RootCertStore, SignatureScheme,
 };
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::certificate::PeerCertificate;
 use crate::summary::{Sha256, Summary};
 use crate::verify::Authorities;
 
@@ -30,7 +32,7 @@ const INTERMEDIATES_MAX: usize = 3;
 const CANDIDATES_MAX: usize = 8;
 
 /// A client certificate or a CA that one or more keyspaces trust.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Accepted {
     /// The digest of the trusted certificate's public key.
     pub key: Sha256,
@@ -88,16 +90,45 @@ pub(crate) struct RefusedCertificate {
     expired_for: Vec<String>,
 }
 
-tokio::task_local! {
-    /// The certificate that the verifier has refused in this task's handshake. rustls returns only the error.
-    static REFUSED: RefCell<Option<RefusedCertificate>>;
+/// The client that a verified certificate identifies.
+pub(crate) struct Identity {
+    pub(crate) certificate: PeerCertificate,
+    /// Present if the certificate is bound to keyspaces, and the listener can revoke it.
+    pub(crate) credential: Option<BoundCredential>,
+    /// The time since 1970 at which the certificate or its keyspace's CA expires. Clients may send further certificates that the
+    /// verified chain does not use, so those do not count.
+    pub(crate) expiry: Option<Duration>,
 }
 
-/// Runs a handshake, and also returns the client certificate that its [`Verifier`] refused.
-pub(crate) async fn with_refused_certificate<T>(
-    handshake: impl Future<Output = T>,
-) -> (T, Option<RefusedCertificate>) {
-    REFUSED.scope(RefCell::new(None), async { (handshake.await, REFUSED.with(RefCell::take)) }).await
+impl Identity {
+    /// Reads a certificate without verifying it. Parsing costs about as much as a signature, so a handshake does it once.
+    pub(crate) fn read(leaf: &CertificateDer<'_>) -> (Self, Option<Summary>) {
+        let parsed = X509Certificate::from_der(leaf).ok().map(|(_, parsed)| parsed);
+        let certificate = parsed.as_ref().map_or_else(PeerCertificate::unreadable, PeerCertificate::of);
+        let summary = parsed.as_ref().map(Summary::of);
+        (
+            Self { certificate, credential: None, expiry: summary.as_ref().map(|it| expiry(it.ends_ms)) },
+            summary,
+        )
+    }
+}
+
+/// Returns the time since 1970 at which a certificate stops being valid. Its `notAfter` names the last valid second.
+fn expiry(ends_ms: u64) -> Duration {
+    Duration::from_millis(ends_ms.saturating_add(1000))
+}
+
+/// The [`Verifier`]'s decision on a client certificate.
+pub(crate) type Verdict = Result<Identity, Box<RefusedCertificate>>;
+
+tokio::task_local! {
+    /// The verdict in this task's handshake. rustls returns only whether the certificate is valid.
+    static VERDICT: RefCell<Option<Verdict>>;
+}
+
+/// Runs a handshake, and also returns its [`Verifier`]'s verdict. A resumed session has none.
+pub(crate) async fn with_verdict<T>(handshake: impl Future<Output = T>) -> (T, Option<Verdict>) {
+    VERDICT.scope(RefCell::new(None), async { (handshake.await, VERDICT.with(RefCell::take)) }).await
 }
 
 /// Reports a failed handshake to `trust`, if a certificate or plaintext is the cause.
@@ -105,7 +136,7 @@ pub(crate) fn report(
     trust: &SharedTrust,
     error: &Error,
     (remote, server_name): (SocketAddr, Option<String>),
-    refused: Option<RefusedCertificate>,
+    refused: Option<Box<RefusedCertificate>>,
 ) {
     let (by_client, is_plaintext) = match error {
         Error::NoCertificatesPresented | Error::InvalidCertificate(_) => (false, false),
@@ -131,9 +162,9 @@ pub(crate) fn report(
 
 /// Fails the handshake if its certificate was refused, and records whether the client's signature is valid.
 fn finish(signature: Result<HandshakeSignatureValid, Error>) -> Result<HandshakeSignatureValid, Error> {
-    let refusal = REFUSED.try_with(|refused| {
-        let mut refused = refused.borrow_mut();
-        let refused = refused.as_mut()?;
+    let refusal = VERDICT.try_with(|verdict| {
+        let mut verdict = verdict.borrow_mut();
+        let refused = verdict.as_mut()?.as_mut().err()?;
         refused.has_key = signature.is_ok();
         Some(refused.error.clone())
     });
@@ -141,7 +172,7 @@ fn finish(signature: Result<HandshakeSignatureValid, Error>) -> Result<Handshake
 }
 
 /// The verified client certificate of a connection, if it is restricted to certain keyspaces.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct BoundCredential {
     /// The digest of the certificate's public key.
@@ -168,67 +199,51 @@ impl Verifier {
         (leaf, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
         error: Error,
         has_key: bool,
-    ) -> RefusedCertificate {
+    ) -> Box<RefusedCertificate> {
         let summary = Summary::read(leaf);
         // The expiry is checked before the issuer's signature, so the error does not show that the certificate is genuine.
         let expired_for = summary.as_ref().and_then(|summary| {
             let end = UnixTime::since_unix_epoch(Duration::from_millis(summary.ends_ms));
-            let credential =
-                (end < UnixTime::now()).then(|| self.identify(leaf, intermediates, end))?.ok()??;
-            Some(
-                credential
-                    .accepted_by
-                    .map_or_else(|| summary.keyspaces.iter().cloned().collect(), |it| it.keyspaces),
-            )
+            let identity = (end < UnixTime::now()).then(|| self.identify(leaf, intermediates, end))?.ok()?;
+            let accepted_by = identity.credential?.accepted_by;
+            Some(accepted_by.map_or_else(|| summary.keyspaces.iter().cloned().collect(), |it| it.keyspaces))
         });
-        RefusedCertificate { summary, error, has_key, expired_for: expired_for.unwrap_or_default() }
+        Box::new(RefusedCertificate { summary, error, has_key, expired_for: expired_for.unwrap_or_default() })
     }
 
-    /// Verifies a client's certificate chain. Returns `None` for a valid certificate that is not restricted
-    /// to keyspaces.
+    /// Verifies a client's certificate chain, and restricts it to the keyspaces that accept it.
     pub(crate) fn identify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Option<BoundCredential>, Error> {
+    ) -> Result<Identity, Error> {
         let by_listener = self.listener.verify_client_cert(leaf, intermediates, now);
-        let Some((trust, summary)) = self.trust.get().and_then(|trust| Some((trust, Summary::read(leaf)?)))
-        else {
-            return by_listener.map(|_| None);
+        let (mut identity, summary) = Identity::read(leaf);
+        let Some((trust, summary)) = self.trust.get().zip(summary) else {
+            return by_listener.map(|_| identity);
         };
         let accepted_by = match by_listener {
-            Ok(_) if summary.keyspaces.is_empty() => return Ok(None),
+            Ok(_) if summary.keyspaces.is_empty() => return Ok(identity),
+            _ if trust.is_revoked(&summary.key) => return Err(CertificateError::Revoked.into()),
             Ok(_) => None,
-            Err(_) if trust.is_revoked(&summary.key) => None,
             Err(error) => Some(accepted_by(&**trust, (leaf, &summary), intermediates, now, error)?),
         };
-        if trust.is_revoked(&summary.key) {
-            return Err(CertificateError::Revoked.into());
-        }
-        Ok(Some(BoundCredential { key: summary.key, accepted_by }))
-    }
-
-    /// Returns a channel that receives a message when the client certificate `credential` is no longer
-    /// accepted, for example after its revocation.
-    pub(crate) fn watch(&self, credential: Arc<BoundCredential>) -> Option<oneshot::Receiver<()>> {
-        let trust = Arc::clone(self.trust.get()?);
-        let (mut changes, (mut sender, receiver)) = (trust.changes(), oneshot::channel());
-        tokio::spawn(async move {
-            while credential.holds(&*trust) {
-                tokio::select! {
-                    changed = changes.changed() => if changed.is_err() { return },
-                    () = sender.closed() => return,
-                }
+        if let Some(accepted) = &accepted_by {
+            // An empty set of keyspaces means "unrestricted", and would grant access to all of them.
+            if accepted.keyspaces.is_empty() {
+                return Err(CertificateError::UnknownIssuer.into());
             }
-            let _ = sender.send(());
-        });
-        Some(receiver)
+            identity.certificate.keyspaces = accepted.keyspaces.iter().cloned().collect();
+            identity.expiry = Some(expiry(summary.ends_ms.min(accepted.ends_ms)));
+        }
+        Ok(Identity { credential: Some(BoundCredential { key: summary.key, accepted_by }), ..identity })
     }
 }
 
 impl BoundCredential {
-    fn holds(&self, trust: &dyn KeyspaceTrust) -> bool {
+    /// Returns whether the certificate is still accepted.
+    pub(crate) fn holds(&self, trust: &dyn KeyspaceTrust) -> bool {
         let is_still_accepted = |then: &Accepted| {
             trust
                 .find(&then.key, 1)
@@ -281,14 +296,6 @@ fn verifier_of(ca: &[u8]) -> Option<Arc<dyn ClientCertVerifier>> {
     Some(Arc::new(Authorities::new(vec![ca.to_vec().into()]).ok()?))
 }
 
-impl Accepted {
-    /// The time since 1970 at which the certificate stops being valid. `notAfter` names the last valid
-    /// second.
-    pub(crate) fn expiry(&self) -> Duration {
-        Duration::from_millis(self.ends_ms.saturating_add(1000))
-    }
-}
-
 impl ClientCertVerifier for Verifier {
     /// Sends no list of accepted CAs. Go and Java clients withhold a certificate whose issuer is missing from
     /// a non-empty list, and a complete list would reveal all tenants.
@@ -302,19 +309,19 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Err(error) = self.identify(leaf, intermediates, now) else {
-            return Ok(ClientCertVerified::assertion());
-        };
-        // Defer the refusal to the client's signature, which follows and shows whether the client owns the certificate. If
-        // keyspaces have certificates, the listener also verifies the chain again after the handshake. The task has no such
-        // variable when a store checks its own certificate.
-        let defer = |refused: &RefCell<_>| {
-            refused.replace(Some(self.refusal((leaf, intermediates), error.clone(), false)))
-        };
-        if self.trust.get().is_some() && REFUSED.try_with(defer).is_ok() {
-            return Ok(ClientCertVerified::assertion());
+        // The task has no verdict when a store checks its own certificate.
+        let record = |verdict| VERDICT.try_with(|own| own.replace(Some(verdict))).is_ok();
+        match self.identify(leaf, intermediates, now) {
+            Ok(identity) => _ = record(Ok(identity)),
+            // Defer the refusal to the client's signature, which follows and shows whether the client owns the certificate.
+            Err(error) => {
+                let refusal = || self.refusal((leaf, intermediates), error.clone(), false);
+                if self.trust.get().is_none() || !record(Err(refusal())) {
+                    return Err(error);
+                }
+            }
         }
-        Err(error)
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -387,7 +394,7 @@ mod tests {
         let trust: Arc<dyn KeyspaceTrust> = Arc::new(Listed(listed.iter().map(read).collect()));
         let verifier = Verifier { listener, trust: Arc::new(OnceLock::from(trust)) };
         let now = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + later);
-        let credential = verifier.identify(&der.into(), &[], now)?.expect("bound");
+        let credential = verifier.identify(&der.into(), &[], now)?.credential.expect("bound");
         Ok(credential.accepted_by.expect("by a keyspace").keyspaces.remove(0))
     }
 

@@ -89,6 +89,8 @@ pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 
 /// Parses a certificate if it is X.509 v1.
 pub(crate) fn parse_v1(der: &[u8]) -> Option<X509Certificate<'_>> {
+    // rustls parses only v3, and is much faster than `parse`.
+    ParsedCertificate::try_from(&CertificateDer::from(der)).err()?;
     parse(der).filter(|it| it.version() == X509Version::V1 && it.extensions().is_empty())
 }
 
@@ -192,6 +194,11 @@ impl Authorities {
         now: UnixTime,
         error: Error,
     ) -> Result<(), Error> {
+        let is_in_file = self.certificates.iter().any(|trusted| trusted.as_ref() == der.as_ref());
+        // The common case: a well-formed v3 certificate that only a keyspace trusts.
+        if !is_in_file && matches!(error, Error::InvalidCertificate(CertificateError::UnknownIssuer)) {
+            return Err(error);
+        }
         let Some(leaf) = parse(der) else { return Err(error) };
         let is_v1 = parse_v1(der).is_some();
         if is_v1 && matches!(usage, Usage::Server) {
@@ -199,7 +206,7 @@ impl Authorities {
                 "the certificate is X.509 v1, which cannot name a host; {NEEDS_V3}"
             )));
         }
-        if self.certificates.iter().any(|trusted| trusted.as_ref() == der.as_ref()) {
+        if is_in_file {
             if !usage.is_allowed_by(&leaf) {
                 return Err(CertificateError::InvalidPurpose.into());
             }

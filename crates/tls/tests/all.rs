@@ -2,4 +2,5 @@
 
 mod connection_limit;
 mod handshakes;
+mod resumption;
 mod streams;
