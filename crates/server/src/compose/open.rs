@@ -92,8 +92,16 @@ fn not_bound(error: &std::io::Error, message: String) -> anyhow::Error {
     if is_transient_bind_error(error) { anyhow::Error::msg(message) } else { UsageError::new(message).into() }
 }
 
+/// Listens with the longest accept queue that the kernel allows (`net.core.somaxconn`). With tokio's 128, the kernel drops most
+/// dials after a restart, and their clients wait for seconds until they retransmit.
+async fn listen(address: &str) -> std::io::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await?;
+    rustix::net::listen(&listener, i32::MAX)?;
+    Ok(listener)
+}
+
 async fn bind(flag: &str, address: &str, retry: StartupRetry) -> anyhow::Result<TcpListener> {
-    let bound = retry.wait(async || TcpListener::bind(address).await, is_transient_bind_error).await;
+    let bound = retry.wait(async || listen(address).await, is_transient_bind_error).await;
     bound.map_err(|error| {
         let message = format!(
             "{flag} {address} cannot be bound: {error}; each listener needs a free address of this machine; stop what \
@@ -289,4 +297,22 @@ fn names_a_grown_cluster(config: &Config, header: &Header, registry: &Registry) 
     let is_ours = identity::cluster_id(&config.cluster_token, founders) == header.cluster;
     let is_known = |name: &str| registry.stores.values().any(|store| store.name == name);
     is_ours && config.initial_cluster.iter().all(|store| is_known(&store.name))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::net::TcpStream;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn hundreds_of_dials_wait_in_the_accept_queue() {
+        let listener = super::listen("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound");
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("readable");
+        for dial in 0..allowed.trim().parse::<usize>().expect("a number").min(500) {
+            // A closed connection stays in the queue.
+            let queued = TcpStream::connect_timeout(&address, Duration::from_secs(10));
+            assert!(queued.is_ok(), "dial {dial}: {queued:?}");
+        }
+    }
 }
