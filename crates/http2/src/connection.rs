@@ -29,6 +29,8 @@ use crate::stream::{Answer, Incoming, Shared};
 const READ_BYTES: usize = 32 << 10;
 /// The task yields to the runtime after this many reads or writes.
 const IO_CALLS_PER_POLL: usize = 4;
+/// It also yields after a batch of output of this size.
+const LARGE_WRITE_BYTES: usize = 64 << 10;
 /// While small calls are in flight, a connection keeps empty buffers up to this capacity for reuse. An idle one keeps none.
 const KEPT_BYTES_MAX: usize = 4 << 10;
 
@@ -149,10 +151,19 @@ where
             poll_fn(|cx| connection.poll_write(cx)).await?;
             connection.io.shutdown().await
         };
-        // Ignore errors, because the client may already be gone.
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, final_flush).await;
+        // Ignore errors, because the client may already be gone. The box keeps the timer out of every open connection's task.
+        let _ = Box::pin(tokio::time::timeout(CLOSE_TIMEOUT, final_flush)).await;
     }
     ended
+}
+
+/// Has the task polled again after the runtime has checked the other sockets. If the task woke itself, tokio would check them only
+/// after 61 polls, which take over 10 ms while a connection sends a long list.
+fn yield_to_runtime<T>(cx: &mut Context<'_>) -> Poll<T> {
+    // The first poll schedules the wake-up.
+    let first = pin!(tokio::task::yield_now()).poll(cx);
+    debug_assert!(first.is_pending());
+    Poll::Pending
 }
 
 /// The keep-alive state of a connection since its timer last fired: the client has sent something (`Heard`),
@@ -256,8 +267,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
             received.map_err(|Fault(_, words)| Ended::Rule(words))?;
             self.begin_all();
         }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        yield_to_runtime(cx)
     }
 
     fn begin_all(&mut self) {
@@ -318,8 +328,10 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 bytes => self.written += bytes,
             }
+            if self.written == self.writing.len() && self.written >= LARGE_WRITE_BYTES {
+                break;
+            }
         }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        yield_to_runtime(cx)
     }
 }

@@ -66,32 +66,63 @@ fn put_string(out: &mut Vec<u8>, string: &[u8]) {
 /// Decodes a client's header blocks. It must see all of them, in order.
 #[derive(Debug)]
 pub(crate) struct Decoder {
-    /// The dynamic table, newest first. An entry is the name and value concatenated, and the name's length.
-    table: VecDeque<(Box<[u8]>, usize)>,
-    bytes: usize,
+    /// The dynamic table, newest first.
+    table: VecDeque<Entry>,
+    /// The entries' names and values, oldest first. gRPC adds each call's timeout to the table, so it has many small entries.
+    text: Vec<u8>,
+    /// The bytes that have been evicted from the front of `text`, modulo 2^16.
+    evicted: u16,
     bytes_max: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    /// The position in [`Decoder::text`] plus [`Decoder::evicted`], which an eviction does not change.
+    start: u16,
+    name_bytes: u16,
+    bytes: u16,
 }
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { table: VecDeque::new(), bytes: 0, bytes_max: TABLE_BYTES }
+        Self { table: VecDeque::new(), text: Vec::new(), evicted: 0, bytes_max: TABLE_BYTES }
     }
 }
 
 impl Decoder {
     fn field(&self, index: usize) -> Option<(&[u8], &[u8])> {
         let index = index.checked_sub(1)?;
-        match STATIC.get(index) {
-            Some((name, value)) => Some((name.as_bytes(), value.as_bytes())),
-            None => self.table.get(index - STATIC.len()).map(|(both, name)| both.split_at(*name)),
+        if let Some((name, value)) = STATIC.get(index) {
+            return Some((name.as_bytes(), value.as_bytes()));
         }
+        let entry = self.table.get(index - STATIC.len())?;
+        let text = &self.text[entry.start.wrapping_sub(self.evicted).into()..][..entry.bytes.into()];
+        Some(text.split_at(entry.name_bytes.into()))
     }
 
-    fn evict(&mut self) {
-        while self.bytes > self.bytes_max
-            && let Some((both, _)) = self.table.pop_back()
-        {
-            self.bytes -= both.len() + FIELD_BYTES;
+    /// Returns the table's size as HPACK counts it.
+    fn bytes(&self) -> usize {
+        self.text.len() + self.table.len() * FIELD_BYTES
+    }
+
+    /// Evicts entries until `bytes` more fit, or none is left. Returns whether they fit.
+    fn make_room(&mut self, bytes: usize) -> bool {
+        while self.bytes() + bytes > self.bytes_max {
+            let Some(oldest) = self.table.pop_back() else { return false };
+            self.text.drain(..usize::from(oldest.bytes));
+            self.evicted = self.evicted.wrapping_add(oldest.bytes);
+        }
+        true
+    }
+
+    /// Adds a field, given as its name and value concatenated. One that exceeds the table only empties it.
+    fn insert(&mut self, field: &[u8], name_bytes: usize) {
+        if self.make_room(field.len() + FIELD_BYTES) {
+            // All three lengths are at most `TABLE_BYTES`.
+            let start = self.evicted.wrapping_add(self.text.len() as u16);
+            self.table.push_front(Entry { start, name_bytes: name_bytes as u16, bytes: field.len() as u16 });
+            self.text.reserve_exact(field.len());
+            self.text.extend_from_slice(field);
         }
     }
 
@@ -99,7 +130,7 @@ impl Decoder {
     pub(crate) fn decode(&mut self, mut block: &[u8], mut show: impl FnMut(&[u8], &[u8])) -> Option<()> {
         while block.first().is_some_and(|first| first & 0xe0 == RESIZE) {
             self.bytes_max = take_number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?;
-            self.evict();
+            self.make_room(0);
         }
         let (mut both, mut left) = (Vec::new(), DECODED_BYTES_MAX);
         let mut show = |name: &[u8], value: &[u8]| {
@@ -127,9 +158,7 @@ impl Decoder {
             take_string(&mut block, &mut both)?;
             show(&both[..name], &both[name..])?;
             if is_remembered {
-                self.bytes += both.len() + FIELD_BYTES;
-                self.table.push_front((both.as_slice().into(), name));
-                self.evict();
+                self.insert(&both, name);
             }
         }
         Some(())
@@ -218,6 +247,25 @@ fn literal(out: &mut Vec<u8>, kind: u8, (name, value): (&[u8], &[u8])) {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_table_full_of_timeouts_stays_small_and_keeps_the_newest_fields() {
+        let (mut decoder, value) = (Decoder::default(), |call: usize| format!("{}u", call * 997));
+        // Enough calls for the entries' positions to wrap several times.
+        for call in 0..10_000 {
+            decoder.insert(format!("grpc-timeout{}", value(call)).as_bytes(), 12);
+            for age in [0, decoder.table.len() - 1] {
+                assert_eq!(
+                    decoder.field(62 + age),
+                    Some((&b"grpc-timeout"[..], value(call - age).as_bytes()))
+                );
+            }
+        }
+        assert_eq!(decoder.table.len(), TABLE_BYTES / (20 + FIELD_BYTES));
+        assert!(decoder.text.capacity() + decoder.table.capacity() * size_of::<Entry>() < 2500);
+        decoder.insert(&vec![b'x'; 70_000], 1);
+        assert_eq!((decoder.bytes(), decoder.field(62)), (0, None));
+    }
+
     fn fields(decoder: &mut Decoder, block: &[u8]) -> Option<Vec<String>> {
         let mut fields = Vec::new();
         let show = |name: &[u8], value: &[u8]| {
@@ -238,7 +286,7 @@ mod tests {
             fields(&mut decoder, b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf").unwrap(),
             wanted
         );
-        assert_eq!(decoder.bytes, 110);
+        assert_eq!(decoder.bytes(), 110);
         assert_eq!(fields(&mut decoder, b"\x20\xbe"), None, "the table was emptied");
     }
 

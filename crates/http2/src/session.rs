@@ -269,6 +269,10 @@ impl Session {
                 *buffer = Vec::new();
             }
         }
+        if self.streams.is_empty() {
+            // An emptied map keeps its root node.
+            self.streams = BTreeMap::new();
+        }
         if self.arrivals.requests.is_empty() {
             self.arrivals = Arrivals::default();
         }

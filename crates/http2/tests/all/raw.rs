@@ -64,6 +64,18 @@ impl Client {
     }
 }
 
+#[tokio::test]
+async fn a_long_response_lets_the_runtime_poll_other_sockets() {
+    let mut client = Client::new(4 << 20).await;
+    let windows = [frame(SETTINGS, 0, 0, &[0, 4, 1, 0, 0, 0]), frame(WINDOW_UPDATE, 0, 0, &[1, 0, 0, 0])];
+    client.socket.write_all(&[windows.concat(), request(1, "/long")].concat()).await.unwrap();
+    // The other end is closed, so this socket is readable as soon as the runtime polls it.
+    let (other, _) = tokio::net::UnixStream::pair().unwrap();
+    other.readable().await.unwrap();
+    let sent = client.socket.read(&mut vec![0; 2 << 20]).await.unwrap();
+    assert!((64 << 10..512 << 10).contains(&sent), "{sent} bytes of 1 MiB came first");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_protocol_error_ends_the_connection_with_its_code() {
     let waits = |then: Vec<u8>| [request(1, "/wait"), then].concat();
