@@ -7,6 +7,7 @@
 //! | `listener/unread_body.rs` | keeps or closes an HTTP/1.1 connection after an early response |
 //! | `listener/dismissal.rs` | ends the connection of a client whose keyspace is fenced |
 //! | `listener/http2.rs` | dispatches HTTP/2 requests |
+//! | `listener/stream_queue.rs` | lets requests pass a storm of resuming streams |
 //! | `listener/fast_path.rs` | serves small KV calls without the layer stack |
 //! | `listener/router.rs` | the innermost service of the layer stack: fair queue, then routing |
 //! | `listener/stage.rs` | a store's startup stage |
@@ -19,5 +20,6 @@ pub(crate) mod http2;
 pub(crate) mod router;
 pub(crate) mod server;
 pub(crate) mod stage;
+mod stream_queue;
 pub(crate) mod tunnels;
 mod unread_body;

@@ -279,6 +279,23 @@ fn a_compaction_right_after_writes_does_not_cancel_a_watcher_that_keeps_up() {
     });
 }
 
+/// Thousands of watchers resume when a store stops. A thread for each would take the CPU from all other requests.
+#[test]
+fn a_watcher_that_missed_few_changes_resumes_without_another_thread() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().max_blocking_threads(1).enable_all().build();
+    runtime.unwrap().block_on(async {
+        let server = Running::start().await;
+        let (mut kv, mut w) = (kv(&server).await, Watching::start(&server).await);
+        let (_resume, paused) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || paused.recv());
+        for (key, value) in [("a", "seen"), ("a", "x"), ("b", "other"), ("a", "y")] {
+            kv.put(put(key, value)).await.unwrap();
+        }
+        w.create(WatchCreateRequest { start_revision: 3, ..one("a") }).await;
+        assert_eq!(describe(&w.next().await.events), ["a=x@3", "a=y@5"]);
+    });
+}
+
 /// As in etcd since 3.5.16, a watch from the compacted revision gets that revision's deletions. A client that
 /// listed just before it still holds the deleted key.
 #[tokio::test(flavor = "multi_thread")]

@@ -21,7 +21,7 @@ const STEP: Duration = Duration::from_millis(100);
 /// next handshake. With RSA certificates that costs both sides milliseconds of CPU time, so this rate takes most of a core.
 const MOVABLE_PER_STEP: usize = 10;
 /// The same for other connections, whose clients are connected to other stores already, and only resume their streams there.
-const FIXED_PER_STEP: usize = 500;
+const FIXED_PER_STEP: usize = 100;
 /// A stop dismisses faster if it would take more steps. systemd and Kubernetes kill a store after 30 s.
 const STOP_STEPS_MAX: usize = 200;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -34,6 +34,7 @@ use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account};
 use crate::listener::dismissal::{Dismissal, is_fenced};
 use crate::listener::http2::{Client, ListenerState};
+use crate::listener::stream_queue::QueueSlot;
 use crate::listener::unread_body::UnreadBody;
 
 /// The time after which a connection is closed if it sends no first request, or no next HTTP/1.1 request. It
@@ -86,7 +87,8 @@ impl AsyncRead for SniffedStream {
         }
         let bytes = this.ready.len().min(buf.remaining());
         buf.put_slice(&this.ready[..bytes]);
-        this.ready.advance(bytes);
+        // An empty slice holds no buffer.
+        this.ready = this.ready.slice(bytes..);
         Poll::Ready(Ok(()))
     }
 }
@@ -166,7 +168,13 @@ pub(crate) async fn serve(
                 let dismissal = Arc::<Dismissal>::default();
                 let _listed =
                     state.open.as_ref().map(|open| open.list(account.connection(), Arc::clone(&dismissal)));
-                let client = Client { state, info, account, dismissal: Arc::clone(&dismissal) };
+                let client = Client {
+                    state,
+                    info,
+                    account,
+                    dismissal: Arc::clone(&dismissal),
+                    queue_slot: QueueSlot::default(),
+                };
                 // Boxed, because an async function's future holds each argument twice.
                 let stop = Box::pin(dismissal.requested(&stop));
                 if let Err(error) = Box::pin(pontoon_http2::serve(connection, client, rules, stop)).await {

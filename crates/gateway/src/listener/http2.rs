@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use http::{Request, Response};
 use pontoon_http2::{Answer, Budget, Call, Handler, Rules};
 use pontoon_kv::StreamAbort;
@@ -21,6 +22,7 @@ use crate::admission::{self, Account, Charge, Pools, Tenant};
 use crate::listener::balance::OpenConnections;
 use crate::listener::dismissal::{Dismissal, is_resumable};
 use crate::listener::fast_path::{self, FastPath};
+use crate::listener::stream_queue::{QueueSlot, StreamQueue};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
 
@@ -41,6 +43,7 @@ const UNROUTED_BUFFER_BYTES: usize = 256 << 10;
 pub(crate) struct ListenerState {
     pub(crate) service: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     fast_path: Option<Arc<FastPath>>,
+    stream_queue: StreamQueue,
     pub(crate) rules: Rules,
     pub(crate) pools: Arc<Pools>,
     /// The list through which the store dismisses this listener's connections, if it is one for clients.
@@ -61,6 +64,7 @@ impl ListenerState {
         Self {
             service,
             fast_path: fast_path.map(Arc::new),
+            stream_queue: StreamQueue::default(),
             rules: Rules::default(),
             pools,
             open: None,
@@ -75,6 +79,7 @@ pub(crate) struct Client {
     pub(crate) info: ConnectionInfo,
     pub(crate) account: Arc<Account>,
     pub(super) dismissal: Arc<Dismissal>,
+    pub(super) queue_slot: QueueSlot,
 }
 
 /// The parsed headers that identical calls on one connection share, and their admission state.
@@ -210,18 +215,19 @@ impl Handler for Client {
         if let Some(abort) = &abort {
             request.extensions_mut().insert(abort.clone());
         }
-        let response =
-            admission::scope(self.account.for_request(), self.state.service.clone().oneshot(request));
-        let head = Arc::clone(head);
-        let call = Box::pin(async move {
-            let Ok(mut response) = response.await;
-            head.dismissal.observe(head.request.headers(), &response);
-            if is_resumable(head.request.uri().path()) {
-                response = head.dismissal.end_with_connection(response);
+        let (account, state, head) = (self.account.for_request(), Arc::clone(&self.state), Arc::clone(head));
+        let resumes = is_resumable(head.request.uri().path());
+        let queue_slot = self.queue_slot.lend().filter(|_| resumes);
+        // Boxed, so that a long-lived stream frees it once its response has begun.
+        let response = Box::pin(async move {
+            if let Some(slot) = queue_slot {
+                state.stream_queue.wait(slot).await;
             }
-            drop(head);
-            answer.send(response).await;
+            let Ok(response) = admission::scope(account, state.service.clone().oneshot(request)).await;
+            head.dismissal.observe(head.request.headers(), &response);
+            if resumes { head.dismissal.end_with_connection(response) } else { response }
         });
+        let call = Box::pin(response.then(|response| answer.send(response)));
         match abort {
             None => Call::Here(call),
             // Dropping the call resets its stream.

@@ -26,6 +26,8 @@ const SHARED_REVISION_BYTES_MAX: usize = 16 << 20;
 /// Bounds on the new events that are distributed on a runtime thread: their memory, and the watchers that they may match.
 const IN_PLACE_BYTES_MAX: usize = 32 << 10;
 const IN_PLACE_WATCHERS_MAX: usize = 128;
+/// A watcher that lags by at most this many revisions catches up on a runtime thread.
+const IN_PLACE_REVISIONS_MAX: i64 = 128;
 
 /// A read for lagging watchers ends after skipping this many bytes of changes to unwatched keys. That bounds
 /// the time of one read.
@@ -90,6 +92,21 @@ impl Keyspace {
         let Some(Ok(Some(page))) = read else { return false };
         self.hub.distribute(from, prev_kv, &page);
         true
+    }
+
+    /// Reads all events of `interest` since the revision `from` on the calling thread. Returns `None` if that could take long.
+    /// When a store stops, thousands of watchers resume at the others, and most have missed only a few changes.
+    pub(crate) fn recent_events(&self, interest: &Interest, from: i64) -> Option<Page> {
+        if self.reads_at_low_priority() || self.revision() - from > IN_PLACE_REVISIONS_MAX {
+            return None;
+        }
+        let (bytes, range) = (IN_PLACE_BYTES_MAX, KeyRange::new(&interest.key, &interest.range_end));
+        let bounds =
+            Bounds { bytes, first_revision_bytes: bytes, skipped_bytes: SKIPPED_BYTES_MAX_WITH_INDEX };
+        let from = Revision { main: from, sub: 0 };
+        let read =
+            || page(&self.read_snapshot()?, from, bounds, interest.prev_kv, &|key| range.contains(key));
+        db::if_in_memory(read)?.ok().filter(|page| page.next > page.revision)
     }
 
     /// Reads the events from the change `from` on that fit into `bytes_max` of memory, or one larger event. May leave out

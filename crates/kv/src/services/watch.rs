@@ -11,13 +11,13 @@
 //! part of a large revision; `limits/slow_watcher.rs` bounds that wait.
 
 mod large_revision;
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt as _, OptionFuture};
@@ -29,9 +29,9 @@ use pontoon_proto::etcdserverpb::watch_server::Watch;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use pontoon_proto::mvccpb::{Event, KeyValue};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::{Request, Response, Status, Streaming};
 
+use self::progress::ProgressTimer;
 use super::session::{Credentials, needs_leader};
 use super::streams::{self, Part};
 use super::{EtcdServices, blocking};
@@ -74,19 +74,6 @@ const OVER_SHARE: &str = "pontoon: the connection or its keyspace has used up it
 type Refusal = (String, Option<FailureCause>);
 
 const REPLICA_ENDED: &str = "pontoon: this store no longer serves the keyspace; watch at another store";
-
-/// The progress notifications of all streams are sent at this many instants in each interval.
-const PROGRESS_SLOTS: u32 = 100;
-
-/// Returns the timer of a stream's progress notifications. Streams share instants, which saves most wake-ups of an idle store.
-fn progress_timer(origin: Instant, interval: Duration) -> Interval {
-    let (now, slot) = (Instant::now(), (interval / PROGRESS_SLOTS).as_nanos().max(1));
-    let until_slot =
-        Duration::from_nanos(u64::try_from(slot - (now - origin).as_nanos() % slot).unwrap_or(0));
-    let mut timer = tokio::time::interval_at(now + interval + until_slot, interval);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    timer
-}
 
 struct Watcher {
     follower: Arc<SyncedWatcher>,
@@ -151,7 +138,7 @@ impl<C: Consensus> Stream<C> {
     /// Serves the stream. Its arguments and its steps are boxed, so that the task of an idle stream is small.
     async fn run(mut self: Box<Self>, mut requests: Box<Streaming<WatchRequest>>) {
         let mut progress =
-            progress_timer(self.services.0.started, self.services.limits().watch_progress_interval);
+            ProgressTimer::new(self.services.0.started, self.services.limits().watch_progress_interval);
         let leader_lost = self.needs_leader.then(|| self.services.leader_lost(&self.keyspace));
         let mut leader_lost = pin!(OptionFuture::from(leader_lost));
         // A client may half-close the stream and keep receiving.
@@ -178,7 +165,7 @@ impl<C: Consensus> Stream<C> {
                 }
                 () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(EtcdError::Fenced.status()).boxed(),
                 _ = &mut leader_lost, if self.needs_leader => self.end(outcome::no_leader()).boxed(),
-                _ = progress.tick() => self.notify_progress().boxed(),
+                () = progress.tick(|| self.watchers_of_store()) => self.notify_progress().boxed(),
                 () = mailbox.notify.notified() => self.distribute().boxed(),
                 () = async { drop(page_permit.acquire().await) }, if behind => self.catch_up().boxed(),
             };
@@ -189,6 +176,11 @@ impl<C: Consensus> Stream<C> {
         for watcher in self.watchers.values() {
             self.keyspace.hub.leave(&watcher.follower);
         }
+    }
+
+    fn watchers_of_store(&self) -> usize {
+        self.services.watchers_max().min(Semaphore::MAX_PERMITS)
+            - self.services.0.watchers.available_permits()
     }
 
     async fn send(&self, revision: i64, response: WatchResponse) -> Result<(), StreamClosed> {
@@ -426,6 +418,15 @@ impl<C: Consensus> Stream<C> {
         from: Revision,
         bytes_max: usize,
     ) -> Result<(Page, PageCharge), StreamClosed> {
+        if let ([id], 0) = (ids, from.sub)
+            && let Some(watcher) = self.watchers.get(id)
+            && let Some(page) = self.keyspace.recent_events(&watcher.follower.interest, from.main)
+            && page.events_memory() <= bytes_max
+            && let mut meter = self.mailbox.memory.meter()
+            && meter.cover_page(page.events_memory()).is_ok()
+        {
+            return Ok((page, PageCharge::new(meter, &self.abort)));
+        }
         let (mut meter, mut ended) = (self.mailbox.memory.meter(), self.keyspace.ended());
         while !self.responses.is_closed() {
             let watchers = ids.iter().filter_map(|id| self.watchers.get(id));
