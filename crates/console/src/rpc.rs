@@ -139,8 +139,7 @@ pub(crate) fn keyspaces(service: &Service) -> KeyspacesClient<Service> {
     KeyspacesClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Returns a client of the service that manages operators, and makes keyspaces private (closed) or public
-/// (open).
+/// Returns a client of the service that manages operators.
 pub(crate) fn operators(service: &Service) -> OperatorsClient<Service> {
     OperatorsClient::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
@@ -150,12 +149,12 @@ pub(crate) fn credentials(service: &Service) -> CredentialsClient<Service> {
     CredentialsClient::new(service.clone())
 }
 
-/// Returns a client of the service that changes keyspace settings and drains stores.
+/// Returns a client of the service that drains stores.
 pub(crate) fn placement(service: &Service) -> PlacementClient<Service> {
     PlacementClient::new(service.clone())
 }
 
-/// Returns a client of the service that manages the limits of keyspaces.
+/// Returns a client of the service that reports the limits of keyspaces.
 pub(crate) fn limits(service: &Service) -> LimitsClient<Service> {
     LimitsClient::new(service.clone())
 }

@@ -1,15 +1,13 @@
 //! Gives an existing keyspace a saved definition, and compares two definitions.
 
 use anyhow::Context as _;
-use pontoon_node::meta::missing_settings;
+use pontoon_node::meta::{KeyspaceChange, missing_settings, numeric_limits};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
-use pontoon_proto::v1::limits_client::LimitsClient;
-use pontoon_proto::v1::operators_client::OperatorsClient;
-use pontoon_proto::v1::placement_client::PlacementClient;
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
-    AddCertificatesRequest, CloseKeyspaceRequest, KeyspaceCertificate, KeyspaceLimits, NewKeyspace,
-    SetKeyspaceRequest, SetLimitsRequest,
+    AddCertificatesRequest, KeyspaceCertificate, KeyspaceLimits, NewKeyspace, SetKeyspaceRequest,
 };
+use tonic::Status;
 
 use crate::now_ms;
 use crate::session::Store;
@@ -46,8 +44,7 @@ impl Definer<'_> {
             }
         }
         if limits != existing.limits {
-            let request = SetLimitsRequest { name, change: limits };
-            let limited = store.in_time(LimitsClient::new(store.channel.clone()).set_limits(request)).await;
+            let limited = self.update(&name, KeyspaceChange { limits, ..KeyspaceChange::default() }).await;
             limited.map_err(|status| store.refusal(&status))?;
         }
         Ok(())
@@ -91,21 +88,27 @@ impl Definer<'_> {
     }
 
     pub(crate) async fn set_open(&self, name: &str, open: bool) -> anyhow::Result<()> {
-        let request = CloseKeyspaceRequest { name: name.to_owned(), open };
-        let closed =
-            self.0.in_time(OperatorsClient::new(self.0.channel.clone()).close_keyspace(request)).await;
-        closed.map(drop).map_err(|status| self.0.refusal(&status))
+        let change = KeyspaceChange { closed: Some(!open), ..KeyspaceChange::default() };
+        self.update(name, change).await.map_err(|status| self.0.refusal(&status))
+    }
+
+    async fn update(&self, name: &str, change: KeyspaceChange) -> Result<(), Status> {
+        let Some(request) = change.into_update(name.to_owned()) else { return Ok(()) };
+        self.0.in_time(KeyspacesClient::new(self.0.channel.clone()).update_keyspace(request)).await.map(drop)
     }
 
     /// Changes a setting. An unknown zone, or an alias that another keyspace has, only causes a warning.
     async fn set(&self, request: SetKeyspaceRequest) -> anyhow::Result<()> {
         let name = request.name.clone();
-        match self.0.in_time(PlacementClient::new(self.0.channel.clone()).set_keyspace(request)).await {
+        match self
+            .update(&name, KeyspaceChange { settings: Some(request), ..KeyspaceChange::default() })
+            .await
+        {
             Err(status) if status.code() == tonic::Code::InvalidArgument => {
                 self.0.session().note(&format!("a setting of {name} is not restored: {}", status.message()));
                 Ok(())
             }
-            set => set.map(drop).map_err(|status| self.0.refusal(&status)),
+            set => set.map_err(|status| self.0.refusal(&status)),
         }
     }
 }
@@ -138,18 +141,13 @@ pub(crate) fn difference(original: &NewKeyspace, copy: &NewKeyspace) -> Option<S
 }
 
 /// Returns the change that sets exactly these limits. In a change, an unset limit stays as it is, and 0 removes it.
-fn replacing(limits: KeyspaceLimits) -> KeyspaceLimits {
+fn replacing(mut limits: KeyspaceLimits) -> KeyspaceLimits {
+    for (_, limit) in numeric_limits(&mut limits) {
+        limit.get_or_insert(0);
+    }
     KeyspaceLimits {
-        storage_bytes: Some(limits.storage_bytes()),
-        requests_per_second: Some(limits.requests_per_second()),
-        requests_burst: Some(limits.requests_burst()),
-        bytes_per_second: Some(limits.bytes_per_second()),
-        bytes_burst: Some(limits.bytes_burst()),
-        list_bytes: Some(limits.list_bytes()),
-        watches: Some(limits.watches()),
-        leases: Some(limits.leases()),
-        connections: Some(limits.connections()),
         class: Some(limits.class().into()),
         record_authors: Some(limits.record_authors()),
+        ..limits
     }
 }

@@ -3,6 +3,7 @@
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
+use pontoon_node::meta::KeyspaceChange;
 use pontoon_proto::v1 as api;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,19 @@ impl Site {
     pub(super) fn changed(&self) -> Json<Done> {
         self.console.0.tables.clear();
         Json(Done {})
+    }
+
+    /// Changes the definition of the keyspace `name`.
+    pub(super) async fn update(
+        &self,
+        req: &ApiRequest,
+        name: String,
+        change: KeyspaceChange,
+    ) -> ApiResult<Done> {
+        if let Some(request) = change.into_update(name) {
+            rpc::keyspaces(self.service()).update_keyspace(req.caller.admin(request)).await?;
+        }
+        Ok(self.changed())
     }
 }
 
@@ -47,8 +61,7 @@ struct Create {
 pub(super) async fn create(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
     site.check_changes_allowed(&req).await?;
     let Create { name, replicas, closed, limits } = json_body(&body)?;
-    let limits =
-        Some(api::KeyspaceLimits::from(limits)).filter(|limits| *limits != api::KeyspaceLimits::default());
+    let limits = Some(limits.0).filter(|limits| *limits != api::KeyspaceLimits::default());
     // Use the bulk call `CreateMany` for one keyspace, because only it takes both `closed` and limits.
     let request = api::CreateManyRequest {
         keyspaces: vec![api::NewKeyspace { name, replicas, limits, closed, ..Default::default() }],
@@ -82,9 +95,7 @@ struct ChangeLimits {
 pub(super) async fn limits(State(site): State<Site>, req: ApiRequest, body: Bytes) -> ApiResult<Done> {
     site.check_changes_allowed(&req).await?;
     let ChangeLimits { name, limits } = json_body(&body)?;
-    let request = api::SetLimitsRequest { name, change: Some(limits.into()) };
-    rpc::limits(site.service()).set_limits(req.caller.admin(request)).await?;
-    Ok(site.changed())
+    site.update(&req, name, KeyspaceChange { limits: Some(limits.0), ..KeyspaceChange::default() }).await
 }
 
 #[derive(Deserialize)]
@@ -100,9 +111,7 @@ pub(super) async fn access(State(site): State<Site>, req: ApiRequest, body: Byte
     site.check_changes_allowed(&req).await?;
     let ChangeAccess { name, closed, confirm } = json_body(&body)?;
     check_confirmation(&name, &confirm)?;
-    let request = api::CloseKeyspaceRequest { name, open: !closed };
-    rpc::operators(site.service()).close_keyspace(req.caller.admin(request)).await?;
-    Ok(site.changed())
+    site.update(&req, name, KeyspaceChange { closed: Some(closed), ..KeyspaceChange::default() }).await
 }
 
 #[derive(Deserialize)]

@@ -83,7 +83,7 @@ impl From<api::GetLimitsResponse> for Limits {
             leases: (taken.leases, limits.leases),
             connections: limits.connections.map(|most| (taken.connections, most)),
             class: limits.class().into(),
-            configured: limits.into(),
+            configured: Configured(limits),
             refused: taken.refused,
         }
     }

@@ -1,22 +1,21 @@
 //! A keyspace's limits as the limits form reads and writes them.
 
+use std::collections::BTreeMap;
+
+use pontoon_node::meta::numeric_limits;
 use pontoon_proto::v1::{KeyspaceLimits, ServiceClass};
 use serde::{Deserialize, Serialize};
 
 /// A keyspace's limits in JSON. In a response, `null` means that the limit is not set. In a request, an
 /// absent field stays unchanged and 0 removes the limit.
-#[derive(Default, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Configured {
-    storage_bytes: Option<u64>,
-    requests_per_second: Option<u64>,
-    requests_burst: Option<u64>,
-    bytes_per_second: Option<u64>,
-    bytes_burst: Option<u64>,
-    list_bytes: Option<u64>,
-    watches: Option<u64>,
-    leases: Option<u64>,
-    connections: Option<u64>,
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(try_from = "Fields", into = "Fields")]
+pub(super) struct Configured(pub(super) KeyspaceLimits);
+
+#[derive(Deserialize, Serialize)]
+struct Fields {
+    #[serde(flatten)]
+    numbers: BTreeMap<String, Option<u64>>,
     class: Option<Class>,
     record_authors: Option<bool>,
 }
@@ -39,42 +38,28 @@ impl From<ServiceClass> for Class {
     }
 }
 
-impl From<KeyspaceLimits> for Configured {
-    fn from(limits: KeyspaceLimits) -> Self {
-        Self {
-            storage_bytes: limits.storage_bytes,
-            requests_per_second: limits.requests_per_second,
-            requests_burst: limits.requests_burst,
-            bytes_per_second: limits.bytes_per_second,
-            bytes_burst: limits.bytes_burst,
-            list_bytes: limits.list_bytes,
-            watches: limits.watches,
-            leases: limits.leases,
-            connections: limits.connections,
-            class: Some(limits.class().into()),
-            record_authors: limits.record_authors,
-        }
+impl From<Configured> for Fields {
+    fn from(Configured(mut limits): Configured) -> Self {
+        let numbers = numeric_limits(&mut limits).map(|(name, limit)| (name.to_owned(), *limit)).into();
+        Self { numbers, class: Some(limits.class().into()), record_authors: limits.record_authors }
     }
 }
 
-impl From<Configured> for KeyspaceLimits {
-    fn from(limits: Configured) -> Self {
-        Self {
-            storage_bytes: limits.storage_bytes,
-            requests_per_second: limits.requests_per_second,
-            requests_burst: limits.requests_burst,
-            bytes_per_second: limits.bytes_per_second,
-            bytes_burst: limits.bytes_burst,
-            list_bytes: limits.list_bytes,
-            watches: limits.watches,
-            leases: limits.leases,
-            connections: limits.connections,
-            class: limits.class.map(|class| match class {
-                Class::Gold => ServiceClass::Gold.into(),
-                Class::Standard => ServiceClass::Standard.into(),
-                Class::Background => ServiceClass::Background.into(),
-            }),
-            record_authors: limits.record_authors,
+impl TryFrom<Fields> for Configured {
+    type Error = String;
+
+    fn try_from(Fields { mut numbers, class, record_authors }: Fields) -> Result<Self, String> {
+        let class = class.map(|class| match class {
+            Class::Gold => ServiceClass::Gold.into(),
+            Class::Standard => ServiceClass::Standard.into(),
+            Class::Background => ServiceClass::Background.into(),
+        });
+        let mut limits = KeyspaceLimits { class, record_authors, ..KeyspaceLimits::default() };
+        for (name, limit) in numeric_limits(&mut limits) {
+            *limit = numbers.remove(name).flatten();
         }
+        let Some(unknown) = numbers.keys().next() else { return Ok(Self(limits)) };
+        let known = numeric_limits(&mut limits).map(|(name, _)| name).join(", ");
+        Err(format!("unknown field `{unknown}`, expected one of {known}, class, record_authors"))
     }
 }

@@ -2,12 +2,12 @@
 
 use axum::body::Bytes;
 use axum::extract::State;
+use pontoon_node::meta::KeyspaceChange;
 use pontoon_proto::v1 as api;
 use serde::{Deserialize, Serialize};
 
 use super::actions::Done;
 use super::{ApiRequest, ApiResult, Site, json_body};
-use crate::rpc;
 
 /// The history that automatic compaction retains.
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
@@ -69,28 +69,14 @@ pub(super) async fn change(State(site): State<Site>, req: ApiRequest, body: Byte
         Some(Retention::PeriodMs(period_ms)) => Some(api::AutoCompaction { period_ms, revisions: 0 }),
         Some(Retention::Revisions(revisions)) => Some(api::AutoCompaction { period_ms: 0, revisions }),
     };
-    let fields = [
-        replicas.map(|_| "replicas"),
-        leader_zone.as_ref().map(|_| "settings.leader_zone"),
-        retention.as_ref().map(|_| "settings.auto_compaction"),
-    ];
-    let fields: Vec<_> = fields.into_iter().flatten().map(str::to_owned).collect();
-    if fields.is_empty() && add_aliases.is_empty() && remove_aliases.is_empty() {
-        return Ok(site.changed());
-    }
-    let settings = api::KeyspaceSettings {
-        leader_zone: leader_zone.unwrap_or_default(),
+    let settings = api::SetKeyspaceRequest {
+        replicas,
+        leader_zone,
+        add_aliases,
+        remove_aliases,
         auto_compaction,
+        default_auto_compaction: retention == Some(Retention::Default),
         ..Default::default()
     };
-    let definition = api::NewKeyspace {
-        name,
-        replicas: replicas.unwrap_or(0),
-        settings: Some(settings),
-        ..Default::default()
-    };
-    let request =
-        api::UpdateKeyspaceRequest { definition: Some(definition), fields, add_aliases, remove_aliases };
-    rpc::keyspaces(site.service()).update_keyspace(req.caller.admin(request)).await?;
-    Ok(site.changed())
+    site.update(&req, name, KeyspaceChange { settings: Some(settings), ..KeyspaceChange::default() }).await
 }

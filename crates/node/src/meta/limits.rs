@@ -32,33 +32,9 @@ pub fn check_limits(limits: &KeyspaceLimits) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes `change` set one field, such as `limits.watches`, to its value in `wanted`. Returns whether the field is a limit.
-pub(super) fn copy_limit(field: &str, wanted: &KeyspaceLimits, change: &mut KeyspaceLimits) -> bool {
-    match field.strip_prefix("limits.").unwrap_or_default() {
-        "storage_bytes" => change.storage_bytes = Some(wanted.storage_bytes()),
-        "requests_per_second" => change.requests_per_second = Some(wanted.requests_per_second()),
-        "requests_burst" => change.requests_burst = Some(wanted.requests_burst()),
-        "bytes_per_second" => change.bytes_per_second = Some(wanted.bytes_per_second()),
-        "bytes_burst" => change.bytes_burst = Some(wanted.bytes_burst()),
-        "list_bytes" => change.list_bytes = Some(wanted.list_bytes()),
-        "watches" => change.watches = Some(wanted.watches()),
-        "leases" => change.leases = Some(wanted.leases()),
-        "connections" => change.connections = Some(wanted.connections()),
-        "class" => change.set_class(wanted.class()),
-        _ => return false,
-    }
-    true
-}
-
-/// Applies `change` to `limit`: `None` keeps the limit, 0 removes it, and any other value replaces it.
-fn replace(limit: &mut Option<u64>, change: Option<u64>) {
-    if let Some(change) = change {
-        *limit = Some(change).filter(|change| *change > 0);
-    }
-}
-
-/// Returns the limits after `change`. A burst size is dropped if its rate limit is not set.
-fn changed(mut limits: KeyspaceLimits, change: &KeyspaceLimits) -> KeyspaceLimits {
+/// The table of a keyspace's numeric limits: the field name of each, and its place in `limits`.
+#[doc(hidden)]
+pub fn numeric_limits(limits: &mut KeyspaceLimits) -> [(&'static str, &mut Option<u64>); 9] {
     // Destructure exhaustively, so that a new field causes a compile error here.
     let KeyspaceLimits {
         storage_bytes,
@@ -70,23 +46,47 @@ fn changed(mut limits: KeyspaceLimits, change: &KeyspaceLimits) -> KeyspaceLimit
         watches,
         leases,
         connections,
-        class,
-        record_authors,
-    } = *change;
-    replace(&mut limits.storage_bytes, storage_bytes);
-    replace(&mut limits.requests_per_second, requests_per_second);
-    replace(&mut limits.requests_burst, requests_burst);
-    replace(&mut limits.bytes_per_second, bytes_per_second);
-    replace(&mut limits.bytes_burst, bytes_burst);
-    replace(&mut limits.list_bytes, list_bytes);
-    replace(&mut limits.watches, watches);
-    replace(&mut limits.leases, leases);
-    replace(&mut limits.connections, connections);
-    if let Some(class) = class {
+        class: _,
+        record_authors: _,
+    } = limits;
+    [
+        ("storage_bytes", storage_bytes),
+        ("requests_per_second", requests_per_second),
+        ("requests_burst", requests_burst),
+        ("bytes_per_second", bytes_per_second),
+        ("bytes_burst", bytes_burst),
+        ("list_bytes", list_bytes),
+        ("watches", watches),
+        ("leases", leases),
+        ("connections", connections),
+    ]
+}
+
+/// Makes `change` set one field, such as `limits.watches`, to its value in `wanted`. Returns whether the field is a limit.
+pub(super) fn copy_limit(field: &str, mut wanted: KeyspaceLimits, change: &mut KeyspaceLimits) -> bool {
+    if field == "limits.class" {
+        change.set_class(wanted.class());
+        return true;
+    }
+    let mut pairs = numeric_limits(&mut wanted).into_iter().zip(numeric_limits(change));
+    let named = pairs.find(|((name, _), _)| field.strip_prefix("limits.") == Some(name));
+    named.map(|((_, wanted), (_, change))| *change = wanted.or(Some(0))).is_some()
+}
+
+/// Returns the limits after `change`, in which `None` keeps a limit and 0 removes it. A burst size is dropped if its rate limit is
+/// not set.
+fn changed(mut limits: KeyspaceLimits, mut change: KeyspaceLimits) -> KeyspaceLimits {
+    for ((_, limit), (_, change)) in numeric_limits(&mut limits).into_iter().zip(numeric_limits(&mut change))
+    {
+        if change.is_some() {
+            *limit = change.filter(|change| *change > 0);
+        }
+    }
+    if let Some(class) = change.class {
         let is_usual = [ServiceClass::Unspecified as i32, ServiceClass::Standard as i32].contains(&class);
         limits.class = Some(class).filter(|_| !is_usual);
     }
-    limits.record_authors = record_authors.or(limits.record_authors).filter(|on| *on);
+    limits.record_authors = change.record_authors.or(limits.record_authors).filter(|on| *on);
     limits.requests_burst = limits.requests_burst.filter(|_| limits.requests_per_second.is_some());
     limits.bytes_burst = limits.bytes_burst.filter(|_| limits.bytes_per_second.is_some());
     limits
@@ -95,7 +95,7 @@ fn changed(mut limits: KeyspaceLimits, change: &KeyspaceLimits) -> KeyspaceLimit
 /// Returns the limits that are stored for a keyspace created with `asked`; `None` if `asked` sets no limit.
 #[must_use]
 pub fn kept_limits(asked: &KeyspaceLimits) -> Option<KeyspaceLimits> {
-    Some(changed(KeyspaceLimits::default(), asked)).filter(|limits| *limits != KeyspaceLimits::default())
+    Some(changed(KeyspaceLimits::default(), *asked)).filter(|limits| *limits != KeyspaceLimits::default())
 }
 
 impl Registry {
@@ -120,7 +120,7 @@ impl Registry {
         // Raise the registry's format version, so that such a release can neither join the cluster nor open
         // the registry.
         self.sites.in_use |= change.record_authors == Some(true);
-        let limits = changed(record.limits.unwrap_or_default(), change);
+        let limits = changed(record.limits.unwrap_or_default(), *change);
         record.limits = Some(limits).filter(|limits| *limits != KeyspaceLimits::default());
         true
     }

@@ -37,7 +37,7 @@ pub use credential_changes::{KEYSPACE_CERTIFICATES_MAX, PutCertificates, UseJoin
 pub use credentials::{CertificateRecord, Credentials, JoinTokenRecord};
 pub use group_record::{GroupKind, GroupRecord, ReplicaRecord, ReplicaState, Retirement, VOTERS_MAX};
 pub use groups::{Alike, GroupChange, Groups};
-pub use limits::{check_limits, kept_limits};
+pub use limits::{check_limits, kept_limits, numeric_limits};
 pub use machine::RegistryMachine;
 pub use operators::{OperatorRecord, OperatorRole, Operators, TokenRecord, check_operator_name};
 pub use pages::Pages;

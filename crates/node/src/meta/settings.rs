@@ -8,7 +8,7 @@ use pontoon_proto::v1::{
 
 use super::DEFAULT_GROUP;
 use super::commands::{MetaReply, meta_command};
-use super::limits::{check_limits, copy_limit};
+use super::limits::{check_limits, copy_limit, numeric_limits};
 use super::records::{GroupRecord, Registry};
 use super::sites::check_zone;
 
@@ -87,7 +87,7 @@ impl KeyspaceChange {
                     change.limits.get_or_insert_default().record_authors =
                         Some(settings.record_authors || limits.record_authors());
                 }
-                _ if copy_limit(field, &limits, change.limits.get_or_insert_default()) => {}
+                _ if copy_limit(field, limits, change.limits.get_or_insert_default()) => {}
                 _ => {
                     return Err(format!(
                         "{field:?} is not a field that can be changed; name `replicas`, `closed`, or a field of `limits` or \
@@ -98,6 +98,52 @@ impl KeyspaceChange {
         }
         change.settings = Some(set).filter(|set| *set != unchanged);
         Ok(change)
+    }
+
+    /// Returns the request that makes this change to the keyspace `name`, or `None` if it changes nothing. It is the inverse of
+    /// [`Self::new`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_update(self, name: String) -> Option<UpdateKeyspaceRequest> {
+        let SetKeyspaceRequest {
+            name: _,
+            replicas,
+            leader_zone,
+            add_aliases,
+            remove_aliases,
+            auto_compaction,
+            default_auto_compaction,
+        } = self.settings.unwrap_or_default();
+        let mut limits = self.limits.unwrap_or_default();
+        let others = [
+            ("replicas", replicas.is_some()),
+            ("closed", self.closed.is_some()),
+            ("settings.leader_zone", leader_zone.is_some()),
+            ("settings.auto_compaction", auto_compaction.is_some() || default_auto_compaction),
+            ("limits.record_authors", limits.record_authors.is_some()),
+            ("limits.class", limits.class.is_some()),
+        ];
+        let numeric =
+            numeric_limits(&mut limits).map(|(name, limit)| limit.map(|_| format!("limits.{name}")));
+        let others = others.map(|(field, is_changed)| is_changed.then(|| field.to_owned()));
+        let fields: Vec<_> = others.into_iter().chain(numeric).flatten().collect();
+        if fields.is_empty() && add_aliases.is_empty() && remove_aliases.is_empty() {
+            return None;
+        }
+        let settings = KeyspaceSettings {
+            leader_zone: leader_zone.unwrap_or_default(),
+            auto_compaction,
+            ..Default::default()
+        };
+        let definition = NewKeyspace {
+            name,
+            replicas: replicas.unwrap_or(0),
+            limits: self.limits,
+            closed: self.closed == Some(true),
+            settings: Some(settings).filter(|settings| *settings != KeyspaceSettings::default()),
+            certificates: Vec::new(),
+        };
+        Some(UpdateKeyspaceRequest { definition: Some(definition), fields, add_aliases, remove_aliases })
     }
 }
 
@@ -318,5 +364,47 @@ impl Registry {
             record.settings = (settings != KeyspaceSettings::default()).then(|| Box::new(settings));
         }
         MetaReply { group, ..MetaReply::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_proto::v1::{AutoCompaction, ServiceClass};
+
+    use super::*;
+
+    #[test]
+    fn a_store_reads_an_update_as_the_change_that_it_was_made_from() {
+        let (none, set) =
+            (KeyspaceChange::default, || SetKeyspaceRequest { name: "a".into(), ..Default::default() });
+        let settings = [
+            SetKeyspaceRequest { replicas: Some(5), ..set() },
+            SetKeyspaceRequest { leader_zone: Some(String::new()), ..set() },
+            SetKeyspaceRequest { add_aliases: vec!["b.example".into()], ..set() },
+            SetKeyspaceRequest { remove_aliases: vec!["b.example".into()], ..set() },
+            SetKeyspaceRequest { auto_compaction: Some(AutoCompaction::default()), ..set() },
+            SetKeyspaceRequest { default_auto_compaction: true, ..set() },
+        ];
+        let mut limits = vec![
+            KeyspaceLimits {
+                class: Some(ServiceClass::Gold.into()),
+                record_authors: Some(true),
+                ..Default::default()
+            },
+            KeyspaceLimits { record_authors: Some(false), ..Default::default() },
+        ];
+        for at in 0..numeric_limits(&mut KeyspaceLimits::default()).len() {
+            let mut one = KeyspaceLimits::default();
+            *numeric_limits(&mut one)[at].1 = Some(at as u64);
+            limits.push(one);
+        }
+        let mut changes = Vec::from(settings.map(|it| KeyspaceChange { settings: Some(it), ..none() }));
+        changes.extend(limits.into_iter().map(|it| KeyspaceChange { limits: Some(it), ..none() }));
+        changes.extend([true, false].map(|it| KeyspaceChange { closed: Some(it), ..none() }));
+        for change in changes {
+            let update = change.clone().into_update("a".into()).expect("it changes something");
+            assert_eq!(KeyspaceChange::new(&update, &[]), Ok(change));
+        }
+        assert_eq!(KeyspaceChange { settings: Some(set()), ..none() }.into_update("a".into()), None);
     }
 }

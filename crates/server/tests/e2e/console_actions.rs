@@ -120,7 +120,7 @@ async fn changes_are_authorized_confirmed_and_audited() {
     .await;
     assert_eq!(
         calls[..7],
-        ["Retire", "Retire", "Undelete", "Retire", "CloseKeyspace", "SetLimits", "CreateMany"]
+        ["Retire", "Retire", "Undelete", "Retire", "UpdateKeyspace", "UpdateKeyspace", "CreateMany"]
     );
 
     expect(403, ask(port, "operators", &olga));
