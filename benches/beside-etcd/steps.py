@@ -59,8 +59,7 @@ def start_floor(running: contextlib.ExitStack) -> tuple[list[Process], Puts]:
 
 
 def paced_puts(system: Servers, seconds: int) -> Json:
-    leader = [system.clients[system.leader()]]
-    return system.bench(leader, "put", f"--rate={RATE}", "--clients=8", "--warm-up=0s", f"--duration={seconds}s", "--keep")
+    return system.bench(system.clients, "put", f"--rate={RATE}", "--clients=9", "--warm-up=0s", f"--duration={seconds}s", "--keep")
 
 
 def system_calls(processes: Sequence[Process], puts: Puts) -> float:

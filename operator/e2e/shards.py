@@ -23,7 +23,7 @@ SERVICES = f"/api/v1/namespaces/{STORES}/services"
 CONFIG_MAPS = "/api/v1/namespaces/default/configmaps"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
 EVENT_APIS = {"core": "/api/v1/namespaces/default/events", "new": "/apis/events.k8s.io/v1/namespaces/default/events"}
-# The timed ConfigMap writes before the flood, and again during it.
+# The timed writes of each kind before the flood, and again during it.
 SAMPLES = 100
 WRITERS_PER_API = 2
 EVENTS_PER_WRITER_MIN = 100
@@ -196,6 +196,21 @@ def size_bytes(client: Client) -> int:
     return int(client.call("maintenance/status", {}).get("dbSizeInUse", 0))
 
 
+def time_puts(client: Client) -> list[float]:
+    """Returns the milliseconds of puts that go straight to a keyspace, and so do not wait for a busy API server."""
+    latencies = []
+    with closing(client.connect()) as connection:
+        connection.connect()
+        for _ in range(SAMPLES):
+            began = time.monotonic()
+            connection.request("POST", "/v3/kv/put", json.dumps({"key": base64.b64encode(b"probe").decode()}))
+            response = connection.getresponse()
+            text = response.read()
+            assert response.status == 200, text
+            latencies.append(1000 * (time.monotonic() - began))
+    return latencies
+
+
 class ControlPlane:
     """A resource with shards for events and leases. The constructor waits until its Secret is usable."""
 
@@ -221,12 +236,13 @@ class ControlPlane:
             with closing(Writer(server)) as writer:
                 return [writer.create(CONFIG_MAPS, {"metadata": {"name": f"{phase}-{n}"}}) for n in range(SAMPLES)]
 
-        latencies = {"before": write_config_maps("before")}
+        latencies = {"ConfigMap writes before": write_config_maps("before"), "direct puts before": time_puts(self.main)}
         size_before = size_bytes(self.main)
         with ThreadPoolExecutor(len(EVENT_APIS) * WRITERS_PER_API) as pool:
             writers = {api: [pool.submit(write_events, api, number) for number in range(WRITERS_PER_API)] for api in EVENT_APIS}
             try:
-                latencies["during"] = write_config_maps("during")
+                latencies["ConfigMap writes during"] = write_config_maps("during")
+                latencies["direct puts during"] = time_puts(self.main)
             finally:
                 sampled.set()
         counts = {api: sum(writer.result() for writer in of_api) for api, of_api in writers.items()}
@@ -238,7 +254,7 @@ class ControlPlane:
         print(f"  {sum(counts.values())} events took {flooded >> 10} KiB in their shard; the main keyspace grew by {growth >> 10} KiB")
         for phase, samples in latencies.items():
             median, p99 = statistics.median(samples), statistics.quantiles(samples, n=100)[-1]
-            print(f"  {SAMPLES} ConfigMap writes {phase} the flood: median {median:.1f} ms, p99 {p99:.1f} ms")
+            print(f"  {SAMPLES} {phase} the flood: median {median:.1f} ms, p99 {p99:.1f} ms")
         self.exceed_quota(server)
 
     def exceed_quota(self, server: ApiServer) -> None:

@@ -22,11 +22,14 @@ class Client:
         self.endpoint = self.data["endpoints"]
         self.ca, self.certificate, self.key = (self.directory / file for file in files)
 
-    def call(self, path: str, body: Object) -> Object:
+    def connect(self) -> http.client.HTTPSConnection:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.load_verify_locations(self.ca)
         tls.load_cert_chain(self.certificate, self.key)
-        connection = http.client.HTTPSConnection(self.endpoint.removeprefix("https://"), context=tls, timeout=30)
+        return http.client.HTTPSConnection(self.endpoint.removeprefix("https://"), context=tls, timeout=30)
+
+    def call(self, path: str, body: Object) -> Object:
+        connection = self.connect()
         try:
             connection.request("POST", f"/v3/{path}", json.dumps(body))
             response = connection.getresponse()

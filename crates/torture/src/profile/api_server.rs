@@ -101,6 +101,14 @@ impl ApiServer {
         Self { clients, _tasks: tasks }
     }
 
+    /// Starts a single client that only renews a lease of its own, once a second.
+    pub(crate) fn bystander(endpoints: usize, resolver: &Resolver, stats: &Arc<Stats>) -> Self {
+        let (client, mut tasks) = (Client::new(endpoints, resolver, stats), JoinSet::new());
+        let caller = Caller { client: client.clone(), stats: Arc::clone(stats) };
+        tasks.spawn(caller.renew("/registry/model-bystander".to_owned(), Duration::from_secs(1)));
+        Self { clients: vec![client], _tasks: tasks }
+    }
+
     /// Waits until each client is connected to every endpoint.
     pub(crate) async fn until_connected(&self) {
         for client in &self.clients {

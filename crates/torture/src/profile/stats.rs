@@ -14,7 +14,9 @@ pub(crate) struct Stats {
     pub(crate) connections: Count,
     /// The watches that are established now.
     pub(crate) watches: Count,
-    /// The dials that a server accepted, whether or not their handshake was finished.
+    /// The dials that the kernel accepted for a server.
+    pub(crate) dials: Count,
+    /// The handshakes that a server began, whether or not they were finished.
     pub(crate) handshakes: Count,
     /// Acknowledged renewals that a later call did not find.
     pub(crate) lost_writes: Count,

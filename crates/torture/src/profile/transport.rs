@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, client::Resumption, crypto::ring};
@@ -134,6 +135,26 @@ async fn ping(mut pings: PingPong, activity: Arc<Activity>) {
     }
 }
 
+/// Runs a TLS handshake, and counts it as soon as the server responds to the ClientHello.
+async fn shake_hands(
+    tls: Arc<ClientConfig>,
+    name: ServerName<'static>,
+    tcp: TcpStream,
+    stats: Arc<Stats>,
+) -> std::io::Result<TlsStream<TcpStream>> {
+    let mut handshake = TlsConnector::from(tls).connect(name, tcp);
+    // The first poll sends the ClientHello.
+    if let Some(ended) = (&mut handshake).now_or_never() {
+        return ended.inspect(|_| stats.handshakes.increment());
+    }
+    if let Some(tcp) = handshake.get_ref()
+        && tcp.peek(&mut [0]).await? > 0
+    {
+        stats.handshakes.increment();
+    }
+    handshake.await
+}
+
 /// A handle that starts calls.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
@@ -165,14 +186,16 @@ impl Driver {
 
 impl Connection {
     /// Dials, and waits for the server's settings.
-    pub(super) async fn open(target: Target, stats: &Stats) -> anyhow::Result<(Self, Driver)> {
+    pub(super) async fn open(target: Target, stats: &Arc<Stats>) -> anyhow::Result<(Self, Driver)> {
         let tcp = TcpStream::connect(&target.addresses[..]).await?;
         tcp.set_nodelay(true)?;
-        stats.handshakes.increment();
-        let Some(tls) = target.tls else { return Self::over(tcp, target.authority).await };
+        stats.dials.increment();
+        let Some(tls) = target.tls else {
+            return Self::over(tcp, target.authority).await.inspect(|_| stats.handshakes.increment());
+        };
         let (name, mut handshake) =
             (ServerName::try_from(target.authority.host().to_owned())?, JoinSet::new());
-        handshake.spawn_on(async { TlsConnector::from(tls).connect(name, tcp).await }, HANDSHAKES.handle());
+        handshake.spawn_on(shake_hands(tls, name, tcp, Arc::clone(stats)), HANDSHAKES.handle());
         Self::over(handshake.join_next().await.context("the handshake has vanished")???, target.authority)
             .await
     }

@@ -20,7 +20,6 @@ use super::flood::{Flood, Kind};
 use super::load::Figures;
 use super::{MIB, Verdict};
 use crate::args::ClusterArguments;
-use crate::cluster::STORES;
 use crate::profile::Profile;
 use fleet::{Command, Fleet};
 use hosting::{Hosting, Security, keyspace};
@@ -42,6 +41,9 @@ pub(crate) struct Arguments {
     /// Numbers of idle control planes, a row for each [default: 250; with --etcd 10, since each takes three processes]
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     planes: Vec<u32>,
+    /// The servers of a cluster. A keyspace has three replicas, so further stores forward its calls.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=6))]
+    stores: u8,
     /// Give each control plane one endpoint that leads to any store, instead of one for each store.
     #[arg(long)]
     shared_endpoint: bool,
@@ -141,9 +143,10 @@ impl Arguments {
 
     /// Measures with `planes` idle control planes.
     async fn measure(&self, planes: u32, rows: &mut Rows, verdict: &mut Verdict) -> anyhow::Result<()> {
+        let stores = usize::from(self.stores);
         let mut hosting =
-            Hosting::start(&self.cluster, planes + u32::from(!self.no_flood), self.security).await?;
-        let endpoints = if self.shared_endpoint { 1 } else { STORES };
+            Hosting::start(&self.cluster, stores, planes + u32::from(!self.no_flood), self.security).await?;
+        let endpoints = if self.shared_endpoint { 1 } else { stores };
         let profile = Profile { endpoints, crds: self.crds, nodes: self.nodes, skips_compaction: false };
         let tenants: Vec<_> = (0..planes).map(|n| hosting.tenant(n, profile, n % 2 == 1)).collect();
         let mut fleet = Fleet::start(&tenants).await?;
@@ -152,7 +155,7 @@ impl Arguments {
         // With etcd, the busy tenant has a cluster of its own, which does not count.
         let clusters = &hosting.clusters[..hosting.clusters.len().min(planes as usize)];
         let servers: Vec<_> =
-            clusters.iter().flat_map(|cluster| (0..STORES).filter_map(|store| cluster.pid(store))).collect();
+            clusters.iter().flat_map(|cluster| (0..stores).filter_map(|store| cluster.pid(store))).collect();
         let (before, clients_before) = (Usage::of(&servers)?, Usage::of(&fleet.pids())?);
         let idle =
             self.sample(&format!("{planes} idle control planes"), &mut fleet, clusters[0].dir()).await?;
@@ -180,8 +183,7 @@ impl Arguments {
 
         for restart in &self.restart {
             sleep(SETTLE).await;
-            rows.restarts
-                .push(restart.measure(&mut hosting, &mut fleet, self.shared_endpoint, verdict).await?);
+            rows.restarts.push(restart.measure(&mut hosting, &mut fleet, &tenants, verdict).await?);
         }
         drop(fleet);
         hosting.stop().await

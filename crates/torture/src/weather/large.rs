@@ -101,7 +101,7 @@ impl Arguments {
     }
 
     async fn measure(&self, cluster: &ClusterArguments) -> anyhow::Result<[Figure; 8]> {
-        let hosting = Hosting::start(cluster, 1, Security::Ecdsa).await?;
+        let hosting = Hosting::start(cluster, STORES, 1, Security::Ecdsa).await?;
         let (nodes, pods, length) =
             (self.nodes as usize, self.pods as usize, Duration::from_secs(self.seconds));
         let tenant =

@@ -74,6 +74,7 @@ pub(crate) enum Command {
 pub(crate) struct Report {
     pub(crate) connections: usize,
     pub(crate) watches: usize,
+    pub(crate) dials: usize,
     pub(crate) handshakes: usize,
     latencies: Vec<Duration>,
     failures: BTreeMap<String, u64>,
@@ -96,11 +97,18 @@ pub(crate) async fn work() -> anyhow::Result<bool> {
             ensure!(stats.lost_writes.get() == 0, "an acknowledged write was lost");
             ensure!(stats.missed_events.get() == 0, "a watch has missed an event");
             let Figures { latencies, reasons: failures, .. } = std::mem::take(&mut *stats.figures());
-            let [connections, watches, handshakes] =
-                [&stats.connections, &stats.watches, &stats.handshakes].map(|it| it.get());
+            let [connections, watches, dials, handshakes] =
+                [&stats.connections, &stats.watches, &stats.dials, &stats.handshakes].map(|it| it.get());
             println!(
                 "{}",
-                serde_json::to_string(&Report { connections, watches, handshakes, latencies, failures })?
+                serde_json::to_string(&Report {
+                    connections,
+                    watches,
+                    dials,
+                    handshakes,
+                    latencies,
+                    failures
+                })?
             );
         }
         Ok(true)
@@ -187,9 +195,11 @@ impl Fleet {
         let mut total = Report::default();
         for worker in &mut self.workers {
             worker.send(&command).await?;
-            let Report { connections, watches, handshakes, latencies, failures } = worker.receive().await?;
+            let Report { connections, watches, dials, handshakes, latencies, failures } =
+                worker.receive().await?;
             total.connections += connections;
             total.watches += watches;
+            total.dials += dials;
             total.handshakes += handshakes;
             self.calls.push(Figures {
                 seconds: 0.0,

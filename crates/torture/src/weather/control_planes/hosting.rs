@@ -61,13 +61,14 @@ impl Hosting {
     /// Starts the servers, and creates the tenants `0..tenants`.
     pub(crate) async fn start(
         arguments: &ClusterArguments,
+        stores: usize,
         tenants: u32,
         security: Security,
     ) -> anyhow::Result<Self> {
         let is_etcd = arguments.etcd.is_some();
         let prepare = |n: u32| {
             let dir = arguments.dir.as_ref().map(|dir| dir.join(format!("{tenants}-{n}")));
-            Cluster::prepare(&ClusterArguments { dir, ..arguments.clone() })
+            Cluster::prepare_of(&ClusterArguments { dir, ..arguments.clone() }, stores)
         };
         let mut clusters =
             (0..if is_etcd { tenants } else { 1 }).map(prepare).collect::<Result<Vec<_>, _>>()?;
@@ -90,7 +91,7 @@ impl Hosting {
         let built = std::env::current_exe()?.with_file_name("pontoon");
         let pontoon = arguments.pontoon.clone().unwrap_or(built);
         let dir = files.path().join("cluster");
-        let stores = ["n1=127.0.0.1:2379", "n2=127.0.0.1:22379", "n3=127.0.0.1:32379"];
+        let stores = (1..=stores).map(|n| format!("n{n}=127.0.0.1:{n}2379"));
         run(Command::new(&pontoon).arg("init").args(stores).arg("--out-dir").arg(&dir)).await?;
         for store in clusters[0].stores.iter().filter(|_| security == Security::Rsa) {
             issue_rsa_certificate(&dir, &store.name).await?;
@@ -100,8 +101,8 @@ impl Hosting {
             clusters.iter_mut().for_each(|cluster| secure_etcd(cluster, &dir));
         } else {
             let server = start_at_low_priority(&files.path().join("bucket"));
-            let server =
-                server.context("the backup needs an S3 server: pip install nanio, or pass --open")?;
+            let server = server
+                .context("the backup needs an S3 server: pip install nanio, or pass --security open")?;
             secure_pontoon(&mut clusters[0], &dir, &server);
             bucket = Some(server);
         }
