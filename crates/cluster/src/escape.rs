@@ -13,8 +13,8 @@ pub fn is_unprintable(character: char) -> bool {
         )
 }
 
-/// Replaces [unprintable](is_unprintable) characters, except line feeds and tabs, with `\uXXXX`. That is JSON's escape
-/// sequence, so a JSON document keeps its meaning.
+/// Replaces [unprintable](is_unprintable) characters, except line feeds and tabs, with JSON's escape sequences, such as
+/// `\u001b`, so a JSON document keeps its meaning.
 #[must_use]
 pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     let is_escaped = |character: char| is_unprintable(character) && !matches!(character, '\n' | '\t');
