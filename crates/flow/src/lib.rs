@@ -124,6 +124,7 @@
 //! - `large_commands.rs`: limits large commands in flight, to avoid head-of-line blocking of small ones.
 //! - [`fair`]: fair queueing of client requests among tenants.
 //! - `tenant_pool.rs`: the shares of tenants and connections in a store's memory, request slots and other pools.
+//! - `background.rs`: a store's load signal, and the budget of its background work.
 //! - `limit_share.rs`: divides one rate limit among stores.
 //! - `deprecated`: former names, and the throttle that [`fair`] replaces.
 //!
@@ -136,6 +137,8 @@
 //! - Forced sends are capped over all groups.
 //! - The leader's own store has no tokens. Its disk limits the commit rate, and Raft bounds the uncommitted log.
 
+#[doc(hidden)]
+pub mod background;
 mod baseline;
 mod check;
 mod class;

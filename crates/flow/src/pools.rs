@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_raft_core::types::{GroupId, StoreId};
 
+use crate::background::{Budget, Priority};
 use crate::class::{Bytes, Class, PerClass};
 use crate::fifo::Fifo;
 use crate::limits::{
@@ -237,10 +238,17 @@ impl Pools {
         self.stores.values().any(waits).then(|| self.rate_limit.next_pass())
     }
 
-    /// Records whether replicas are moving, and returns the pause that two steps of moves must now keep.
+    /// Exchanges signals with the store's background budget: reports slow commands and the catch-up of followers, and learns whether
+    /// replicas are moving.
     #[doc(hidden)]
-    pub fn move_pause_ms(&mut self, is_moving: bool) -> u64 {
-        self.rate_limit.move_pause_ms(is_moving)
+    pub fn report_to(&mut self, budget: &mut Budget, now_us: u64) {
+        if std::mem::take(&mut self.rate_limit.has_slowed) {
+            budget.note_delay(now_us);
+        }
+        if self.stores.values().any(|pools| !pools.stalled && !pools.queues.is_empty()) {
+            budget.note_repair(now_us);
+        }
+        self.rate_limit.is_moving = budget.is_running(now_us, Priority::Move);
     }
 
     /// Returns the current rate limit of elastic (background) work, in bytes per second.

@@ -11,9 +11,6 @@
 //! therefore catches up within minutes even on a busy store. The floor is lowered only when regular commands
 //! are so slow that they are about to be rejected. Elastic commands have no such guarantee, and may wait for
 //! a long time.
-//!
-//! The steps of replica moves have no size in bytes, so the same signal sets a pause between them. It doubles when regular
-//! commands slow down, and shrinks gradually otherwise.
 
 use crate::baseline::LatencyBaseline;
 
@@ -58,12 +55,6 @@ const BURST_MS: u64 = 20;
 const BURST_BYTES_MIN: u64 = 32 << 10;
 /// Interval at which the token bucket is refilled while background work waits for it, in milliseconds.
 const STEP_MS: u64 = 5;
-/// The pause between two steps of replica moves when regular commands first slow down.
-const MOVE_PAUSE_MS_MIN: u64 = 20;
-/// The longest pause. It is short because an operator who adds a store waits for hundreds of groups to move, and on a machine of
-/// varying speed, latency exceeds the baseline half of the time. With a limit four times as high, clients see the same p99, and
-/// the moves take more than three times as long.
-const MOVE_PAUSE_MS_MAX: u64 = 250;
 
 /// The rate limit for background work: a token bucket whose rate adapts to the latency of regular commands.
 #[derive(Clone, Debug)]
@@ -93,9 +84,10 @@ pub(crate) struct ElasticRateLimit {
     baseline: LatencyBaseline,
     /// Moving average of the latency of regular commands, in microseconds.
     recent: u64,
-    /// Whether replicas are moving, and the pause between two of their steps.
-    is_moving: bool,
-    move_pause_ms: u64,
+    /// Whether replicas are moving. Their cost must not become part of the baseline.
+    pub(crate) is_moving: bool,
+    /// Whether regular commands have slowed down since the host last asked.
+    pub(crate) has_slowed: bool,
 }
 
 impl Default for ElasticRateLimit {
@@ -115,7 +107,7 @@ impl Default for ElasticRateLimit {
             baseline: LatencyBaseline::default(),
             recent: 0,
             is_moving: false,
-            move_pause_ms: 0,
+            has_slowed: false,
         };
         limit.allowance = limit.burst();
         limit
@@ -130,11 +122,6 @@ impl ElasticRateLimit {
     /// Returns the permitted rate of background work, in bytes per second.
     pub(crate) const fn rate(&self) -> u64 {
         self.rate
-    }
-
-    pub(crate) fn move_pause_ms(&mut self, is_moving: bool) -> u64 {
-        self.is_moving = is_moving;
-        self.move_pause_ms
     }
 
     /// Returns the bytes of background work that the rate limit allows now.
@@ -206,11 +193,8 @@ impl ElasticRateLimit {
 
     fn adapt_rate(&mut self, judged_ms: u64) {
         let disturbed = self.baseline.judge(self.commands, self.micros, self.spent > 0 || self.is_moving);
-        self.move_pause_ms = if disturbed {
-            (self.move_pause_ms * 2).clamp(MOVE_PAUSE_MS_MIN, MOVE_PAUSE_MS_MAX)
-        } else {
-            self.move_pause_ms - self.move_pause_ms.div_ceil(8)
-        };
+        // An interval without commands usually means that the load has ended.
+        self.has_slowed |= disturbed && self.commands > 0;
         if let Some(mean) = self.micros.checked_div(self.commands) {
             self.recent = self.recent - self.recent / 8 + mean / 8;
         }
@@ -255,17 +239,25 @@ impl ElasticRateLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::background::{Budget, Priority};
 
     #[test]
     fn the_steps_of_moves_are_rare_while_clients_notice_and_never_end() {
-        let (mut limit, mut now, mut stepped_at) = (ElasticRateLimit::default(), 0, 0);
+        let (mut limit, mut budget) = (ElasticRateLimit::default(), Budget::default());
+        let (mut now, mut resumes_at) = (0, 0);
         // Every 10 ms, `commands` complete after `micros` each.
         let mut steps = |seconds: u64, commands, micros, is_moving| {
             let may_step = |_: &u64| {
                 now += 10;
+                limit.is_moving = budget.is_running(now * 1000, Priority::Move);
                 limit.pass(now, commands, commands * micros);
-                let may_step = now >= stepped_at + limit.move_pause_ms(is_moving);
-                stepped_at = if may_step { now } else { stepped_at };
+                if std::mem::take(&mut limit.has_slowed) {
+                    budget.note_delay(now * 1000);
+                }
+                let may_step = is_moving && now >= resumes_at;
+                if may_step {
+                    resumes_at = now + budget.charge(now * 1000, Priority::Move, 8000) / 1000;
+                }
                 may_step
             };
             (0..seconds * 100).filter(may_step).count()

@@ -69,6 +69,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_platform::{fs, mpsc};
 use pontoon_storage::SpaceReport;
+use pontoon_storage::background::BackgroundBudget;
 
 pub(crate) use self::batch::Batch;
 pub(crate) use self::health::Health;
@@ -299,6 +300,14 @@ impl Database {
     pub(crate) fn report_space_to(&self, report: SpaceReport) {
         self.shared.requests().space_report = Some(report);
         self.wake();
+    }
+
+    pub(crate) fn share_background(&self, budget: BackgroundBudget) {
+        assert!(self.shared.store_background.set(budget).is_ok(), "a database belongs to one store");
+    }
+
+    pub(crate) fn background(&self) -> &BackgroundBudget {
+        self.shared.background()
     }
 
     pub(crate) fn health(&self) -> &Health {

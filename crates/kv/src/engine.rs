@@ -37,6 +37,7 @@ use pontoon_node::state_machine::{MachineError, SyncDone};
 use pontoon_platform::sync::Mutex as PlatformMutex;
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::SpaceReport;
+use pontoon_storage::background::BackgroundBudget;
 
 use self::background::{Background, Clear, Job};
 use self::tables::{EngineOptions, Tables};
@@ -298,6 +299,15 @@ impl Engine {
     /// [`space`](pontoon_storage::LogStore::space) also reflects the engine's needs.
     pub fn report_space_to(&self, report: SpaceReport) {
         self.tables().db.report_space_to(report);
+    }
+
+    /// Paces the engine's background work by its store's budget from now on.
+    ///
+    /// # Panics
+    /// If it was called before.
+    #[doc(hidden)]
+    pub fn share_background(&self, budget: BackgroundBudget) {
+        self.tables().db.share_background(budget);
     }
 
     /// The memory of changed pages that are not yet checkpointed. It rises and falls with each checkpoint.

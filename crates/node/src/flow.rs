@@ -26,6 +26,7 @@ use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{AppendReply, Body, Entries, Message};
 use pontoon_raft_core::status::FollowerState as Sends;
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
+use pontoon_storage::background::BackgroundBudget;
 use pontoon_storage::{GroupLog, LogStore};
 use pontoon_transport::{FEATURE_REPORTS, Report};
 
@@ -66,10 +67,11 @@ pub(crate) struct Flow {
     /// The wait queue of commands that lack flow-control tokens.
     pub(crate) queue: WaitQueue,
     pub(crate) rejections: Rejections,
+    pub(crate) background: BackgroundBudget,
 }
 
 impl Flow {
-    pub(crate) fn new(mode: Mode, limits: Limits) -> Self {
+    pub(crate) fn new(mode: Mode, limits: Limits, background: BackgroundBudget) -> Self {
         let flow = Self {
             pools: Mutex::new(Pools::new(mode, limits)),
             mode: AtomicU8::new(0),
@@ -82,6 +84,7 @@ impl Flow {
             reporting: RwLock::default(),
             queue: WaitQueue::default(),
             rejections: Rejections::default(),
+            background,
         };
         flow.set_mode(mode);
         flow
@@ -120,24 +123,12 @@ impl Flow {
         (self.answered.load(Ordering::Relaxed), self.answered_micros.load(Ordering::Relaxed))
     }
 
-    /// Updates the rate limit of elastic (bulk and background) writes. Called in each iteration of a shard's
-    /// event loop. Returns the groups that the limit no longer blocks.
+    /// Passes the latency of the latest commands to the rate limit of elastic work and to the store's load signal. Called in each
+    /// iteration of a shard's event loop. Returns the groups that the limit no longer blocks.
     pub(crate) fn pass(&self, now: u64) -> BTreeSet<GroupId> {
-        if self.mode() == Mode::Off || self.passed_at.swap(now, Ordering::Relaxed) == now {
+        if self.passed_at.swap(now, Ordering::Relaxed) == now {
             return BTreeSet::new();
         }
-        let mut pools = self.sample(now);
-        self.next_pass.store(pools.next_pass().unwrap_or(u64::MAX), Ordering::Relaxed);
-        pools.take_wakes()
-    }
-
-    /// See [`Pools::move_pause_ms`]. It samples too, because the shards do not while they are idle or flow control is off.
-    pub(crate) fn move_pause(&self, now: u64, is_moving: bool) -> Duration {
-        Duration::from_millis(self.sample(now).move_pause_ms(is_moving))
-    }
-
-    /// Passes the latency of the commands since the last call to the pools.
-    fn sample(&self, now: u64) -> MutexGuard<'_, Pools> {
         // The command count and the latency total are not read atomically, so a concurrent command skews the
         // mean latency slightly.
         let mut pools = self.lock();
@@ -145,7 +136,9 @@ impl Flow {
         let commands_before = self.passed.swap(commands, Ordering::Relaxed);
         let micros_before = self.passed_micros.swap(micros, Ordering::Relaxed);
         pools.pass(now, commands - commands_before, micros - micros_before);
-        pools
+        self.background.with(|budget, now_us| pools.report_to(budget, now_us));
+        self.next_pass.store(pools.next_pass().unwrap_or(u64::MAX), Ordering::Relaxed);
+        pools.take_wakes()
     }
 
     /// Returns the time by which a shard must next call `pass` to update the rate limit of background writes.

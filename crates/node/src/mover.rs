@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use pontoon_platform::time::Instant;
 use pontoon_raft_core::status::{ServerPhase, Status};
 use pontoon_raft_core::types::{Configuration, GroupId, ReplicaId, Role, StoreId};
+use pontoon_storage::background::Priority;
 use prost::Message as _;
 use tokio::sync::watch;
 
@@ -40,15 +41,15 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const DRAIN_DELAY: Duration = Duration::from_secs(1);
 /// A replica that keeps forwarding commands is removed after this time.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The cost of a membership change in the background budget: some disk syncs on the group's stores, and a short stall of its clients.
+const STEP_COST: Duration = Duration::from_millis(8);
 
 static CHANGES: LogDigest = LogDigest::new("more registry changes were applied");
 
-/// Keeps the pause between two membership changes that the store's limit of background work sets. Each change costs the group's
-/// stores some disk syncs and its clients a short stall.
+/// Keeps the pause between two membership changes that the store's background budget sets.
 #[derive(Debug, Default)]
 pub struct StepThrottle {
-    pause: Duration,
-    stepped_at: Option<Instant>,
+    resumes_at: Option<Instant>,
     /// The time at which each replica was first seen to be marked for removal.
     draining: BTreeMap<(GroupId, ReplicaId), Instant>,
 }
@@ -72,15 +73,15 @@ impl StepThrottle {
     }
 
     fn pause_left(&self) -> Duration {
-        self.stepped_at.map_or(Duration::ZERO, |at| self.pause.saturating_sub(at.elapsed()))
+        self.resumes_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
     }
 
     fn may_step(&self) -> bool {
         self.pause_left().is_zero()
     }
 
-    fn stepped(&mut self) {
-        self.stepped_at = Some(Instant::now());
+    fn stepped(&mut self, node: &Node) {
+        self.resumes_at = Some(Instant::now() + node.log().background().charge(Priority::Move, STEP_COST));
     }
 
     /// Returns the time until the next poll while membership changes are in flight.
@@ -140,7 +141,6 @@ impl Mover {
         alive: &BTreeSet<u64>,
         pace: &mut StepThrottle,
     ) {
-        pace.pause = self.node.move_pause(is_busy(registry));
         pace.forget_removed(registry);
         let may_swap = self.node.require(registry, ClusterVersion::V0_2).is_ok();
         let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());
@@ -165,7 +165,7 @@ impl Mover {
             if goes && let Some(successor) = self.successor(registry, group, &status.core) {
                 if status.core.transferring_to.is_none() && pace.may_step() {
                     self.hand_over(group, successor).await;
-                    pace.stepped();
+                    pace.stepped(&self.node);
                 }
                 continue;
             }
@@ -375,7 +375,7 @@ impl Mover {
         pace: &mut StepThrottle,
     ) -> Option<Step> {
         match self.node.failures().around_async(step, work).await {
-            Ok(_) => pace.stepped(),
+            Ok(_) => pace.stepped(&self.node),
             // Do not count a refused membership change against the move throttle, because it caused no load.
             Err(error) => tracing::debug!(group = group.name, %error, "a membership change is postponed"),
         }

@@ -503,11 +503,6 @@ impl Node {
         self.inner.flow.rejections.by_name()
     }
 
-    /// Records whether replicas are moving, and returns the pause that two steps of moves must now keep.
-    pub(crate) fn move_pause(&self, is_moving: bool) -> Duration {
-        self.inner.flow.move_pause(self.inner.clock.now(), is_moving)
-    }
-
     /// Changes at run time which classes of work are subject to flow control.
     #[doc(hidden)]
     pub fn set_flow_mode(&self, mode: pontoon_flow::Mode) {

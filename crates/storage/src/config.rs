@@ -50,7 +50,7 @@ pub struct Options {
     /// rate by four. This backpressure bounds the journal under any load.
     ///
     /// While the store takes writes and its first excess segment is less than half full, checkpoints are also limited
-    /// to 4,000 keys a second.
+    /// to at most 4,000 keys a second.
     pub checkpoint_bytes_per_second: u64,
     /// Bytes to keep free on the file system. Default: 64 MiB.
     ///

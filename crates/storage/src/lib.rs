@@ -100,6 +100,7 @@
 //! - `damage`, `scrub`: the record of damage, and the search for it.
 //! - [`records`]: read-only access to a stopped store.
 //! - [`check`]: checks the records of several stores against Raft's safety properties.
+//! - `background`: the budget that checkpoints share with the store's other background work.
 //! - `codec`: the binary encoding.
 //! - [`disk`]: the file system abstraction, including a fault-injecting disk.
 //!
@@ -109,6 +110,8 @@
 //! [`Stats::pending_bytes`]). It does not store state machines or their snapshots. It does not restore
 //! lost data: a replica that lost acknowledged data is rebuilt from its peers.
 
+#[doc(hidden)]
+pub mod background;
 mod batch;
 pub mod check;
 mod checkpoint;

@@ -16,6 +16,7 @@ use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_raft_core::log_view::{LogReadError, LogView};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, Term};
 
+use crate::background::BackgroundBudget;
 use crate::batch::{Batch, BatchSeq, GroupState, GroupWrite};
 use crate::checkpoint;
 use crate::codec::{self, Change, Slot};
@@ -464,6 +465,12 @@ impl LogStore {
     /// [`space`](Self::space) includes it.
     pub fn space_report(&self) -> SpaceReport {
         self.inner.shared.state_space.clone()
+    }
+
+    /// Returns the budget that all background work of the store shares.
+    #[doc(hidden)]
+    pub fn background(&self) -> &BackgroundBudget {
+        &self.inner.shared.background
     }
 
     /// Returns the error with which to reject writes if disk space is low ([`space`](Self::space)), or

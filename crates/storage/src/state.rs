@@ -14,6 +14,7 @@ use pontoon_platform::time::Instant;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId};
 
+use crate::background::BackgroundBudget;
 use crate::codec::Change;
 use crate::cold::tier::ColdTier;
 use crate::config::Options;
@@ -211,6 +212,7 @@ pub(crate) struct Shared {
     pub(crate) space: AtomicSpace,
     /// The free-space status of the disk that holds the state machine.
     pub(crate) state_space: SpaceReport,
+    pub(crate) background: BackgroundBudget,
     pub(crate) opened: Instant,
     pub(crate) recovery_seconds: f64,
     /// The id of the newest live segment.
@@ -248,6 +250,7 @@ impl Shared {
             counters: Counters::default(),
             space: AtomicSpace::default(),
             state_space: SpaceReport::default(),
+            background: BackgroundBudget::default(),
             opened,
             recovery_seconds,
             segment: AtomicU32::new(state.newest_segment().segment.id),

@@ -28,7 +28,10 @@ const PAGE_BYTES: u64 = 1 << 20;
 /// # Errors
 /// The engine cannot be opened, or it is damaged and holds the only copy of some state.
 pub fn open(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {
-    open_or_quarantine(kv, options, log).inspect(|engine| engine.report_space_to(log.space_report()))
+    let engine = open_or_quarantine(kv, options, log)?;
+    engine.report_space_to(log.space_report());
+    engine.share_background(log.background().clone());
+    Ok(engine)
 }
 
 fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> anyhow::Result<Engine> {

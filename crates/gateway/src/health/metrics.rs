@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_cluster::{fatal_errors, restart};
+use pontoon_flow::background::{Load, Priority};
 use pontoon_flow::{Class, StoreView};
 use pontoon_kv::{Engine, MaintenanceStats};
 use pontoon_node::{FlowView, Node};
@@ -299,6 +300,21 @@ fn encode_flow(encoder: &mut DescriptorEncoder<'_>, flow: &FlowView) -> Result<(
     unaccounted.encode(encoder.encode_descriptor("flow_unaccounted_bytes", help, None, kind)?)
 }
 
+fn encode_background(encoder: &mut DescriptorEncoder<'_>, node: &Node) -> Result<(), std::fmt::Error> {
+    let budget = node.log().background();
+    let help = "1 while the store's load delays requests, so that background work slows down";
+    let is_busy = ConstGauge::new(i64::from(budget.load() == Load::Busy));
+    is_busy.encode(encoder.encode_descriptor("busy", help, None, MetricType::Gauge)?)?;
+    let help = "Time for which background work has paused in favour of requests";
+    let mut family =
+        encoder.encode_descriptor("background_paused_seconds", help, None, MetricType::Counter)?;
+    for (priority, name) in Priority::ALL {
+        let paused = ConstCounter::new(budget.paused(priority).as_secs_f64());
+        paused.encode(family.encode_family(&[("priority", name)])?)?;
+    }
+    Ok(())
+}
+
 /// Totals over all keyspaces of this store. A label per keyspace would mean one series per tenant.
 #[derive(Debug)]
 pub(super) struct KeyspaceMetrics {
@@ -422,6 +438,7 @@ impl Collector for NodeMetrics {
         )?;
         gauge("waiting_reads", "Pending reads of this store's clients", load.reads as f64)?;
         encode_links(&mut encoder, &all_links)?;
+        encode_background(&mut encoder, &self.0)?;
         encode_flow(&mut encoder, &self.0.flow())
     }
 }

@@ -122,6 +122,9 @@ impl FairQueue {
         let request = fair::Request { tenant, weight, kind, cost, bytes: message.len() as u64 };
         let (entered, is_scan_heavy) = self.enter(request);
         keyspace.set_low_priority(is_scan_heavy);
+        if !matches!(entered, Entered::Started(_)) {
+            keyspace.note_delay();
+        }
         entered.permit(time_limit).await.map(Some)
     }
 

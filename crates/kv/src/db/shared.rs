@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use pontoon_platform::sync::{Condvar, Mutex, MutexGuard};
 use pontoon_platform::time::Instant;
 use pontoon_storage::SpaceReport;
+use pontoon_storage::background::BackgroundBudget;
 
 use super::batch::Batch;
 use super::checkpoint::Released;
@@ -84,6 +85,9 @@ pub(super) struct Shared {
     /// Whether the free space is below the reserve.
     pub(super) is_low_on_space: AtomicBool,
     pub(super) steps: StepBudget,
+    /// The store's background budget, and the one that a database without a store uses.
+    pub(super) store_background: OnceLock<BackgroundBudget>,
+    own_background: BackgroundBudget,
     /// See [`Database::obsolete_bytes`](super::Database::obsolete_bytes).
     pub(super) obsolete_bytes: Arc<AtomicU64>,
     /// The disk usage as of the last checkpoint. Its `read_bytes` and `written_bytes` are not filled in.
@@ -110,9 +114,15 @@ impl Shared {
             is_low_on_space: AtomicBool::default(),
             steps: StepBudget::new(write_buffer.base_bytes),
             write_buffer,
+            store_background: OnceLock::new(),
+            own_background: BackgroundBudget::default(),
             obsolete_bytes: Arc::default(),
             usage: Mutex::default(),
         }
+    }
+
+    pub(super) fn background(&self) -> &BackgroundBudget {
+        self.store_background.get().unwrap_or(&self.own_background)
     }
 
     pub(super) fn latest(&self) -> Arc<State> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use pontoon_platform::time::Instant;
 use pontoon_platform::{fs, thread};
 use pontoon_storage::Space;
+use pontoon_storage::background::Priority;
 
 use super::checkpoint::Checkpoint;
 use super::cleaner::{self, Pass};
@@ -35,9 +36,8 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(50);
 /// returned only after a checkpoint.
 const RELEASED_BYTES_MAX: u64 = 64 << 20;
 
-/// The pause between two steps of segment cleaning, which limits it to about 80 MB/s. It is skipped while
-/// garbage piles up.
-const CLEANING_PAUSE: Duration = Duration::from_millis(5);
+/// The least cost of a cleaning step in the background budget. Reading cached pages is quick, but the next checkpoint writes them.
+const CLEANING_COST_MIN: Duration = Duration::from_micros(700);
 
 /// One segment cleaning pass may copy a sixteenth of the live bytes, or this many bytes if that is more.
 const PASS_BYTES_MIN: u64 = 32 << 20;
@@ -181,19 +181,22 @@ impl Worker {
         }
         self.delete_retired();
         self.measure();
+        let began = Instant::now();
         if !self.wants_checkpoint && !self.shared.is_out_of_space.load(Ordering::Acquire) {
             self.plan();
             self.clean();
         }
-        Ok(self.pause())
+        Ok(self.pause(began.elapsed()))
     }
 
-    fn pause(&self) -> Duration {
+    /// Returns the pause after a step that has cleaned for this long.
+    fn pause(&self, cleaned: Duration) -> Duration {
         if self.shared.is_out_of_space.load(Ordering::Acquire) {
             return BUSY_POLL;
         }
         if self.pass.is_some() || self.wants_checkpoint {
-            return if self.is_behind() { Duration::ZERO } else { CLEANING_PAUSE };
+            let priority = if self.is_behind() { Priority::Urgent } else { Priority::Maintenance };
+            return self.shared.background().charge(priority, cleaned.max(CLEANING_COST_MIN));
         }
         let requests = self.shared.requests();
         if !requests.syncs.is_empty() {

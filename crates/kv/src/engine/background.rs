@@ -10,17 +10,13 @@ use std::time::Duration;
 use pontoon_platform::sync::{Condvar, Mutex};
 use pontoon_platform::thread::{self, JoinHandle};
 use pontoon_platform::time::Instant;
+use pontoon_storage::background::Priority;
 
 use crate::db::{Batch, Table};
 use crate::engine::layout;
 use crate::engine::tables::{EngineOptions, Tables};
 use crate::error::StoreError;
 use crate::mvcc::{keys, slot};
-
-/// While clients write, a background job pauses this many times as long as its last step took, unless its
-/// work is piling up.
-const PAUSE_FACTOR: u32 = 15;
-const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Removing records as one range is about this many times cheaper than removing them one by one, so one
 /// background step may remove that many times more.
@@ -205,26 +201,23 @@ struct Worker {
 
 impl Worker {
     fn run(&self) {
-        let mut own_commit = 0;
         while let Some(mut job) = self.next() {
-            let (began, clients_write) = (Instant::now(), self.tables.db.last_commit() > own_commit);
+            let began = Instant::now();
             let step = AssertUnwindSafe(|| job.step(&self.tables, self.step));
             let unfinished = catch_unwind(step)
                 .unwrap_or_else(|_| Err(StoreError::damaged("the background job panicked")));
-            own_commit = self.tables.db.last_commit();
             match unfinished {
                 Ok(true) if job.is_parked(&self.tables) => {
                     self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).parked.push(job);
                 }
                 Ok(true) => {
-                    let is_urgent = job.is_awaited();
-                    let mut pause = self.pause;
-                    if clients_write && !job.is_behind() {
-                        pause = pause.max((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
-                    }
+                    let is_awaited = job.is_awaited();
+                    let priority =
+                        if is_awaited || job.is_behind() { Priority::Urgent } else { Priority::Maintenance };
+                    let pause = self.tables.db.background().charge(priority, began.elapsed()).max(self.pause);
                     let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
                     queue.jobs.push_back(job);
-                    if !is_urgent && !queue.stop {
+                    if !is_awaited && !queue.stop {
                         // A newly submitted background job ends the pause early, so a growing queue speeds
                         // the work up.
                         drop(self.shared.changed.wait_timeout(queue, pause));

@@ -46,7 +46,7 @@ pub(crate) async fn hash_slowly(frozen: OwnedSnapshot) -> Result<StateHash, Stor
     let hashed = spawn_blocking(move || {
         let OwnedSnapshot { tables, snapshot, slot, meta } = frozen;
         let read_snapshot = ReadSnapshot { tables: &tables, snapshot, slot, meta };
-        hash::in_common(&read_snapshot, &mut Throttle::slow(&theirs))
+        hash::in_common(&read_snapshot, &mut Throttle::slow(tables.db.background(), &theirs))
     });
     match hashed.await {
         Ok(hash) => hash.map(StateHash::At),

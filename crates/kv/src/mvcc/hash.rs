@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pontoon_platform::thread;
 use pontoon_platform::time::Instant;
+use pontoon_storage::background::{BackgroundBudget, Priority};
 
 use crate::db::Table;
 use crate::error::StoreError;
@@ -17,32 +18,27 @@ use crate::mvcc::once;
 use crate::mvcc::read_snapshot::ReadSnapshot;
 use crate::mvcc::records::{Current, Revision, Version};
 
-/// Throttles background hashing by sleeping between slices of work.
+/// Divides hashing into steps of the store's background budget.
 pub(crate) struct Throttle<'a> {
-    /// The ratio of the time that the hashing thread sleeps to the time that it works.
-    sleep_ratio: u32,
+    /// The budget, and a flag that cancels the hashing. `None` if a client waits for the hash.
+    background: Option<(&'a BackgroundBudget, &'a AtomicBool)>,
     began: Instant,
     steps: u32,
-    /// Set when the caller no longer needs the hash, which cancels the hashing.
-    given_up: Option<&'a AtomicBool>,
 }
 
 /// The number of records that are hashed between two reads of the clock.
 const STEPS_PER_CLOCK_READ: u32 = 64;
 /// The time for which throttled hashing works between two sleeps.
 const WORK_SLICE: Duration = Duration::from_millis(1);
-/// The ratio of sleep to work in throttled hashing, which limits it to about a thirtieth of one CPU.
-const SLEEP_RATIO: u32 = 30;
-const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 impl<'a> Throttle<'a> {
     /// Returns a throttle that never sleeps.
     pub(crate) fn quick() -> Self {
-        Self { sleep_ratio: 0, began: Instant::now(), steps: 0, given_up: None }
+        Self { background: None, began: Instant::now(), steps: 0 }
     }
 
-    pub(crate) fn slow(given_up: &'a AtomicBool) -> Self {
-        Self { sleep_ratio: SLEEP_RATIO, given_up: Some(given_up), ..Self::quick() }
+    pub(crate) fn slow(budget: &'a BackgroundBudget, given_up: &'a AtomicBool) -> Self {
+        Self { background: Some((budget, given_up)), ..Self::quick() }
     }
 
     /// Counts one hashed record, and sleeps if the current slice of work is used up.
@@ -50,17 +46,18 @@ impl<'a> Throttle<'a> {
     /// # Errors
     /// The work was cancelled.
     pub(crate) fn step(&mut self) -> Result<(), StoreError> {
+        let Some((budget, given_up)) = self.background else { return Ok(()) };
         self.steps += 1;
-        if self.sleep_ratio == 0 || self.steps < STEPS_PER_CLOCK_READ {
+        if self.steps < STEPS_PER_CLOCK_READ {
             return Ok(());
         }
         self.steps = 0;
-        if self.given_up.is_some_and(|given_up| given_up.load(Ordering::Relaxed)) {
+        if given_up.load(Ordering::Relaxed) {
             return Err(StoreError::damaged("the hash was cancelled"));
         }
         let worked = self.began.elapsed();
         if worked >= WORK_SLICE {
-            thread::sleep((worked * self.sleep_ratio).min(SLEEP_MAX));
+            thread::sleep(budget.charge(Priority::Comparison, worked));
             self.began = Instant::now();
         }
         Ok(())

@@ -79,7 +79,7 @@ impl Node {
         let (shards, inboxes): (Vec<_>, Vec<_>) =
             (0..config.shards.max(1)).map(|_| unbounded_channel()).unzip();
         let shards: Arc<[_]> = shards.into();
-        let flow = Arc::new(Flow::new(config.flow, config.flow_limits));
+        let flow = Arc::new(Flow::new(config.flow, config.flow_limits, log.background().clone()));
         let features = Arc::<Features>::default();
         let leases = Arc::new(Leases::new(Arc::clone(&features)));
         let failures = Arc::clone(&config.failures);

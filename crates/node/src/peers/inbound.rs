@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_raft_core::message::{Body, Message};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
+use pontoon_storage::background::BackgroundBudget;
 use pontoon_storage::{LogStore, Space};
 use pontoon_transport::{
     Claim, EntrySource, Inbound, OnDisk, PeerRejected, ProposalReply, ReceivePermit, Refused,
@@ -215,7 +216,11 @@ impl Inbound for Delivery {
                 let shard = self.shards[shard_of(group, self.shards.len())].clone();
                 // Ignore send errors here and in the sink: the shard's inbox is closed only while the node stops.
                 let _ = shard.send(Input::SnapshotStarted { group });
-                Ok(Box::new(NotifyingSink { sink, _end: End { group, shard } }))
+                Ok(Box::new(NotifyingSink {
+                    sink,
+                    background: self.flow.background.clone(),
+                    _end: End { group, shard },
+                }))
             }
             Ok(Err(error)) => Err(Refused::Failed { reason: error.to_string() }),
             Err(_) => Err(Refused::Failed { reason: "the store is stopping".to_owned() }),
@@ -227,9 +232,10 @@ impl Inbound for Delivery {
     }
 }
 
-/// A snapshot sink that notifies the group's shard when the transfer completes or fails.
+/// A snapshot sink that tells the store's background budget of its work, and the group's shard when the transfer completes or fails.
 struct NotifyingSink {
     sink: Box<dyn SnapshotSink>,
+    background: BackgroundBudget,
     _end: End,
 }
 
@@ -246,6 +252,7 @@ impl Drop for End {
 
 impl SnapshotSink for NotifyingSink {
     fn write(&mut self, chunk: Bytes) -> io::Result<()> {
+        self.background.note_repair();
         self.sink.write(chunk)
     }
 

@@ -1,9 +1,8 @@
 //! Decides the size of the checkpoint thread's writes to sled, and the pauses between them.
 //!
-//! A byte rate limit always applies. It does not bound the CPU time, because sled takes about 30 µs for a key of any size. Nor
+//! The configured byte rate always applies. It does not bound the CPU time, because sled takes as long for a key of any size. Nor
 //! does the thread's low priority: Linux may leave a busy thread a core of its own while the threads that serve requests share
-//! another. So while clients write and the journal has room, a key rate limit applies too: the thread writes a few keys at a time,
-//! and pauses.
+//! another. So each write is also charged to the store's background budget.
 
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use pontoon_platform::thread;
 use pontoon_platform::time::Instant;
 
 use super::Stopped;
+use crate::background::{Load, Priority};
 use crate::cold::Changes;
 use crate::space::Space;
 use crate::state::{Shared, State};
@@ -19,12 +19,10 @@ use crate::state::{Shared, State};
 const CHUNK_BYTES: usize = 256 << 10;
 /// The most keys that one write deletes. A deletion reads the old value, so this is about as much work as copying [`CHUNK_BYTES`].
 const CHUNK_REMOVALS: usize = 1024;
-/// Under the key rate limit, a write is also full at this many keys, which take about a millisecond.
+/// While the budget paces the thread, a write is also full at this many keys, which take about a millisecond.
 const LIMITED_CHUNK_KEYS: usize = 32;
-/// The key rate limit, as the time for each key. The thread then takes about an eighth of a core.
-const TIME_PER_KEY: Duration = Duration::from_micros(250);
-/// The store counts as idle after this time without a write batch.
-const IDLE_AFTER: Duration = Duration::from_millis(100);
+/// The time that sled takes for a key. It is not measured, because a thread of low priority mostly waits for the CPU under load.
+const TIME_PER_KEY: Duration = Duration::from_micros(32);
 /// The rate limit is multiplied by this factor for each further segment by which the journal exceeds its size limit.
 const RATE_FACTOR_PER_SEGMENT: u32 = 4;
 /// A pause is recomputed at this interval.
@@ -32,21 +30,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Paces one checkpoint or rewrite.
 pub(super) struct Pacer {
-    /// Whether the key rate limit applies.
+    /// Whether the budget paces the thread, so that its writes must be short.
     limits_keys: bool,
     /// The start of the last write to sled, and its size.
     wrote_at: Instant,
     bytes: usize,
     keys: usize,
-    /// The number of the store's next write batch, and the time at which the pacer first saw it.
-    next_batch: (u64, Instant),
 }
 
 impl Pacer {
     pub(super) fn new(shared: &Shared) -> Self {
-        let (state, now) = (shared.lock(), Instant::now());
-        let limits_keys = has_room(shared, &state);
-        Self { limits_keys, wrote_at: now, bytes: 0, keys: 0, next_batch: (state.next_batch, now) }
+        Self { limits_keys: has_room(shared, &shared.lock()), wrote_at: Instant::now(), bytes: 0, keys: 0 }
     }
 
     /// Returns whether `changes` fill one write to sled.
@@ -69,20 +63,19 @@ impl Pacer {
         let options = &shared.options;
         let at_byte_rate =
             Duration::from_secs_f64(self.bytes as f64 / options.checkpoint_bytes_per_second as f64);
+        let can_wait = has_room(shared, &shared.lock());
+        let priority = if can_wait { Priority::Maintenance } else { Priority::Urgent };
+        let resumes_at = Instant::now() + shared.background.charge(priority, TIME_PER_KEY * self.keys as u32);
+        self.limits_keys = can_wait && shared.background.load() != Load::Idle;
         loop {
             let (state, now) = (shared.lock(), Instant::now());
             if state.stopping || state.failed.is_some() {
                 return Err(Stopped);
             }
-            if self.next_batch.0 != state.next_batch {
-                self.next_batch = (state.next_batch, now);
-            }
-            self.limits_keys = now < self.next_batch.1 + IDLE_AFTER && has_room(shared, &state);
             let late = state.excess_segments(options).saturating_sub(1);
             drop(state);
-            let at_key_rate = if self.limits_keys { TIME_PER_KEY * self.keys as u32 } else { Duration::ZERO };
-            let pause = at_key_rate.max(at_byte_rate / RATE_FACTOR_PER_SEGMENT.saturating_pow(late as u32));
-            let left = pause.saturating_sub(now.duration_since(self.wrote_at));
+            let pause = at_byte_rate / RATE_FACTOR_PER_SEGMENT.saturating_pow(late as u32);
+            let left = resumes_at.max(self.wrote_at + pause).saturating_duration_since(now);
             if left.is_zero() {
                 (self.wrote_at, self.bytes, self.keys) = (now, changes.bytes, changes.len());
                 return Ok(());

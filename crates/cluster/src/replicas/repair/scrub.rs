@@ -1,4 +1,4 @@
-//! The scrub: reads all live data of the store at a bounded rate, so that damage is found and repaired before a second
+//! The scrub: reads all live data of the store within its background budget, so that damage is found and repaired before a second
 //! replica is damaged too. The log keeps a record of the last complete pass, so a restart does not cause another.
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -7,6 +7,7 @@ use pontoon_kv::repair::{ScrubCursor, ScrubPass};
 use pontoon_node::LogScrub;
 use pontoon_platform::task::spawn_blocking;
 use pontoon_platform::time::{Instant, wall_clock};
+use pontoon_storage::background::Priority;
 
 use super::Repairer;
 
@@ -17,13 +18,12 @@ const LAST_PASS_NOTE: &str = "scrub";
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The bytes that one step reads.
 const STEP_BYTES: u64 = 256 << 10;
-/// The usual size of the log, for planning the rate.
+/// The least cost of a step. It bounds the rate on a fast disk, whose bandwidth may be metered.
+const STEP_COST_MIN: Duration = Duration::from_micros(500);
+/// The usual size of the log, for estimating a pass's progress.
 const LOG_BYTES: u64 = 256 << 20;
-/// A pass takes this share of the interval, unless that needs a rate outside the bounds below.
+/// A pass is behind if it would take longer than this share of the interval.
 const INTERVAL_DIVISOR: f64 = 4.0;
-const BYTES_PER_SECOND_MIN: f64 = (2 << 20) as f64;
-/// Also the rate of a pass after damage was found, because a disk that has damaged one page has often damaged more.
-const BYTES_PER_SECOND_MAX: f64 = (32 << 20) as f64;
 
 impl Repairer {
     pub(super) async fn scrub(&self) {
@@ -68,32 +68,37 @@ impl Repairer {
 
     /// Reads all live data once, and returns its size. `found` is the count of damage at the end of the previous pass.
     async fn pass(&self, interval: Duration, found: u64) -> anyhow::Result<u64> {
-        let (mut cursor, mut total) = (ScrubCursor::default(), 0);
+        let (mut cursor, mut total, start) = (ScrubCursor::default(), 0, Instant::now());
+        let pause = |began: Instant, total: u64| {
+            let progress = total as f64 / (self.engine.disk_usage().live_bytes + LOG_BYTES) as f64;
+            let is_behind = progress < start.elapsed().div_duration_f64(interval) * INTERVAL_DIVISOR;
+            // A disk that has damaged one page has often damaged more.
+            let priority = if is_behind || self.damage_found() > found {
+                Priority::Maintenance
+            } else {
+                Priority::Scrub
+            };
+            tokio::time::sleep(
+                self.node.log().background().charge(priority, began.elapsed().max(STEP_COST_MIN)),
+            )
+        };
         loop {
-            let damage = self.engine.damage();
+            let (damage, began) = (self.engine.damage(), Instant::now());
             let step =
                 spawn_blocking(move || damage.scrub(&mut cursor, STEP_BYTES).map(|bytes| (cursor, bytes)));
             let (next, Some(bytes)) = step.await?? else { break };
             (cursor, total) = (next, total + bytes);
-            self.pace(bytes, interval, found).await;
+            pause(began, total).await;
         }
         let mut cursor = LogScrub::default();
         loop {
-            let node = self.node.clone();
+            let (node, began) = (self.node.clone(), Instant::now());
             let step =
                 spawn_blocking(move || node.scrub_log(&mut cursor, STEP_BYTES).map(|bytes| (cursor, bytes)));
             let Some((next, bytes)) = step.await? else { return Ok(total) };
             (cursor, total) = (next, total + bytes);
-            self.pace(bytes, interval, found).await;
+            pause(began, total).await;
         }
-    }
-
-    async fn pace(&self, bytes: u64, interval: Duration, found: u64) {
-        let routine = (self.engine.disk_usage().live_bytes + LOG_BYTES) as f64 * INTERVAL_DIVISOR
-            / interval.as_secs_f64();
-        let rate = if self.damage_found() > found { BYTES_PER_SECOND_MAX } else { routine };
-        let rate = rate.clamp(BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX);
-        tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate)).await;
     }
 }
 

@@ -320,6 +320,12 @@ impl Keyspace {
         self.limited()?.pace.clone()
     }
 
+    /// Tells the store's load signal that a request of this keyspace has to wait for others.
+    #[doc(hidden)]
+    pub fn note_delay(&self) {
+        self.tables.db.background().note_delay();
+    }
+
     /// Selects whether the keyspace's long reads run on the low-priority thread.
     pub fn set_low_priority(&self, is_low: bool) {
         if self.allowance.is_low_priority.load(Ordering::Relaxed) != is_low {
