@@ -24,10 +24,12 @@
 //! the same origin: the stores then pause together, and do not measure their baselines under each other's load.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::GroupId;
 
+use crate::tenant_pool::{Charge, Holder, Size, TenantPool};
 use pacing::Pacer;
 use shares::Demand;
 use window::{Baseline, WINDOW_MIN, Window};
@@ -68,8 +70,7 @@ const EPOCH_US: u64 = 15_000_000;
 /// After a tenant has run several range scans at once, it counts as scan-heavy for this long. The caller runs
 /// such a tenant's scans at low CPU priority.
 const SCAN_HEAVY_US: u64 = 1_000_000;
-/// Limit on the total bytes of all queued requests. A tenant's queued bytes may not exceed the space that is
-/// still free, so a single tenant can fill at most half.
+/// Limit on the total bytes of all queued requests. A single tenant can fill at most half.
 pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
 /// Bytes that each queued request counts against `QUEUED_BYTES_MAX` in addition to the size of its message.
 const QUEUED_OVERHEAD_BYTES: u64 = 1 << 10;
@@ -200,7 +201,7 @@ impl Held {
 struct Waiting<W> {
     kind: Kind,
     cost: u32,
-    bytes: u64,
+    bytes: Charge,
     waiter: W,
 }
 
@@ -231,7 +232,6 @@ struct Tenant<W> {
     held: Held,
     /// The tenant's queued requests, by ticket number (arrival order).
     queue: BTreeMap<u64, Waiting<W>>,
-    queued_bytes: u64,
     order: Option<Order>,
     scan_heavy_until_us: u64,
     /// The time from which each kind of request counts as stalled, unless one succeeds.
@@ -249,7 +249,6 @@ impl<W> Default for Tenant<W> {
             busy_until_us: 0,
             held: Held::default(),
             queue: BTreeMap::new(),
-            queued_bytes: 0,
             order: None,
             scan_heavy_until_us: 0,
             stalls_at_us: [0; KINDS],
@@ -288,7 +287,7 @@ pub struct Scheduler<W> {
     /// The cost of the requests in flight that are not light. It includes those that no longer hold capacity.
     in_flight: u64,
     queued: u64,
-    queued_bytes: u64,
+    queued_bytes: TenantPool<Infallible>,
     next_ticket: u64,
     last_arrival: Option<(GroupId, u64)>,
     contended_until_us: u64,
@@ -308,7 +307,10 @@ impl<W> Default for Scheduler<W> {
             held: Held::default(),
             in_flight: 0,
             queued: 0,
-            queued_bytes: 0,
+            queued_bytes: TenantPool::new(Size {
+                tenant_max: QUEUED_BYTES_MAX as usize / 2,
+                ..Size::of(QUEUED_BYTES_MAX as usize, 0)
+            }),
             next_ticket: 0,
             last_arrival: None,
             contended_until_us: 0,
@@ -368,18 +370,18 @@ impl<W> Scheduler<W> {
             });
         }
 
-        let bytes = request.bytes.saturating_add(QUEUED_OVERHEAD_BYTES);
-        if tenant.queued_bytes.saturating_add(bytes) > QUEUED_BYTES_MAX - self.queued_bytes {
+        let amount =
+            usize::try_from(request.bytes.saturating_add(QUEUED_OVERHEAD_BYTES)).unwrap_or(usize::MAX);
+        let bytes = Charge { holder: Holder::of_tenant(id.0), amount };
+        if !self.queued_bytes.try_take(bytes) {
             return Arrival::Rejected;
         }
         let number = self.next_ticket;
         self.next_ticket += 1;
         tenant.outstanding[kind as usize] += cost;
         tenant.queue.insert(number, Waiting { kind, cost, bytes, waiter: waiter() });
-        tenant.queued_bytes += bytes;
         tenant.reorder(id, &mut self.backlog);
         self.queued += 1;
-        self.queued_bytes += bytes;
         Arrival::Queued(Ticket { tenant: id, number })
     }
 
@@ -498,9 +500,8 @@ impl<W> Scheduler<W> {
     fn dequeue(&mut self, ticket: Ticket) -> Option<Waiting<W>> {
         let tenant = self.tenants.get_mut(&ticket.tenant)?;
         let waiting = tenant.queue.remove(&ticket.number)?;
-        tenant.queued_bytes -= waiting.bytes;
         self.queued -= 1;
-        self.queued_bytes -= waiting.bytes;
+        self.queued_bytes.release(waiting.bytes);
         Some(waiting)
     }
 

@@ -61,6 +61,12 @@ pub struct Holder {
 impl Holder {
     /// The tenant of requests that are not routed yet. Each of their connections counts as a tenant of its own.
     pub const UNROUTED: u64 = u64::MAX;
+
+    /// Returns the holder of work that only its tenant's share limits.
+    #[must_use]
+    pub const fn of_tenant(tenant: u64) -> Self {
+        Self { tenant, connection: None }
+    }
 }
 
 /// An amount, and its holder.
@@ -170,6 +176,17 @@ impl<W> TenantPool<W> {
             self.book(new.holder, 0, new.amount);
         }
         true
+    }
+
+    /// Adds a new charge if it fits, like [`resize`](Self::resize).
+    #[must_use]
+    pub fn try_take(&mut self, charge: Charge) -> bool {
+        self.resize(Charge { amount: 0, ..charge }, charge)
+    }
+
+    /// Removes a charge.
+    pub fn release(&mut self, charge: Charge) {
+        self.book(charge.holder, charge.amount, 0);
     }
 
     fn book(&mut self, holder: Holder, old: usize, new: usize) {

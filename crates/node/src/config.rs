@@ -29,12 +29,14 @@ pub struct NodeConfig {
     pub propose_timeout: Duration,
     /// The timeout of a linearizable read. Default: 7 s.
     pub read_timeout: Duration,
-    /// The maximum number of local proposals in flight; further ones are rejected. A low value rejects bursts that
+    /// The maximum number of one group's local proposals in flight; further ones are rejected. A low value rejects bursts that
     /// one sync could have absorbed, and a high one lets a stuck group hold more memory. Default: 16,384.
+    ///
+    /// All groups together may have 9/7 of this and of the next two limits, so that a stuck group leaves room for the others.
     pub proposals_max: usize,
-    /// The maximum total size of local proposals in flight. Default: 64 MiB.
+    /// The maximum total size of one group's local proposals in flight. Default: 64 MiB.
     pub proposal_bytes_max: usize,
-    /// The maximum number of linearizable reads in flight. Default: 65,536.
+    /// The maximum number of one group's linearizable reads in flight. Default: 65,536.
     pub reads_max: usize,
     /// The node syncs a group's state machine and compacts its log whenever the log has grown by this many bytes. A
     /// low value costs more syncs, and a high one more journal space and restart time. Default: 16 MiB.

@@ -296,12 +296,12 @@ impl Node {
         }
         let _permit = inner
             .proposals
-            .take(data.len())
+            .take(group, data.len())
             .ok_or(ProposeError::Overloaded { what: "this store's budget of waiting commands" })
             .inspect_err(|_| inner.flow.rejections.count(Limiter::PendingWrites))?;
         let _elastic_permit = match class {
             Class::Regular => None,
-            Class::Elastic => Some(inner.elastic.take(data.len()).ok_or_else(|| {
+            Class::Elastic => Some(inner.elastic.take(group, data.len()).ok_or_else(|| {
                 inner.flow.rejections.count(Limiter::PendingWrites);
                 ProposeError::Overloaded { what: "this store's budget of waiting elastic commands" }
             })?),
@@ -385,7 +385,7 @@ impl Node {
         }
         let _permit = inner
             .reads
-            .take(0)
+            .take(group, 0)
             .ok_or(ReadError::Overloaded { what: "this store's budget of waiting reads" })
             .inspect_err(|_| inner.flow.rejections.count(Limiter::PendingReads))?;
         let (reader, answer) = oneshot::channel();

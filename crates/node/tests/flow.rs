@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_flow::{BacklogLimits, Class, Limits, Mode, StoreView};
-use pontoon_node::{NodeConfig, ProposeError, with_class};
+use pontoon_node::{NodeConfig, ProposeError, ReadError, with_class};
+use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
 use support::{Cluster, GROUP, until};
+use tokio::task::JoinSet;
 
 const COMMAND_BYTES: usize = 16 << 10;
 const LIMITS: Limits = Limits { regular_bytes: 1 << 20, elastic_bytes: 1 << 20, forced_bytes: 4 << 20 };
@@ -370,5 +372,32 @@ async fn leaders_limits_and_the_mode_change_under_load() {
     for store in &cluster.stores {
         assert_eq!(store.node.flow().limits, LIMITS);
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_without_a_quorum_leaves_pending_writes_and_reads_for_others() {
+    const STUCK: GroupId = GroupId(4242);
+    let cluster = Cluster::start_with(1, |config| {
+        (config.proposals_max, config.proposal_bytes_max, config.reads_max) = (16, 16 * COMMAND_BYTES, 16);
+        (config.propose_timeout, config.read_timeout) = (Duration::from_secs(60), Duration::from_secs(60));
+    })
+    .await;
+    let store = &cluster.stores[cluster.leader().await];
+    let (node, data) = (&store.node, Bytes::from(vec![7; COMMAND_BYTES]));
+    let voters = [store.id, StoreId(98), StoreId(99)].map(|store| ReplicaId { store, number: 1 });
+    support::open(node, STUCK, &voters, &support::Applied::default()).await;
+    let mut stuck = JoinSet::new();
+    for _ in 0..16 {
+        let (node, data) = (node.clone(), data.clone());
+        stuck.spawn(async move { tokio::join!(node.propose(STUCK, data), node.read_barrier(STUCK)) });
+    }
+    until("full shares", || async { (node.load().proposals == 16 && node.load().reads == 16).then_some(()) })
+        .await;
+    assert!(matches!(node.propose(STUCK, data.clone()).await, Err(ProposeError::Overloaded { .. })));
+    assert!(matches!(node.read_barrier(STUCK).await, Err(ReadError::Overloaded { .. })));
+    node.propose(GROUP, data).await.expect("another group writes");
+    node.read_barrier(GROUP).await.expect("another group reads");
+    stuck.shutdown().await;
     cluster.stop().await;
 }

@@ -508,7 +508,8 @@ fn a_full_queue_rejects_only_its_own_tenant() {
         let arrivals = (0..200).map(|_| scheduler.arrive(0, large(tenant), || ()));
         arrivals.filter(|arrival| matches!(arrival, Arrival::Queued(_))).count()
     };
-    assert_eq!([accepted(1), accepted(3)], [64, 32]);
+    // Half of the queue, and 7/8 of the rest, in requests that count a little over 1 MiB.
+    assert_eq!([accepted(1), accepted(3), accepted(4)], [63, 56, 7]);
 }
 
 #[test]
@@ -573,7 +574,10 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
             let may_start = |&(rank, _, id): &Order| rank <= scheduler.rank_max && !scheduler.is_paused(id);
             let has_idle_capacity = load.held < load.window && scheduler.backlog.iter().any(may_start);
             assert!(!has_idle_capacity, "seed {seed}: idle capacity, {load:?}");
-            assert!(load.window >= WINDOW_MIN && scheduler.queued_bytes <= QUEUED_BYTES_MAX, "seed {seed}");
+            assert!(
+                load.window >= WINDOW_MIN && scheduler.queued_bytes.used() as u64 <= QUEUED_BYTES_MAX,
+                "seed {seed}"
+            );
             ever_queued |= load.queued > 0;
         }
         assert!(ever_queued, "seed {seed} tests nothing");
@@ -584,6 +588,6 @@ fn random_calls_keep_the_accounts_exact_and_the_window_full() {
             scheduler.finish(now_us, permit, false);
         }
         assert!(scheduler.dispatch(now_us + 2 * EPOCH_US).is_none());
-        assert!(scheduler.tenants.is_empty() && scheduler.queued_bytes == 0, "seed {seed}: leaked");
+        assert!(scheduler.tenants.is_empty() && scheduler.queued_bytes.used() == 0, "seed {seed}: leaked");
     }
 }

@@ -1,19 +1,18 @@
 //! The wait queue of commands that lack tokens: limits their waiting time and memory across all groups of a store.
 //!
-//! Commands wait FIFO within their group, and groups are served round-robin. A command that exceeds one of three
+//! Commands wait FIFO within their group, and groups are served round-robin. A command that exceeds one of two
 //! limits is rejected immediately, and is safe to retry:
 //!
 //! - **Age.** Under sustained overload, an unlimited FIFO queue serves the commands whose callers are about to time
 //!   out, so all work completes too late. As in CoDel, a queue that drains regularly absorbs bursts and allows a long
 //!   wait, while a standing queue only adds delay and allows a short one.
-//! - **Bytes**, including a fixed overhead per call.
-//! - **The group's share.** A group may hold as much as is still free. A single group thus gets half of the capacity,
-//!   and many groups get equal shares.
+//! - **The group's share of the bytes**, which include a fixed overhead per call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_flow::{Class, LARGE_BYTES, PerClass};
+use pontoon_raft_core::types::GroupId;
 
 use crate::requests::budget::{Budget, Permit};
 
@@ -32,11 +31,11 @@ const LARGE_MS_MAX: u64 = 4_000;
 const ELASTIC_MS_MAX: u64 = 4_000;
 /// The memory that a waiting command costs in addition to its data: its call's stream, tasks and buffers.
 const OVERHEAD_BYTES: usize = 8 << 10;
-/// The capacity of the queue for each class of commands, including `OVERHEAD_BYTES` per command.
-const CAPACITY_BYTES: PerClass<usize> = PerClass { regular: 64 << 20, elastic: 16 << 20 };
+/// One group's capacity in the queue for each class of commands, including `OVERHEAD_BYTES` per command.
+const CAPACITY_BYTES: PerClass<usize> = PerClass { regular: 48 << 20, elastic: 12 << 20 };
 /// The wait queue's separate capacity for large regular (client) commands, so that they do not displace small
 /// ones.
-const LARGE_CAPACITY_BYTES: usize = 64 << 20;
+const LARGE_CAPACITY_BYTES: usize = 48 << 20;
 
 /// Accounts for the memory of one store's commands that wait for flow-control tokens. The commands themselves
 /// stay in their groups.
@@ -84,36 +83,29 @@ impl WaitQueue {
 pub(crate) struct QueuePass<'a> {
     queue: &'a WaitQueue,
     now: u64,
-    /// The bytes of queue capacity held by the group's commands that this pass has visited so far.
-    own: PerClass<usize>,
-    own_large: usize,
+    group: GroupId,
 }
 
 impl<'a> QueuePass<'a> {
-    pub(crate) fn new(queue: &'a WaitQueue, now: u64) -> Self {
-        Self { queue, now, own: PerClass::default(), own_large: 0 }
+    pub(crate) fn new(queue: &'a WaitQueue, group: GroupId, now: u64) -> Self {
+        Self { queue, now, group }
     }
 
     /// Returns whether a command that flow control has not admitted may start or continue to wait. If not,
     /// the caller must reject it.
-    pub(crate) fn waits(&mut self, slot: &mut Option<QueueSlot>, class: Class, bytes: usize) -> bool {
-        let Self { queue, now, own, own_large } = self;
+    pub(crate) fn waits(&self, slot: &mut Option<QueueSlot>, class: Class, bytes: usize) -> bool {
+        let Self { queue, now, group } = self;
         let (is_large, cost) =
             (class == Class::Regular && bytes as u64 >= LARGE_BYTES, bytes + OVERHEAD_BYTES);
-        let (budget, own) =
-            if is_large { (&queue.large, own_large) } else { (queue.budgets.get(class), own.get_mut(class)) };
+        let budget = if is_large { &queue.large } else { queue.budgets.get(class) };
         if slot.is_none() {
-            let (waiting, held) = budget.held();
-            if *own + cost > budget.bytes_max().saturating_sub(held) && waiting > 0 {
-                return false;
-            }
-            let Some(permit) = budget.take(cost) else { return false };
-            if class == Class::Regular && !is_large && waiting == 0 {
+            let was_empty = budget.held().0 == 0;
+            let Some(permit) = budget.take(*group, cost) else { return false };
+            if class == Class::Regular && !is_large && was_empty {
                 queue.since.store(*now, Ordering::Relaxed);
             }
             *slot = Some(QueueSlot { since: *now, _permit: permit });
         }
-        *own += cost;
         let most = match class {
             Class::Elastic => ELASTIC_MS_MAX,
             Class::Regular if is_large => LARGE_MS_MAX,
@@ -138,53 +130,47 @@ impl WaitQueue {
 mod tests {
     use super::*;
 
+    const GROUP: GroupId = GroupId(1);
+
     fn queue(bytes: usize) -> WaitQueue {
         WaitQueue::of(PerClass { regular: bytes, elastic: bytes }, bytes)
     }
 
-    /// Adds commands to a group's `slots` until one is rejected.
-    fn fill(queue: &WaitQueue, slots: &mut Vec<Option<QueueSlot>>, now: u64) {
-        loop {
-            let mut pass = QueuePass::new(queue, now);
-            for slot in slots.iter_mut() {
-                assert!(pass.waits(slot, Class::Regular, 0));
-            }
+    /// Adds commands of a group until one is rejected.
+    fn fill(queue: &WaitQueue, group: GroupId) -> Vec<QueueSlot> {
+        let next = || {
             let mut slot = None;
-            if !pass.waits(&mut slot, Class::Regular, 0) {
-                return;
-            }
-            slots.push(slot);
-        }
+            QueuePass::new(queue, group, 0).waits(&mut slot, Class::Regular, 0);
+            slot
+        };
+        std::iter::from_fn(next).collect()
     }
 
     #[test]
-    fn a_group_may_hold_as_much_as_is_free() {
+    fn a_group_leaves_room_for_others() {
         let queue = queue(100 * OVERHEAD_BYTES);
-        let (mut hot, mut cold) = (Vec::new(), Vec::new());
-        fill(&queue, &mut hot, 0);
-        assert_eq!(hot.len(), 50, "one alone has half");
-        fill(&queue, &mut cold, 0);
-        assert_eq!(cold.len(), 25, "there is room for others");
-        hot.clear();
-        fill(&queue, &mut cold, 0);
-        assert_eq!(cold.len(), 50, "what is given back is there for them");
-        assert_eq!(queue.held(), (50, 50 * OVERHEAD_BYTES));
+        let (hot, cold) = (fill(&queue, GROUP), fill(&queue, GroupId(2)));
+        assert_eq!((hot.len(), cold.len()), (100, 25));
+        drop(hot);
+        assert_eq!(fill(&queue, GroupId(2)).len(), 75, "what is given back is there for them");
+        assert_eq!(queue.held(), (25, 25 * OVERHEAD_BYTES));
     }
 
     #[test]
     fn a_command_larger_than_the_capacity_may_wait_alone() {
         let queue = queue(OVERHEAD_BYTES);
         let (mut first, mut second) = (None, None);
-        assert!(QueuePass::new(&queue, 0).waits(&mut first, Class::Regular, 1 << 20));
-        assert!(!QueuePass::new(&queue, 0).waits(&mut second, Class::Regular, 1 << 20));
+        assert!(QueuePass::new(&queue, GROUP, 0).waits(&mut first, Class::Regular, 1 << 20));
+        assert!(!QueuePass::new(&queue, GROUP, 0).waits(&mut second, Class::Regular, 1 << 20));
         assert!(first.is_some() && second.is_none());
     }
 
     #[test]
     fn a_standing_queue_shortens_the_maximum_wait() {
         let queue = queue(100 * OVERHEAD_BYTES);
-        let begins =
-            |slot: &mut Option<QueueSlot>, now| QueuePass::new(&queue, now).waits(slot, Class::Regular, 0);
+        let begins = |slot: &mut Option<QueueSlot>, now| {
+            QueuePass::new(&queue, GROUP, now).waits(slot, Class::Regular, 0)
+        };
         let (mut first, mut second) = (None, None);
         assert!(begins(&mut first, 1_000));
         assert!(begins(&mut second, 1_900));
@@ -210,18 +196,17 @@ mod tests {
     fn large_commands_may_wait_longer() {
         let queue = queue(10 << 20);
         let mut slot = None;
-        let mut waits = |now| QueuePass::new(&queue, now).waits(&mut slot, Class::Regular, 1 << 20);
+        let mut waits = |now| QueuePass::new(&queue, GROUP, now).waits(&mut slot, Class::Regular, 1 << 20);
         assert!(waits(0) && waits(LARGE_MS_MAX) && !waits(LARGE_MS_MAX + 1));
     }
 
     #[test]
     fn elastic_commands_have_their_own_capacity_and_may_wait_longer() {
         let queue = queue(10 * OVERHEAD_BYTES);
-        let mut regular = Vec::new();
-        fill(&queue, &mut regular, 0);
+        let _regular = fill(&queue, GROUP);
         let mut elastic = None;
-        assert!(QueuePass::new(&queue, 0).waits(&mut elastic, Class::Elastic, 0));
-        assert!(QueuePass::new(&queue, ELASTIC_MS_MAX).waits(&mut elastic, Class::Elastic, 0));
-        assert!(!QueuePass::new(&queue, ELASTIC_MS_MAX + 1).waits(&mut elastic, Class::Elastic, 0));
+        assert!(QueuePass::new(&queue, GROUP, 0).waits(&mut elastic, Class::Elastic, 0));
+        assert!(QueuePass::new(&queue, GROUP, ELASTIC_MS_MAX).waits(&mut elastic, Class::Elastic, 0));
+        assert!(!QueuePass::new(&queue, GROUP, ELASTIC_MS_MAX + 1).waits(&mut elastic, Class::Elastic, 0));
     }
 }

@@ -1,40 +1,58 @@
-//! A non-blocking semaphore that limits both the number of requests and their total bytes.
+//! Limits the number and the bytes of waiting requests. Groups share both by the [rule of all pools](pontoon_flow::tenant_pool), so
+//! that a stuck group leaves room for the others.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A limit on the number and total bytes of waiting requests. A request takes a permit before it is queued, and
-/// releases it when its wait ends.
+use pontoon_flow::tenant_pool::{Charge, Holder, Size, TenantPool};
+use pontoon_raft_core::types::GroupId;
+
+/// A request takes a permit before it is queued, and releases it when its wait ends.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    count: AtomicUsize,
-    bytes: AtomicUsize,
-    count_max: usize,
+    pools: Mutex<Pools>,
     bytes_max: usize,
 }
 
+#[derive(Debug)]
+struct Pools {
+    count: TenantPool<Infallible>,
+    bytes: TenantPool<Infallible>,
+}
+
+fn charge(group: GroupId, amount: usize) -> Charge {
+    Charge { holder: Holder::of_tenant(group.0), amount }
+}
+
 impl Budget {
+    /// Creates a budget with these limits for one group. All groups together may hold 9/7 of them.
     pub(crate) fn new(count_max: usize, bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { count: AtomicUsize::new(0), bytes: AtomicUsize::new(0), count_max, bytes_max })
+        let [count, bytes] = [count_max, bytes_max].map(|max| TenantPool::new(Size::for_tenant(max)));
+        Arc::new(Self { pools: Mutex::new(Pools { count, bytes }), bytes_max })
     }
 
-    /// Takes a permit for one request of `bytes`, or returns `None` if the budget is exhausted.
-    pub(crate) fn take(self: &Arc<Self>, bytes: usize) -> Option<Permit> {
-        let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let held = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let permit = Permit { budget: Arc::clone(self), bytes };
-        // A command larger than the whole budget is allowed when it is alone, or it could never run.
-        (count < self.count_max && (held == 0 || held + bytes <= self.bytes_max)).then_some(permit)
+    fn lock(&self) -> MutexGuard<'_, Pools> {
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the byte limit.
-    pub(crate) const fn bytes_max(&self) -> usize {
-        self.bytes_max
+    /// Takes a permit for one request of `bytes`, or returns `None` if the group's share is used up.
+    pub(crate) fn take(self: &Arc<Self>, group: GroupId, bytes: usize) -> Option<Permit> {
+        // A command above the limit counts as the whole share, or it could never run.
+        let (mut pools, bytes) = (self.lock(), bytes.min(self.bytes_max));
+        if !pools.count.try_take(charge(group, 1)) {
+            return None;
+        }
+        if !pools.bytes.try_take(charge(group, bytes)) {
+            pools.count.release(charge(group, 1));
+            return None;
+        }
+        Some(Permit { budget: Arc::clone(self), group, bytes })
     }
 
     /// Returns the number and total bytes of the outstanding permits.
     pub(crate) fn held(&self) -> (usize, usize) {
-        (self.count.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
+        let pools = self.lock();
+        (pools.count.used(), pools.bytes.used())
     }
 }
 
@@ -42,14 +60,15 @@ impl Budget {
 #[derive(Debug)]
 pub(crate) struct Permit {
     budget: Arc<Budget>,
+    group: GroupId,
     bytes: usize,
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let count = self.budget.count.fetch_sub(1, Ordering::Relaxed);
-        let bytes = self.budget.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        debug_assert!(count > 0 && bytes >= self.bytes, "a permit was released twice");
+        let mut pools = self.budget.lock();
+        pools.count.release(charge(self.group, 1));
+        pools.bytes.release(charge(self.group, self.bytes));
     }
 }
 
@@ -59,14 +78,14 @@ mod tests {
 
     #[test]
     fn a_rejected_request_does_not_use_up_the_budget() {
-        let budget = Budget::new(2, 100);
-        let first = budget.take(60).expect("room");
-        assert!(budget.take(60).is_none(), "bytes");
+        let (budget, group) = (Budget::new(2, 100), GroupId(1));
+        let first = budget.take(group, 60).expect("room");
+        assert!(budget.take(group, 60).is_none(), "bytes");
         assert_eq!(budget.held(), (1, 60), "a refusal holds nothing");
-        let second = budget.take(40).expect("room");
-        assert!(budget.take(0).is_none(), "count");
+        let second = budget.take(group, 40).expect("room");
+        assert!(budget.take(group, 0).is_none(), "count");
         drop((first, second));
         assert_eq!(budget.held(), (0, 0));
-        assert!(budget.take(1000).is_some(), "one that is too large for the bound may go alone");
+        assert!(budget.take(group, 1000).is_some(), "one that is too large for the bound may go alone");
     }
 }

@@ -70,7 +70,7 @@ pub(crate) fn route_commands(
     let mut ids = std::mem::take(&mut host.arrived);
     if host.core.is_leader() {
         let (mut proposals, mut classes) = (Vec::new(), Vec::new());
-        let mut look = QueuePass::new(&flow.queue, now);
+        let look = QueuePass::new(&flow.queue, host.shared.id, now);
         ids.retain(|id| {
             let Some(waiter) = waiters.get_mut(id) else { return false };
             let (class, bytes) = (waiter.class, waiter.data.len());
@@ -131,7 +131,7 @@ pub(crate) fn route_commands(
         // The follower of an idle (quiesced) group has no election timer. Restart the timer, so that it
         // detects a dead leader.
         host.core.wake(now);
-        let mut look = QueuePass::new(&flow.queue, now);
+        let look = QueuePass::new(&flow.queue, host.shared.id, now);
         // Set once the send queue to the leader's store is too full for large commands. Large commands then
         // wait on this store, while small ones are still forwarded.
         let mut large_wait = false;
@@ -268,7 +268,7 @@ fn take_relayed(
         return;
     }
     let (mut begin, mut waiting, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-    let mut look = QueuePass::new(&flow.queue, now);
+    let look = QueuePass::new(&flow.queue, host.shared.id, now);
     for mut held in fit {
         let (class, bytes) = (held.command.class, held.command.data.len());
         if gate.passes(&mut host.flow, flow, &mut turn, class, bytes) {
