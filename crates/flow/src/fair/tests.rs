@@ -246,6 +246,19 @@ fn tenants_are_isolated_on_a_disk_whose_batches_take_several_intervals() {
 }
 
 #[test]
+fn stores_do_not_take_each_others_load_as_their_baseline() {
+    let tenants = [busy(720, 4), busy(180, 4), Clients { count: 3, ..QUIET }];
+    let (delay_us, measured_us) = (|_| 10 * MS, (4 * SECOND, 14 * SECOND));
+    for (seed, has_group_commit) in (0..6).flat_map(|seed| [(seed, false), (seed, true)]) {
+        let store =
+            Store { service_us: 2_200, has_group_commit, schedulers: 3, delay_us, measured_us, ..CPU_BOUND };
+        let outcomes = simulate(seed, store, &tenants);
+        let (ratio, p99_us) = (outcomes[0].count() / outcomes[1].count(), outcomes[2].p99_us());
+        assert!(ratio < 1.15 && p99_us < 900 * store.service_us / 3, "seed {seed}: {ratio}, {p99_us}");
+    }
+}
+
+#[test]
 fn a_lone_tenant_queues_while_its_requests_time_out() {
     let mut scheduler = Scheduler::default();
     let arrive =

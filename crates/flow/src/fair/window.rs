@@ -31,6 +31,9 @@ pub(super) const WINDOW_MIN: u64 = 2 * HEADROOM;
 /// With accurate baseline (unloaded) latencies, the concurrency window settles at twice its minimum or more.
 /// If it stays below this size for `STALE_INTERVALS`, the baselines are assumed to be stale and are measured again.
 const WINDOW_STALE: u64 = WINDOW_MIN * 3 / 2;
+/// The latency must also exceed its target by this factor. A smaller excess can be the load of other stores whose baselines are a
+/// little higher. Measuring under that load would squeeze them in turn, and all windows would grow without bound.
+const STALE_FACTOR: u128 = 2;
 /// A short stall must not start a measurement: the other stores keep their load meanwhile, and it would become the baseline.
 const STALE_INTERVALS: u32 = 5;
 /// The store is saturated while requests take at least this percentage of their baseline latency.
@@ -178,7 +181,7 @@ impl Window {
         } else if let Some(scaled) = (u128::from(peak) * target_us).checked_div(latency_us) {
             let scaled = u64::try_from(scaled).unwrap_or(u64::MAX).clamp(peak / 2, peak * 2);
             let next = (HEADROOM + scaled).max(WINDOW_MIN);
-            let is_stale = peak >= self.size && next < WINDOW_STALE;
+            let is_stale = peak >= self.size && next < WINDOW_STALE && latency_us > STALE_FACTOR * target_us;
             self.stale_intervals = if is_stale { self.stale_intervals + 1 } else { 0 };
             if self.stale_intervals == STALE_INTERVALS {
                 (self.size, self.generation, self.stale_intervals) = (WINDOW_MIN, self.generation + 1, 0);
