@@ -4955,6 +4955,7 @@ pub mod operators_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Operators/CreateClosedKeyspace").await
         }
         /// An older form of `Keyspaces.UpdateKeyspace`, for the field `closed`.
+        #[deprecated]
         pub async fn close_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::CloseKeyspaceRequest>,
@@ -5896,6 +5897,7 @@ pub mod limits_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Limits/CreateWithin").await
         }
         /// An older form of `Keyspaces.UpdateKeyspace`, for the limits.
+        #[deprecated]
         pub async fn set_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::SetLimitsRequest>,
@@ -8027,6 +8029,7 @@ pub mod placement_client {
             self
         }
         /// An older form of `Keyspaces.UpdateKeyspace`, for the replica count and the settings.
+        #[deprecated]
         pub async fn set_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::SetKeyspaceRequest>,

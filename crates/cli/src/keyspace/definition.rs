@@ -180,6 +180,7 @@ async fn create_on_older_store(channel: StoreChannel, definition: NewKeyspace) -
         .unwrap_or_default())
 }
 
+#[expect(deprecated, reason = "stores before 0.2.0 have only these calls")]
 async fn update_on_older_store(
     channel: StoreChannel,
     name: &str,

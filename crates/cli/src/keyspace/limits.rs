@@ -1,8 +1,10 @@
 //! The limits of a keyspace and their usage, for output.
 
+use pontoon_node::meta::numeric_limits;
 use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::{GetLimitsRequest, GetLimitsResponse, KeyspaceLimits, KeyspaceUse, ServiceClass};
-use serde::Serialize;
+use serde::ser::SerializeMap as _;
+use serde::{Serialize, Serializer};
 use tonic::Code;
 
 use crate::Global;
@@ -11,43 +13,26 @@ use crate::output::table;
 use crate::units;
 
 /// The limits of a keyspace; `null` means that the limit is not set.
-#[derive(Serialize)]
-pub(crate) struct Limits {
-    storage_bytes: Option<u64>,
-    requests_per_second: Option<u64>,
-    requests_burst: Option<u64>,
-    bytes_per_second: Option<u64>,
-    bytes_burst: Option<u64>,
-    list_bytes: Option<u64>,
-    watches: Option<u64>,
-    leases: Option<u64>,
-    connections: Option<u64>,
-    /// The keyspace's service class in fair queueing: `gold`, `standard` or `background`.
-    class: &'static str,
-    /// A setting that scripts for releases before 0.2.0 read here.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    record_authors: Option<bool>,
-}
+pub(crate) struct Limits(KeyspaceLimits);
 
 impl From<KeyspaceLimits> for Limits {
     fn from(limits: KeyspaceLimits) -> Self {
-        Self {
-            storage_bytes: limits.storage_bytes,
-            requests_per_second: limits.requests_per_second,
-            requests_burst: limits.requests_burst,
-            bytes_per_second: limits.bytes_per_second,
-            bytes_burst: limits.bytes_burst,
-            list_bytes: limits.list_bytes,
-            watches: limits.watches,
-            leases: limits.leases,
-            connections: limits.connections,
-            record_authors: limits.record_authors,
-            class: match limits.class() {
-                ServiceClass::Gold => "gold",
-                ServiceClass::Background => "background",
-                ServiceClass::Standard | ServiceClass::Unspecified => "standard",
-            },
+        Self(limits)
+    }
+}
+
+impl Serialize for Limits {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (mut limits, mut map) = (self.0, serializer.serialize_map(None)?);
+        for (name, limit) in numeric_limits(&mut limits) {
+            map.serialize_entry(name, limit)?;
         }
+        map.serialize_entry("class", self.class())?;
+        // Scripts for releases before 0.2.0 read this setting here.
+        if let Some(on) = limits.record_authors {
+            map.serialize_entry("record_authors", &on)?;
+        }
+        map.end()
     }
 }
 
@@ -79,8 +64,17 @@ impl From<KeyspaceUse> for LimitUsage {
 }
 
 impl Limits {
+    fn class(&self) -> &'static str {
+        match self.0.class() {
+            ServiceClass::Gold => "gold",
+            ServiceClass::Background => "background",
+            ServiceClass::Standard | ServiceClass::Unspecified => "standard",
+        }
+    }
+
     /// A table row for each limit that is set.
     pub(crate) fn rows(&self, usage: Option<&LimitUsage>) -> Vec<(&'static str, String)> {
+        let Self(limits) = self;
         let count = |of: fn(&LimitUsage) -> u64| {
             usage.map(|usage| format!(" ({} now)", of(usage))).unwrap_or_default()
         };
@@ -88,7 +82,7 @@ impl Limits {
         let rows = [
             (
                 "limit: storage",
-                self.storage_bytes.map(|n| {
+                limits.storage_bytes.map(|n| {
                     let now = usage
                         .map(|t| format!(" ({} now)", units::bytes(t.storage_bytes)))
                         .unwrap_or_default();
@@ -97,20 +91,22 @@ impl Limits {
             ),
             (
                 "limit: requests",
-                self.requests_per_second
-                    .map(|n| format!("{n}/s{}", burst(self.requests_burst.map(|n| n.to_string())))),
+                limits
+                    .requests_per_second
+                    .map(|n| format!("{n}/s{}", burst(limits.requests_burst.map(|n| n.to_string())))),
             ),
             (
                 "limit: traffic",
-                self.bytes_per_second
-                    .map(|n| format!("{}/s{}", units::bytes(n), burst(self.bytes_burst.map(units::bytes)))),
+                limits
+                    .bytes_per_second
+                    .map(|n| format!("{}/s{}", units::bytes(n), burst(limits.bytes_burst.map(units::bytes)))),
             ),
-            ("limit: list", self.list_bytes.map(units::bytes)),
-            ("limit: watches", self.watches.map(|n| format!("{n}{}", count(|t| t.watches)))),
-            ("limit: leases", self.leases.map(|n| format!("{n}{}", count(|t| t.leases)))),
-            ("limit: connections", self.connections.map(|n| format!("{n}{}", count(|t| t.connections)))),
+            ("limit: list", limits.list_bytes.map(units::bytes)),
+            ("limit: watches", limits.watches.map(|n| format!("{n}{}", count(|t| t.watches)))),
+            ("limit: leases", limits.leases.map(|n| format!("{n}{}", count(|t| t.leases)))),
+            ("limit: connections", limits.connections.map(|n| format!("{n}{}", count(|t| t.connections)))),
         ];
-        let class = Some(self.class).filter(|class| *class != "standard").map(str::to_owned);
+        let class = Some(self.class()).filter(|class| *class != "standard").map(str::to_owned);
         let rows = [("class", class)].into_iter().chain(rows);
         let mut rows: Vec<_> = rows.filter_map(|(name, limit)| Some((name, limit?))).collect();
         if let Some(usage) = usage.filter(|usage| usage.refused > 0) {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum as _};
-use pontoon_proto::v1::limits_client::LimitsClient;
-use pontoon_proto::v1::{KeyspaceLimits, ServiceClass, SetLimitsRequest};
+use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
+use pontoon_proto::v1::{KeyspaceLimits, NewKeyspace, ServiceClass, UpdateKeyspaceRequest};
 
 use super::super::args::ClusterArguments;
 use super::super::cluster::Cluster;
@@ -274,11 +274,19 @@ pub(crate) async fn run(arguments: &NeighbourArguments) -> anyhow::Result<bool> 
     let cluster = start(&arguments.cluster).await?;
     if cluster.is_pontoon() {
         make_keyspaces(&cluster.clients()[0], keyspaces, 3).await?;
-        let mut limits = LimitsClient::new(connect(&cluster.clients()[0]).await?);
+        let mut client = KeyspacesClient::new(connect(&cluster.clients()[0]).await?);
         let tenants = cases.iter().flat_map(|case| case.busy.iter().zip(&arguments.busy));
         for ((name, _), busy) in tenants.filter(|(_, busy)| busy.class != ServiceClass::Standard) {
-            let change = Some(KeyspaceLimits { class: Some(busy.class.into()), ..KeyspaceLimits::default() });
-            limits.set_limits(SetLimitsRequest { name: name.clone(), change }).await?;
+            let limits = Some(KeyspaceLimits { class: Some(busy.class.into()), ..KeyspaceLimits::default() });
+            let definition = Some(NewKeyspace { name: name.clone(), limits, ..NewKeyspace::default() });
+            let fields = vec!["limits.class".to_owned()];
+            client
+                .update_keyspace(UpdateKeyspaceRequest {
+                    definition,
+                    fields,
+                    ..UpdateKeyspaceRequest::default()
+                })
+                .await?;
         }
     }
     let mut rows = Vec::new();
