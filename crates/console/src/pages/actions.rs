@@ -30,8 +30,12 @@ impl Site {
         name: String,
         change: KeyspaceChange,
     ) -> ApiResult<Done> {
-        if let Some(request) = change.into_update(name) {
+        if let Some(request) = change.into_update(name.clone()) {
             rpc::keyspaces(self.service()).update_keyspace(req.caller.admin(request)).await?;
+        } else {
+            // An empty change still fails for a keyspace that does not exist.
+            let request = req.caller.admin(api::DescribeKeyspaceRequest { name });
+            rpc::admin(self.service()).describe_keyspace(request).await?;
         }
         Ok(self.changed())
     }

@@ -69,6 +69,7 @@ async fn changes_are_authorized_confirmed_and_audited() {
 
     let limits = json!({"name": "shop", "limits": {"watches": 0, "class": "gold"}});
     expect(200, post(port, "keyspace/limits", &olga, &limits));
+    expect(404, post(port, "keyspace/limits", &olga, &json!({"name": "missing", "limits": {}})));
     let shop = retry("the keyspace's page", || async {
         let (_, shop) = ask(port, "keyspace?keyspace=shop", &olga);
         if shop["closed"] == true { Ok(shop) } else { Err(shop.to_string()) }
