@@ -217,7 +217,9 @@ impl Handler for Client {
         }
         let (account, state, head) = (self.account.for_request(), Arc::clone(&self.state), Arc::clone(head));
         let resumes = is_resumable(head.request.uri().path());
-        let queue_slot = self.queue_slot.lend().filter(|_| resumes);
+        // The layers start a stream's deadline, so one that has a deadline must not wait before them.
+        let queue_slot =
+            self.queue_slot.lend().filter(|_| resumes && !request.headers().contains_key(TIMEOUT));
         // Boxed, so that a long-lived stream frees it once its response has begun.
         let response = Box::pin(async move {
             if let Some(slot) = queue_slot {
