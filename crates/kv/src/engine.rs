@@ -310,6 +310,13 @@ impl Engine {
         self.tables().db.share_background(budget);
     }
 
+    /// Counts the periodic progress notifications that were skipped under overload.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn skipped_progress(&self) -> &std::sync::atomic::AtomicU64 {
+        &self.tables().skipped_progress
+    }
+
     /// The memory of changed pages that are not yet checkpointed. It rises and falls with each checkpoint.
     #[must_use]
     pub fn write_buffer_bytes(&self) -> u64 {

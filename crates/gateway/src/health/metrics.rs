@@ -338,6 +338,8 @@ impl Collector for KeyspaceMetrics {
         counter("auto_compaction_failures", help, &upkeep.failed_compactions)?;
         let help = "NOSPACE alarms cleared because the keyspace was below its quota again";
         counter("quota_alarms_cleared", help, &upkeep.alarms_cleared)?;
+        let help = "Periodic progress notifications of watch streams that were skipped under overload";
+        counter("watch_progress_skipped", help, self.engine.skipped_progress())?;
         let open = self.engine.keyspaces();
         let full = open.iter().filter(|keyspace| keyspace.is_out_of_space()).count() as u64;
         let sizes = open

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -93,6 +94,8 @@ pub(crate) struct Tables {
     /// Long-running operations on keyspaces, such as backups.
     pub(crate) works: Works,
     pub(crate) low_priority: LowPriority,
+    /// The periodic progress notifications that were skipped under overload.
+    pub(crate) skipped_progress: AtomicU64,
     /// The limits of keyspaces that have none of their own. Set when background maintenance starts.
     pub(crate) default_limits: OnceLock<Limits>,
     undecodable: Mutex<BTreeMap<GroupId, String>>,
@@ -132,6 +135,7 @@ impl Tables {
             dir: dir.into(),
             works: Works::default(),
             low_priority: LowPriority::default(),
+            skipped_progress: AtomicU64::new(0),
             default_limits: OnceLock::new(),
             undecodable: Mutex::default(),
             failed_on_page: Mutex::default(),

@@ -165,7 +165,9 @@ impl<C: Consensus> Stream<C> {
                 }
                 () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(EtcdError::Fenced.status()).boxed(),
                 _ = &mut leader_lost, if self.needs_leader => self.end(outcome::no_leader()).boxed(),
-                () = progress.tick(|| self.watchers_of_store()) => self.notify_progress().boxed(),
+                () = progress.tick(|| self.watchers_of_store(), || self.keyspace.note_skipped_progress()) => {
+                    self.notify_progress().boxed()
+                }
                 () = mailbox.notify.notified() => self.distribute().boxed(),
                 () = async { drop(page_permit.acquire().await) }, if behind => self.catch_up().boxed(),
             };

@@ -326,6 +326,11 @@ impl Keyspace {
         self.tables.db.background().note_delay();
     }
 
+    pub(crate) fn note_skipped_progress(&self) {
+        self.tables.skipped_progress.fetch_add(1, Ordering::Relaxed);
+        self.note_delay();
+    }
+
     /// Selects whether the keyspace's long reads run on the low-priority thread.
     pub fn set_low_priority(&self, is_low: bool) {
         if self.allowance.is_low_priority.load(Ordering::Relaxed) != is_low {

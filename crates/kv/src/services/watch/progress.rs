@@ -32,13 +32,15 @@ impl ProgressTimer {
         Self { timer, skips: 0 }
     }
 
-    /// Waits until the next notification is due. `watchers` counts those of the whole store. Cancel safe.
-    pub(super) async fn tick(&mut self, watchers: impl Fn() -> usize) {
+    /// Waits until the next notification is due. `watchers` counts those of the whole store, and `skipped` is called for each
+    /// notification that is left out. Cancel safe.
+    pub(super) async fn tick(&mut self, watchers: impl Fn() -> usize, skipped: impl Fn()) {
         while self.timer.tick().await.elapsed() > LATENESS_MAX
             && self.skips < SKIPS_MAX
             && watchers() >= SHEDDING_WATCHERS_MIN
         {
             self.skips += 1;
+            skipped();
         }
         self.skips = 0;
     }
@@ -55,11 +57,15 @@ mod tests {
     async fn notifications(late_ms: u64, watchers: usize) -> usize {
         let interval = Duration::from_secs(5);
         let (mut timer, mut sent) = (ProgressTimer::new(Instant::now(), interval), 0);
+        let skipped = std::cell::Cell::new(0);
         sleep(interval / SLOTS + Duration::from_millis(late_ms)).await;
         for _ in 0..12 {
             sleep(interval).await;
-            sent += usize::from(timer.tick(|| watchers).now_or_never().is_some());
+            sent += usize::from(
+                timer.tick(|| watchers, || skipped.set(skipped.get() + 1)).now_or_never().is_some(),
+            );
         }
+        assert_eq!(sent + skipped.get(), 12);
         sent
     }
 
