@@ -2,6 +2,7 @@
 //!
 //! - A quiet tenant is served at a fraction of a busy tenant's latency.
 //! - Two busy tenants use most of the capacity, and the one with a quarter of the other's clients keeps a fair part of it.
+//! - The stores count as busy under the overload, and no longer after it.
 //! - A compaction finishes under overload, and a store that was down catches up under load.
 //! - After a burst, a stall of all disks or a crash, the stores work off the backlog, although all clients time out and retry.
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use pontoon_node::GroupId;
+use pontoon_node::flow_control::background;
 use pontoon_node::meta::GroupKind;
 use pontoon_node::meta::meta_command::{Change, CreateGroup};
 use pontoon_node_sim::machines::{Exit, Machines as _};
@@ -34,6 +36,7 @@ const MEASURED_SECONDS: u64 = 2;
 const BACKLOG_SECONDS: u64 = 2;
 /// The steady load takes half of the capacity, so a perfect store needs twice [`BACKLOG_SECONDS`].
 const RECOVERY_MAX: Duration = Duration::from_secs(8 * BACKLOG_SECONDS);
+const LOAD_SIGNAL: &str = "the load signal follows the load";
 
 pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow::Result<()> {
     let mut loads = Vec::new();
@@ -62,7 +65,19 @@ pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow
     drop(clients);
     check_shares(cluster, capacity, [greedy, modest, quiet]).await;
     check_recovery(cluster, capacity, steady, quiet).await;
+    let is_over = holds_within(RECOVERY_MAX, || busy_stores(cluster) == 0).await;
+    require(
+        cluster,
+        LOAD_SIGNAL,
+        is_over,
+        format!("{} stores are busy without clients", busy_stores(cluster)),
+    );
     Ok(())
+}
+
+fn busy_stores(cluster: &Cluster) -> usize {
+    let loads = cluster.serving().into_iter().map(|(_, services)| services.node.log().background().load());
+    loads.filter(|load| *load == background::Load::Busy).count()
 }
 
 /// Returns each tenant's puts per second, and the p90 of their latency.
@@ -109,6 +124,13 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
         "a busy tenant keeps its share",
         is_fair,
         format!("{of_greedy} and {of_modest} of {capacity} puts/s"),
+    );
+    let busy = busy_stores(cluster);
+    require(
+        cluster,
+        LOAD_SIGNAL,
+        busy == cluster.stores().len(),
+        format!("{busy} stores are busy under overload"),
     );
     require(
         cluster,
