@@ -33,7 +33,7 @@ pub(crate) struct MemoryPools {
     pub(crate) answers_bytes: u64,
     /// Each of the two pools for clients' requests and for their unread responses.
     pub(crate) client_bytes: usize,
-    /// The writes of this store's clients that wait to be committed.
+    /// The writes of one keyspace's clients that wait to be committed. Those of all keyspaces may take 9/7 of it.
     pub(crate) proposal_bytes: usize,
     /// The messages from peers that wait to be processed.
     pub(crate) peer_bytes: u64,
@@ -56,7 +56,7 @@ impl MemoryPools {
             answers_bytes: share(8, 4 * request, 512 * MIB),
             // One connection gets 7/16 of a pool, and JSON needs a request three times: twice as text, and once translated.
             client_bytes: count(share(16, 8 * (request + MIB / 2), 256 * MIB)),
-            proposal_bytes: count(share(32, 8 * request, 64 * MIB)),
+            proposal_bytes: count(share(42, 6 * request, 64 * MIB)),
             // A peer's largest message has 16 MiB.
             peer_bytes: share(32, 32 * MIB, 64 * MIB),
             requests: count(
@@ -74,7 +74,7 @@ impl MemoryPools {
         // keyspace's share.
         let answers = (self.answers_bytes / 28).saturating_mul(81);
         let counted = self.requests as u64 * REQUEST_BYTES + self.watchers as u64 * WATCHER_BYTES;
-        let others = (2 * self.client_bytes + self.proposal_bytes) as u64 + self.peer_bytes + counted;
+        let others = (2 * self.client_bytes + self.proposal_bytes / 7 * 9) as u64 + self.peer_bytes + counted;
         self.budget.saturating_add(answers).saturating_add(others)
     }
 }
