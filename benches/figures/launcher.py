@@ -1,0 +1,1 @@
+../../crates/launcher/launcher.py
