@@ -36,7 +36,7 @@ fn a_trace_depends_only_on_its_seed() {
 
 #[test]
 fn a_few_seeds_pass_and_reach_the_rare_paths() {
-    let reports = [run(4, 2, 12), run(3, 2, 14), run(3, 2, 5), run(3, 2, 27), run(3, 10, 4)];
+    let reports = [run(4, 2, 12), run(3, 2, 14), run(3, 2, 5), run(3, 2, 27), run(3, 2, 1), run(3, 10, 4)];
     for event in ["read", "disk error", "disk full", "replica added", "stable", "record corrupted"] {
         assert!(reports.iter().any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
     }
