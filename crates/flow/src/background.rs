@@ -4,7 +4,7 @@
 //! the one unit that suits both CPU-bound and disk-bound work, and it needs no estimate of the machine's speed.
 //!
 //! - All jobs of one [`Priority`] together get a share of one thread. The share depends on the store's [`Load`].
-//! - While urgent work runs, jobs that nobody waits for get the share of a busy store.
+//! - While urgent work runs, maintenance, comparisons and the scrub get their share for a busy store.
 //! - A pause has an upper bound, so every job finishes under any load.
 //! - A job that falls behind charges its steps to a higher priority.
 //!
