@@ -129,10 +129,11 @@ fn seeds() -> u64 {
 
 #[test]
 fn nothing_acknowledged_is_lost_with_sled_underneath() {
+    // The second set of options rewrites the sled database after each checkpoint. Both runs mostly wait for the disk.
+    let rewriting = std::thread::spawn(|| run(100..101 + seeds() / 2, None, &small()));
     let (cuts, failures) = run(0..seeds(), None, &small_sled());
     assert!(failures.is_empty(), "{} of {cuts}: {failures:#?}", failures.len());
-    // Repeat the power failures with options that rewrite the sled database after each checkpoint.
-    let (more, failures) = run(100..101 + seeds() / 2, None, &small());
+    let (more, failures) = rewriting.join().unwrap();
     assert!(failures.is_empty(), "{} of {more}: {failures:#?}", failures.len());
     eprintln!("{} power cuts", cuts + more);
     assert!(cuts + more > 20, "{cuts} and {more} cuts");

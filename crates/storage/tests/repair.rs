@@ -58,10 +58,10 @@ fn damage_entry(disk: &MemoryDisk, file: &str, data: &[u8]) {
     });
 }
 
-#[test]
-fn any_damage_to_any_file_is_repaired_while_the_store_runs() {
+/// Damages one file of a running store for each seed, and checks the repair. Returns how much damage the stores have found.
+fn damage_and_repair(seeds: std::ops::Range<u64>) -> u64 {
     let mut found = 0;
-    for seed in 0..120 {
+    for seed in seeds {
         let (disk, mut random) = (MemoryDisk::new(), Random(seed));
         let (store, _) = open_memory(&disk, small()).unwrap();
         let batches = random.between(1, 150);
@@ -98,6 +98,17 @@ fn any_damage_to_any_file_is_repaired_while_the_store_runs() {
         assert_eq!(store.note("note").unwrap(), "value");
         model.check(&store);
     }
+    found
+}
+
+#[test]
+fn any_damage_to_any_file_is_repaired_while_the_store_runs() {
+    // A repair mostly waits, so the seeds run concurrently.
+    let threads: [_; 8] = std::array::from_fn(|n| {
+        let first = 15 * n as u64;
+        std::thread::spawn(move || damage_and_repair(first..first + 15))
+    });
+    let found: u64 = threads.into_iter().map(|thread| thread.join().unwrap()).sum();
     assert!(found > 50, "{found}");
 }
 
