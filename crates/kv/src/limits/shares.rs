@@ -72,7 +72,7 @@ impl fmt::Debug for WatcherShare {
 
 /// Returns the holder of work that belongs to no connection.
 pub(crate) fn of_keyspace(keyspace: GroupId) -> Holder {
-    Holder { tenant: keyspace.0, connection: None }
+    Holder::of_tenant(keyspace.0)
 }
 
 /// Returns the holder to charge for the running request: `keyspace`, and the request's connection if it has one.

@@ -207,7 +207,7 @@ impl List {
             put_kv(&mut pieces, &mut head, wanted[turn], &record)?;
             turn += 1;
             while let Some(record) = waiting.get_mut(turn).filter(|record| !record.is_empty()) {
-                put_kv(&mut pieces, &mut head, wanted[turn], &std::mem::replace(record, Bytes::new()))?;
+                put_kv(&mut pieces, &mut head, wanted[turn], &std::mem::take(record))?;
                 turn += 1;
             }
             Ok(pieces.is_wanted)
