@@ -4,8 +4,8 @@
     ./measure.py                   # all figures; about an hour on two cores
     ./measure.py throughput floor  # only these
 
-It builds the server as for a release, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and
-ETCD set. It needs root, etcd 3.5, strace, perf, binutils, the tools of deploy/optimized-binary, and an otherwise idle machine. The
+It builds the server, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and
+ETCD set. It needs root, etcd 3.5, strace, perf, binutils, nanio, and an otherwise idle machine. The
 text of the pages is not rewritten: compare it with the new tables.
 """
 
@@ -60,7 +60,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="FIGURE", help=f"of {', '.join(figures)} (default: all)")
     parser.add_argument("--etcd", default=shutil.which("etcd"), help="the binary of etcd (default: the one on the PATH)")
-    parser.add_argument("--profile", choices=["release", "dist", "pgo"], default="pgo", help="the build of Pontoon (default: pgo)")
+    parser.add_argument("--profile", choices=["release", "dist", "pgo"], default="release", help="the build of Pontoon (default: release)")
     parser.add_argument("--no-build", action="store_true", help="use the binaries that are in target/")
     arguments = parser.parse_args()
     for name in set(arguments.names) - set(figures):
