@@ -1,21 +1,18 @@
 """Checks what a comparison of sources cannot see: changed types, signatures, trait implementations and Cargo features.
 
-Each released crate becomes a package without a library. It keeps its examples, integration tests and dependencies, and depends on
-today's version of itself. Unit tests are left out, because they use private items.
+The examples and integration tests of each released crate are compiled against today's version of it. Unit tests are left out,
+because they use private items.
 """
 import json
-import shutil
 import subprocess
 import sys
 import tomllib
 from functools import cache
 from pathlib import Path
-from typing import Any
 
-import outside_workspace
 from outside_workspace import ROOT
+from test_build import Table, TestBuild
 
-Table = dict[str, Any]
 Releases = dict[Path, list[str]]
 """The directory of each release, with its library crates."""
 
@@ -78,56 +75,37 @@ def check_tonic_features(releases: Releases) -> bool:
     return lost == 0
 
 
-def toml_table(header: str, table: Table) -> str:
-    """Formats a table of strings, booleans and lists of strings, which are the same in TOML and JSON."""
-    return "".join([f"{header}\n", *(f"{key} = {json.dumps(value)}\n" for key, value in table.items())])
+def has_features(build: TestBuild, package: Table) -> bool:
+    """Checks that today's version of a released package has all its features, and that the tests' build enables them."""
+    library = build.library(package["name"])
+    missing = set(package["features"]) - set(library.features if library else []) - {"default"}
+    for feature in sorted(missing):
+        print(f"{package['name']}: the released feature {feature} is gone, or no test of the workspace enables it")
+    return not missing
 
 
-def program_manifest(release: Path, package: str) -> str:
-    """Returns the manifest that builds a released package's examples and tests against today's crates."""
-    released = read_manifest(crate_directory(release, package))
-    discovery = {key: value for key, value in released["package"].items() if key in ("autotests", "autoexamples")}
-    edition = read_manifest(release)["workspace"]["package"]["edition"]
-    tables = [
-        toml_table("[package]", {"name": f"{package}-{release.name}", "edition": edition, **discovery}),
-        # Deprecated items are expected.
-        toml_table("[lints.rust]", {"warnings": "allow"}),
-    ]
-    # Enable all released features, both in today's crate and for the `cfg` attributes of the tests.
-    features = [feature for feature in released.get("features", {}) if feature != "default"]
-    tables.append(toml_table("[features]", {"default": features} | {feature: [] for feature in features}))
-    tables += [toml_table(f"[[{kind}]]", target) for kind in ("example", "test") for target in released.get(kind, [])]
-    sections = {section: dependencies(release, package, section) for section in ("dependencies", "dev-dependencies")}
-    sections["dependencies"][package] = {"features": features}
-    for section, entries in sections.items():
-        for name, entry in entries.items():
-            if name.startswith("pontoon-"):
-                entry.pop("version", None)
-                entry["path"] = str(crate_directory(ROOT, name))
-            tables.append(toml_table(f"[{section}.{name}]", entry))
-    return "".join(tables)
-
-
-def check_compilation(root: Path, releases: Releases) -> bool:
-    """Runs `cargo check` on the examples and tests of the releases. It turns `root`, their parent, into a workspace."""
-    members, seen = [], set()
+def check_compilation(scratch: Path, releases: Releases) -> bool:
+    """Type-checks the examples and integration tests of the releases against today's crates."""
+    sys.stdout.flush()
+    build, features, programs, seen = TestBuild(), [], [], set()
     for release, crates in releases.items():
-        for package in (f"pontoon-{crate}" for crate in crates):
-            directory = crate_directory(release, package)
+        command = ["cargo", "metadata", "--format-version=1", "--no-deps", f"--manifest-path={release}/Cargo.toml"]
+        packages = {package["name"]: package for package in json.loads(subprocess.check_output(command, cwd=ROOT))["packages"]}
+        for package in (packages[f"pontoon-{crate}"] for crate in crates):
+            features.append(has_features(build, package))
+            directory = crate_directory(release, package["name"])
             files = sorted(file for part in ("examples", "tests") for file in (directory / part).rglob("*.rs"))
             sources = tuple((file.relative_to(directory), file.read_bytes()) for file in files)
             # Compile sources only once if several releases have them unchanged.
-            if not sources or sources in seen:
+            if sources in seen:
                 continue
             seen.add(sources)
-            member = Path("programs", release.name, directory.name)
-            shutil.copytree(directory, root / member, ignore=shutil.ignore_patterns("src", "benches"), symlinks=True)
-            (root / member / "Cargo.toml").write_text(program_manifest(release, package))
-            members.append(str(member))
-    packages, target = outside_workspace.metadata()
-    outside_workspace.create(root, packages, members)
-    sys.stdout.flush()
-    command = ["cargo", "check", "--workspace", "--examples", "--tests", "--keep-going", "--target-dir", str(target)]
-    compiles = subprocess.run(command, cwd=root, check=False).returncode == 0
-    print(f"the examples and tests of {len(releases)} releases {'compile' if compiles else 'do not compile'}")
-    return compiles
+            for target in package["targets"]:
+                # Deprecated items are expected.
+                rustc = ["rustc", "--emit=metadata", "--cap-lints=allow", f"--out-dir={scratch}"]
+                if target["kind"] == ["example"]:
+                    programs.append(build.run(rustc, package, target, package["features"]))
+                if target["kind"] in (["example"], ["test"]) and target["test"]:
+                    programs.append(build.run([*rustc, "--test"], package, target, package["features"]))
+    print(f"{sum(programs)} of {len(programs)} examples and tests of {len(releases)} releases compile")
+    return all(features + programs)
