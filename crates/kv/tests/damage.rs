@@ -354,7 +354,7 @@ fn random_damage_fails_only_damaged_keyspaces_and_is_repaired() {
         // The deletion of the old states ends the holes, and resumes after a restart.
         pair = pair.restart(|_| ());
         while pair.victim.scrub().len() + usize::from(pair.victim.engine.is_suspect()) > 0 {
-            std::thread::yield_now();
+            std::thread::sleep(std::time::Duration::from_millis(2));
         }
         (0..KEYSPACES).for_each(|at| pair.assert_equal(at));
         pair.restart(|dir| {

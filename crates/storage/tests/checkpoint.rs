@@ -115,11 +115,7 @@ fn a_long_log_that_was_compacted_opens_again_at_any_time() {
         for _ in 0..rounds {
             put(store, vec![append(1, first, 200, 1, 60)]).unwrap();
             first += 200;
-            let began = std::time::Instant::now();
-            while store.stats().live_segments > 3 {
-                assert!(began.elapsed() < std::time::Duration::from_secs(60), "{:?}", store.stats());
-                std::thread::yield_now();
-            }
+            until_stats(store, |stats| stats.live_segments <= 3);
         }
         first - 1
     };
@@ -269,13 +265,7 @@ fn ten_times_append_and_compact_stays_bounded_on_disk() {
     let mut sizes = Vec::new();
     let (mut first, per_round) = (1, entries_per_round());
     // Wait for checkpoints, however slow the disk is: entries that are compacted too early never reach sled.
-    let wait_for_checkpoints = || {
-        let began = std::time::Instant::now();
-        while store.stats().live_segments > 4 {
-            assert!(began.elapsed() < std::time::Duration::from_secs(60), "{:?}", store.stats());
-            std::thread::yield_now();
-        }
-    };
+    let wait_for_checkpoints = || until_stats(&store, |stats| stats.live_segments <= 4);
     for _ in 0..10 {
         for _ in 0..per_round / 200 {
             put(&store, vec![append(1, first, 200, 1, 60)]).unwrap();

@@ -186,11 +186,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     put(&store, vec![create(1), create(6), append(6, 1, 1, 1, 10), filler(1)]).unwrap();
     put(&store, vec![append(6, 2, 1, 1, 10), filler(2)]).unwrap();
     put(&store, vec![filler(3)]).unwrap();
-    let began = std::time::Instant::now();
-    while store.stats().checkpoints < 1 || store.stats().spare_segments < 1 {
-        assert!(began.elapsed().as_secs() < 60, "{:?}", store.stats());
-        std::thread::yield_now();
-    }
+    until_stats(&store, |stats| stats.checkpoints >= 1 && stats.spare_segments >= 1);
     // The only live data in the second segment is entry 2 of group 6, whose checkpointed metadata is up to
     // date. The batch that removes this entry starts the fourth segment, which triggers a checkpoint of the
     // second. Make that batch's sync hang.
@@ -199,7 +195,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     store.submit(of(vec![drops, filler(4)]), Box::new(|_| ()));
     let began = std::time::Instant::now();
     while store.stats().checkpoints < 2 && began.elapsed().as_millis() < 500 {
-        std::thread::yield_now();
+        std::thread::sleep(std::time::Duration::from_millis(2));
     }
     for seed in 0..20 {
         let (cut, _) = disk.after_power_cut(disk.recorded(), seed);
@@ -210,11 +206,7 @@ fn a_segment_is_kept_until_the_batch_that_dropped_its_last_entry_is_durable() {
     }
     disk.hang_syncs_of(None);
     // The checkpoint completes as soon as the write batch whose sync was blocked is durable.
-    let began = std::time::Instant::now();
-    while store.stats().checkpoints < 2 {
-        assert!(began.elapsed().as_secs() < 60, "{:?}", store.stats());
-        std::thread::yield_now();
-    }
+    until_stats(&store, |stats| stats.checkpoints >= 2);
 }
 
 #[test]
