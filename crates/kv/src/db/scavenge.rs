@@ -63,7 +63,13 @@ pub(super) fn scavenge(
         }
         let candidates = || pages.values().rev().filter(|page| page.table == table);
         let height_max = candidates().map(|page| page.height).max();
-        let newest_is_root = are_roots_intact && candidates().next().map(|page| page.height) == height_max;
+        // A checkpoint that was interrupted before its root leaves several pages of the greatest height in one segment.
+        let mut highest =
+            pages.iter().rev().filter(|(_, it)| it.table == table && Some(it.height) == height_max);
+        let [newest, previous] = [(); 2].map(|()| highest.next().map(|((segment, _), _)| segment));
+        let newest_is_root = are_roots_intact
+            && newest != previous
+            && candidates().next().map(|page| page.height) == height_max;
         for page in candidates().take(if newest_is_root { 1 } else { usize::MAX }) {
             let overlaps =
                 taken.range(..=page.last.clone()).next_back().is_some_and(|(_, last)| *last >= page.first);

@@ -137,6 +137,68 @@ fn salvage_finds_the_keys_below_a_damaged_root_and_reports_every_difference() {
     check("the last segment".to_owned(), total / 10);
 }
 
+fn log_from(first: u64, commands: &[Command]) -> Vec<Entry> {
+    let entry = |(index, command): (u64, &Command)| Entry {
+        index: LogIndex(index),
+        term: Term(1),
+        id: EntryId::NONE,
+        payload: Payload::Command(command.encode()),
+    };
+    (first..).zip(commands).map(entry).collect()
+}
+
+/// Returns an engine without a manifest, whose checkpoint of `interrupted` has written only the segment with the values.
+fn with_an_interrupted_checkpoint(durable: &[Command], interrupted: &Command) -> tempfile::TempDir {
+    let (mut pair, crashed) = (Pair::new(), tempfile::tempdir().unwrap());
+    let to = crashed.path().join("segments");
+    fs::create_dir(&to).unwrap();
+    let copy_of = |file: &Path| to.join(file.file_name().unwrap());
+    for command in durable {
+        pair.apply(1, command);
+    }
+    let mut pair = pair.restart(|dir| {
+        for file in segments(dir) {
+            fs::copy(&file, copy_of(&file)).unwrap();
+        }
+    });
+    pair.apply(1, interrupted);
+    pair.restart(|dir| {
+        let new = segments(dir).into_iter().filter(|file| !copy_of(file).exists());
+        let values = new.max_by_key(|file| fs::metadata(file).unwrap().len()).unwrap();
+        fs::copy(&values, copy_of(&values)).unwrap();
+    });
+    crashed
+}
+
+#[test]
+fn a_replay_continues_an_interrupted_checkpoint_without_a_manifest() {
+    // The root of the values is a leaf, or a branch.
+    for len in [10, 20_000] {
+        let large = |seed| put("interrupted", &noise(&mut rng(seed), 300_000));
+        let durable = [put("first", &noise(&mut rng(1), len)), put("second", b"v")];
+        let dir = with_an_interrupted_checkpoint(&durable, &large(2));
+        let stopped = StoppedEngine::open(dir.path()).unwrap();
+        let state = stopped.states().unwrap().into_iter().find(|it| it.group == Some(group(1))).unwrap();
+        assert_eq!(state.applied, Some(LogIndex(2)));
+        let exported = |stopped: &StoppedEngine, state| {
+            let mut file = Vec::new();
+            stopped.export_keyspace(&state, &mut file).unwrap();
+            ["first", "second", "interrupted", "only in the log"]
+                .map(|key| !positions(&file, key.as_bytes()).is_empty())
+        };
+        let replayed = |command| {
+            let (log, scratch) =
+                (log_from(3, &[command, put("only in the log", b"v")]), tempfile::tempdir().unwrap());
+            let replayed =
+                StoppedEngine::replay(Some((&stopped, &state)), group(1), false, &log, scratch.path());
+            replayed.unwrap().map(|(stopped, state)| exported(&stopped, state))
+        };
+        assert_eq!(exported(&stopped, state.clone()), [true, true, true, false], "{len}");
+        assert_eq!(replayed(large(2)), Some([true; 4]), "{len}");
+        assert_eq!(replayed(large(3)), None, "the replay would replace a version that was found");
+    }
+}
+
 #[test]
 fn a_replay_continues_a_damaged_state_until_a_command_needs_a_lost_value() {
     let Pair { victim, twin, dirs } = with_a_lost_page();
@@ -144,15 +206,7 @@ fn a_replay_continues_a_damaged_state_until_a_command_needs_a_lost_value() {
     let stopped = StoppedEngine::open(dirs[0].path()).unwrap();
     let state = stopped.states().unwrap().into_iter().find(|state| state.group == Some(group(1))).unwrap();
     let keep = PutRequest { key: "overwritten".into(), ignore_value: true, ..PutRequest::default() };
-    let entries: Vec<_> = (7..)
-        .zip([put("lost", b"written again"), Command::Put(keep), put("too late", b"v")])
-        .map(|(index, command)| Entry {
-            index: LogIndex(index),
-            term: Term(1),
-            id: EntryId::NONE,
-            payload: Payload::Command(command.encode()),
-        })
-        .collect();
+    let entries = log_from(7, &[put("lost", b"written again"), Command::Put(keep), put("too late", b"v")]);
     let scratch = tempfile::tempdir().unwrap();
     let (replayed, state) =
         StoppedEngine::replay(Some((&stopped, &state)), group(1), false, &entries, scratch.path())

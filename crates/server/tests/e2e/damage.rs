@@ -77,6 +77,9 @@ async fn fill(cluster: &Cluster, keyspaces: usize, compacted: usize) {
         for _ in 0..24 {
             put(cluster, 0, keyspace, "filler", "x".repeat(1 << 20)).await;
         }
+        cluster.run_until(0, &["status", "--group", &name(keyspace)], |status| {
+            status.is_some_and(|status| status["log_first"].as_u64() > Some(2))
+        });
     }
 }
 
