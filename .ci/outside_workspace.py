@@ -9,9 +9,10 @@ from typing import Any
 ROOT = Path(__file__).resolve().parent.parent
 
 
-def metadata() -> tuple[list[dict[str, Any]], Path]:
-    """Returns the packages of Pontoon's workspace, and its target directory."""
-    found = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"], cwd=ROOT))
+def metadata(root: Path = ROOT) -> tuple[list[dict[str, Any]], Path]:
+    """Returns the packages of a workspace, and its target directory."""
+    command = ["cargo", "metadata", "--format-version=1", "--no-deps", f"--manifest-path={root}/Cargo.toml"]
+    found = json.loads(subprocess.check_output(command, cwd=ROOT))
     return found["packages"], Path(found["target_directory"])
 
 

@@ -3,14 +3,13 @@
 The examples and integration tests of each released crate are compiled against today's version of it. Unit tests are left out,
 because they use private items.
 """
-import json
 import subprocess
 import sys
 import tomllib
 from functools import cache
 from pathlib import Path
 
-from outside_workspace import ROOT
+from outside_workspace import ROOT, metadata
 from test_build import Table, TestBuild
 
 Releases = dict[Path, list[str]]
@@ -25,28 +24,24 @@ def read_manifest(directory: Path) -> Table:
     return tomllib.loads((directory / "Cargo.toml").read_text())
 
 
-def dependencies(release: Path, package: str, section: str) -> dict[str, Table]:
-    """Returns a section of dependencies of a released package, with what they inherit from the workspace."""
+def dependency_features(release: Path, package: str) -> dict[str, set[str]]:
+    """Returns the features that a released package names for each dependency, or inherits from the workspace."""
 
     def table(entry: str | Table) -> Table:
-        return {"version": entry} if isinstance(entry, str) else entry
+        return {} if isinstance(entry, str) else entry
 
-    inheritable, resolved = read_manifest(release)["workspace"]["dependencies"], {}
-    for name, entry in read_manifest(crate_directory(release, package)).get(section, {}).items():
+    inheritable, features = read_manifest(release)["workspace"]["dependencies"], {}
+    for name, entry in read_manifest(crate_directory(release, package)).get("dependencies", {}).items():
         own = table(entry)
         inherited = table(inheritable[name]) if own.get("workspace") else {}
-        resolved[name] = {
-            "version": own.get("version", inherited.get("version")),
-            "default-features": own.get("default-features", inherited.get("default-features", True)),
-            "features": inherited.get("features", []) + own.get("features", []),
-        }
-    return resolved
+        features[name] = {*inherited.get("features", []), *own.get("features", [])}
+    return features
 
 
 def released_tonic_features(release: Path, package: str) -> set[str]:
     """Returns the features of tonic that a released package names, in its own manifest or those of its dependencies."""
-    needed = dependencies(release, package, "dependencies")
-    features = set(needed["tonic"]["features"]) if "tonic" in needed else set()
+    needed = dependency_features(release, package)
+    features = needed.get("tonic", set())
     for enabled in read_manifest(crate_directory(release, package)).get("features", {}).values():
         features |= {feature.removeprefix("tonic/") for feature in enabled if feature.startswith("tonic/")}
     return features.union(*(released_tonic_features(release, name) for name in needed if name.startswith("pontoon-")))
@@ -89,8 +84,7 @@ def check_compilation(scratch: Path, releases: Releases) -> bool:
     sys.stdout.flush()
     build, features, programs, seen = TestBuild(), [], [], set()
     for release, crates in releases.items():
-        command = ["cargo", "metadata", "--format-version=1", "--no-deps", f"--manifest-path={release}/Cargo.toml"]
-        packages = {package["name"]: package for package in json.loads(subprocess.check_output(command, cwd=ROOT))["packages"]}
+        packages = {package["name"]: package for package in metadata(release)[0]}
         for package in (packages[f"pontoon-{crate}"] for crate in crates):
             features.append(has_features(build, package))
             directory = crate_directory(release, package["name"])
@@ -102,7 +96,7 @@ def check_compilation(scratch: Path, releases: Releases) -> bool:
             seen.add(sources)
             for target in package["targets"]:
                 # Deprecated items are expected.
-                rustc = ["rustc", "--emit=metadata", "--cap-lints=allow", f"--out-dir={scratch}"]
+                rustc = ["rustc", "--emit=metadata", "--allow=warnings", f"--out-dir={scratch}"]
                 if target["kind"] == ["example"]:
                     programs.append(build.run(rustc, package, target, package["features"]))
                 if target["kind"] in (["example"], ["test"]) and target["test"]:

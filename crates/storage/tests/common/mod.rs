@@ -340,15 +340,22 @@ impl Model {
 }
 
 /// Polls until `is` returns `true`, for conditions that a background thread brings about. Panics after 60 seconds.
-pub(crate) fn until(what: &str, mut is: impl FnMut() -> bool) {
+pub(crate) fn until(what: &str, is: impl FnMut() -> bool) {
+    assert!(comes_true(is), "waited too long: {what}");
+}
+
+fn comes_true(mut is: impl FnMut() -> bool) -> bool {
     let began = std::time::Instant::now();
     while !is() {
-        assert!(began.elapsed() < std::time::Duration::from_secs(60), "waited too long: {what}");
+        if began.elapsed() >= std::time::Duration::from_secs(60) {
+            return false;
+        }
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
+    true
 }
 
 /// Polls until the store's statistics satisfy `reached`.
 pub(crate) fn until_stats(store: &LogStore, reached: impl Fn(&pontoon_storage::Stats) -> bool) {
-    until("of the store's counters", || reached(&store.stats()));
+    assert!(comes_true(|| reached(&store.stats())), "waited too long: {:?}", store.stats());
 }
