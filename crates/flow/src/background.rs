@@ -10,7 +10,7 @@
 //!
 //! All times are in microseconds of a monotonic clock.
 
-/// A store is idle after this time without a write.
+/// A store is idle after this time without a request.
 const IDLE_AFTER_US: u64 = 100_000;
 /// A store is busy for this time after requests were last delayed. Delays are sampled up to ten times a second.
 const BUSY_US: u64 = 300_000;
@@ -20,7 +20,7 @@ const RUNNING_US: u64 = 500_000;
 /// The effect of a store's work on its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
-    /// Nothing is written.
+    /// Nothing is read or written.
     Idle,
     /// Requests have their usual latency.
     Normal,
@@ -35,7 +35,9 @@ pub enum Priority {
     Urgent,
     /// The steps of replica moves that are not repairs. An operator waits for them.
     Move,
-    /// Work that returns disk space: compaction, deletion, cleaning and the log's checkpoint.
+    /// Defragmentations that clients request. Each is one step, so a tenant that repeats them cannot occupy the disk.
+    Defragmentation,
+    /// Work that provides disk space: compaction, deletion, cleaning, and the log's checkpoint and preallocation.
     Maintenance,
     /// The hashes with which replicas are compared.
     Comparison,
@@ -45,9 +47,10 @@ pub enum Priority {
 
 impl Priority {
     /// All priorities, with their names in metrics.
-    pub const ALL: [(Self, &str); 5] = [
+    pub const ALL: [(Self, &str); 6] = [
         (Self::Urgent, "urgent"),
         (Self::Move, "move"),
+        (Self::Defragmentation, "defragmentation"),
         (Self::Maintenance, "maintenance"),
         (Self::Comparison, "comparison"),
         (Self::Scrub, "scrub"),
@@ -59,6 +62,7 @@ impl Priority {
             Self::Urgent => ([1, 1, 1], 0),
             // With pauses four times as long, clients see the same p99, and the moves take three times as long.
             Self::Move => ([1, 1, 32], 250_000),
+            Self::Defragmentation => ([4, 4, 4], 60_000_000),
             Self::Maintenance => ([1, 8, 16], 50_000),
             Self::Comparison => ([8, 16, 32], 1_000_000),
             Self::Scrub => ([64, 128, 256], 125_000),
@@ -77,15 +81,15 @@ struct Account {
 /// The background budget of one store.
 #[derive(Clone, Debug, Default)]
 pub struct Budget {
-    written_until_us: u64,
+    active_until_us: u64,
     busy_until_us: u64,
     accounts: [Account; Priority::ALL.len()],
 }
 
 impl Budget {
-    /// Records that the store has taken a write.
-    pub const fn note_write(&mut self, now_us: u64) {
-        self.written_until_us = now_us + IDLE_AFTER_US;
+    /// Records that the store has served a read or a write.
+    pub const fn note_request(&mut self, now_us: u64) {
+        self.active_until_us = now_us + IDLE_AFTER_US;
     }
 
     /// Records that the store's load has delayed requests.
@@ -101,7 +105,7 @@ impl Budget {
     /// Returns the store's load.
     #[must_use]
     pub const fn load(&self, now_us: u64) -> Load {
-        match (now_us < self.busy_until_us, now_us < self.written_until_us) {
+        match (now_us < self.busy_until_us, now_us < self.active_until_us) {
             (true, _) => Load::Busy,
             (false, true) => Load::Normal,
             (false, false) => Load::Idle,
@@ -152,7 +156,7 @@ mod tests {
         while let Some((now_us @ ..=10_000_000, job)) = ends_us.into_iter().zip(0..).min() {
             match load {
                 Load::Idle => {}
-                Load::Normal => budget.note_write(now_us),
+                Load::Normal => budget.note_request(now_us),
                 Load::Busy => budget.note_delay(now_us),
             }
             worked_us[job] += step_us;
@@ -193,7 +197,7 @@ mod tests {
     fn the_load_falls_by_itself() {
         let mut budget = Budget::default();
         budget.note_delay(0);
-        budget.note_write(250_000);
+        budget.note_request(250_000);
         let loads = [299_999, 300_000, 350_000].map(|now_us| budget.load(now_us));
         assert_eq!(loads, [Load::Busy, Load::Normal, Load::Idle]);
     }

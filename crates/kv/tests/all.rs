@@ -1,6 +1,7 @@
 //! The crate's integration tests, in one binary, because each additional binary would be compiled and linked separately.
 
 mod answers;
+mod background;
 mod compare;
 mod damage;
 mod etcdctl;

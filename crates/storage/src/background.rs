@@ -18,13 +18,13 @@ pub struct BackgroundBudget(Arc<Shared>);
 struct Shared {
     budget: Mutex<Budget>,
     origin: Instant,
-    /// Whether there was a write that the budget does not know of yet. Writes so need neither the lock nor the clock.
-    was_written: AtomicBool,
+    /// Whether there was a request that the budget does not know of yet. Requests then need neither the lock nor the clock.
+    had_request: AtomicBool,
 }
 
 impl Default for BackgroundBudget {
     fn default() -> Self {
-        Self(Arc::new(Shared { budget: Mutex::default(), origin: Instant::now(), was_written: false.into() }))
+        Self(Arc::new(Shared { budget: Mutex::default(), origin: Instant::now(), had_request: false.into() }))
     }
 }
 
@@ -37,17 +37,17 @@ impl BackgroundBudget {
     pub fn with<T>(&self, call: impl FnOnce(&mut Budget, u64) -> T) -> T {
         let mut budget = self.0.budget.lock().unwrap_or_else(PoisonError::into_inner);
         let now_us = micros(self.0.origin.elapsed());
-        if self.0.was_written.swap(false, Relaxed) {
-            budget.note_write(now_us);
+        if self.0.had_request.swap(false, Relaxed) {
+            budget.note_request(now_us);
         }
         call(&mut budget, now_us)
     }
 
-    /// Records that the store has taken a write.
-    pub fn note_write(&self) {
+    /// Records that the store has served a read or a write.
+    pub fn note_request(&self) {
         // A load leaves the cache line shared among the cores.
-        if !self.0.was_written.load(Relaxed) {
-            self.0.was_written.store(true, Relaxed);
+        if !self.0.had_request.load(Relaxed) {
+            self.0.had_request.store(true, Relaxed);
         }
     }
 

@@ -253,6 +253,19 @@ fn a_range_is_dropped_without_reading_it_and_stays_readable_in_a_snapshot() {
 }
 
 #[test]
+fn a_repeated_defragmentation_waits_for_the_background_budget() {
+    use pontoon_storage::background::Priority;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (db, began) = (Database::create(dir.path(), SMALL).unwrap(), std::time::Instant::now());
+    let pause = db.background().charge(Priority::Defragmentation, std::time::Duration::from_millis(250));
+    // The first one adds to the debt, and the second waits for all of it.
+    reclaim(&db);
+    reclaim(&db);
+    assert!(pause.as_millis() >= 750 && began.elapsed() >= pause, "{:?} of {pause:?}", began.elapsed());
+}
+
+#[test]
 fn a_pause_after_a_commit_causes_a_checkpoint() {
     simulated_disk::Disk::run(|_| {
         let dir = Path::new("/kv");

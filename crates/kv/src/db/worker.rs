@@ -42,10 +42,6 @@ const CLEANING_COST_MIN: Duration = Duration::from_micros(700);
 /// One segment cleaning pass may copy a sixteenth of the live bytes, or this many bytes if that is more.
 const PASS_BYTES_MIN: u64 = 32 << 20;
 
-/// The pause between two full cleanings (`Defragment`), as a multiple of the first one's duration. It keeps a
-/// tenant that calls `Defragment` in a loop from occupying the disk.
-const THOROUGH_PAUSE_FACTOR: u32 = 3;
-
 /// The maximum time that a full cleaning (`Defragment`) waits for read snapshots to release the emptied
 /// segment files, before it reports completion.
 const PINNED_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -387,7 +383,8 @@ impl Worker {
             if victims.is_empty() {
                 let cleaned = *thorough.cleaned.get_or_insert_with(Instant::now);
                 if self.retired.is_empty() || cleaned.elapsed() >= PINNED_WAIT_MAX {
-                    self.next_thorough = cleaned + (cleaned - thorough.began) * THOROUGH_PAUSE_FACTOR;
+                    let (budget, took) = (self.shared.background(), cleaned - thorough.began);
+                    self.next_thorough = Instant::now() + budget.charge(Priority::Defragmentation, took);
                     thorough.callbacks.drain(..).for_each(|done| done(Ok(())));
                     self.thorough = None;
                 }

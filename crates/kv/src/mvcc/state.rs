@@ -331,6 +331,7 @@ impl Keyspace {
     /// repeated, and must not count twice.
     fn counted<T>(&self, result: Result<T, Fault>) -> Result<T, Fault> {
         self.reads.fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
+        self.tables.db.background().note_request();
         self.noted(result)
     }
 

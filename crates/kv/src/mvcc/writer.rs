@@ -518,7 +518,7 @@ impl Writer {
     /// Records the commit that ended a batch, for [`durable_index`](Self::durable_index).
     pub(crate) fn record_commit(&mut self) {
         debug_assert!(self.changes == 0 && !self.is_stepping, "a batch ends between two commands");
-        self.tables.db.background().note_write();
+        self.tables.db.background().note_request();
         self.durable.record(self.last_commit, self.meta.applied, self.tables.db.durable_commit());
     }
 

@@ -199,7 +199,7 @@ impl Committer {
             let state = shared.lock();
             (state.failed.clone(), state.excess_segments(&shared.options), state.leaves_segment())
         };
-        shared.background.note_write();
+        shared.background.note_request();
         // Sleep before starting to time the write, so that throttling is not mistaken for a slow disk.
         if let Some(rest) = throttle_delay(&shared.options, too_many, round) {
             thread::sleep(rest);

@@ -8,6 +8,7 @@ use std::mem;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use crate::background::Priority;
 use crate::damage::Part;
 use crate::journal::segment::{self, Segment};
 use crate::space::{self, Space};
@@ -18,9 +19,9 @@ const SPARES: usize = 1;
 /// Interval for polling the free disk space, and for retrying a failed preallocation. One second is short
 /// enough, because another process needs several seconds to use up the reserved disk space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after each chunk of zero fill. It limits the fill to about 32 MiB/s, several times a busy store's
-/// write rate.
-const FILL_PAUSE: Duration = Duration::from_millis(7);
+/// The cost of a chunk of zero fill in the background budget. It is not measured, because the chunk's sync also waits for other
+/// writes, and longer pauses would delay this thread's poll of the free space.
+const FILL_COST: Duration = Duration::from_millis(1);
 /// Maximum number of segment files that are kept for reuse after a checkpoint has freed them. Others are
 /// deleted.
 const RETIRED_MAX: usize = 2;
@@ -189,15 +190,18 @@ fn make_new(shared: &Shared, job: &Job, id: u32, next_file: &mut u64) -> io::Res
     }
     let name = segment::file_name(*next_file);
     *next_file += 1;
-    // Throttle zero-filling the new segment until the writer needs it, because the fill competes with the
+    // Throttle zero-filling the new segment until the active one is half full, because the fill competes with the
     // journal syncs that clients wait for.
     let rest = || {
         let state = shared.lock();
-        let may_rest = !job.urgent && state.spare_wanted.is_none() && !state.stopping;
+        let is_early = state.newest_segment().last_batch_at() < shared.options.segment_bytes / 2;
+        let may_rest = is_early && !job.urgent && state.spare_wanted.is_none() && !state.stopping;
         if may_rest {
             // Pause on the condition variable instead of sleeping, so that a shutdown or a blocked writer can
             // end the pause early.
-            drop(shared.spare_work.wait_for(state, FILL_PAUSE));
+            drop(
+                shared.spare_work.wait_for(state, shared.background.charge(Priority::Maintenance, FILL_COST)),
+            );
         }
         may_rest
     };
