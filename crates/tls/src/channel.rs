@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::util::BoxService;
-use tower::{Service, ServiceExt as _};
+use tower::{BoxError, Service, ServiceExt as _};
 
 use crate::connect::{ClientTls, connector, local_connector};
 
@@ -20,16 +20,16 @@ trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<C: AsyncRead + AsyncWrite + Send + Unpin> Connection for C {}
 
-type Connector = BoxService<Uri, TokioIo<Box<dyn Connection>>, io::Error>;
+type Connector = BoxService<Uri, TokioIo<Box<dyn Connection>>, BoxError>;
 type Opening = Pin<Box<dyn Future<Output = Result<Channel, Error>> + Send>>;
 
 fn boxed<C, S>(connector: S) -> Connector
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    S: Service<Uri, Response = TokioIo<C>, Error = io::Error, Future: Send> + Send + 'static,
+    S: Service<Uri, Response = TokioIo<C>, Error: Into<BoxError>, Future: Send> + Send + 'static,
 {
     let any = |connection: TokioIo<C>| TokioIo::new(Box::new(connection.into_inner()) as Box<dyn Connection>);
-    BoxService::new(connector.map_response(any))
+    BoxService::new(connector.map_response(any).map_err(Into::into))
 }
 
 /// Returns a boxed future, so that this code is compiled once. The body of an `async fn` would be compiled in
@@ -37,14 +37,40 @@ where
 #[inline(never)]
 fn open(endpoint: Endpoint, connector: Connector) -> Opening {
     // Rust 1.90 can prove that the future is `Send` only while the connector's type is a parameter.
-    fn open<S, C>(endpoint: Endpoint, connector: S) -> Opening
+    fn open<S, C, E>(endpoint: Endpoint, connector: S) -> Opening
     where
         C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        S: Service<Uri, Response = TokioIo<C>, Error = io::Error, Future: Send> + Send + 'static,
+        S: Service<Uri, Response = TokioIo<C>, Error = E, Future: Send> + Send + 'static,
+        BoxError: From<E>,
     {
         Box::pin(async move { endpoint.connect_with_connector(connector).await })
     }
     open(endpoint, connector)
+}
+
+#[inline(never)]
+fn open_lazily(endpoint: &Endpoint, connector: Connector) -> Channel {
+    endpoint.connect_with_connector_lazy(connector)
+}
+
+/// Like [`channel`], with the caller's connector.
+#[doc(hidden)]
+pub fn channel_with<C, S>(endpoint: Endpoint, connector: S) -> Opening
+where
+    C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Service<Uri, Response = TokioIo<C>, Error: Into<BoxError>, Future: Send> + Send + 'static,
+{
+    open(endpoint, boxed(connector))
+}
+
+/// Like [`lazy_channel`], with the caller's connector.
+#[doc(hidden)]
+pub fn lazy_channel_with<C, S>(endpoint: &Endpoint, connector: S) -> Channel
+where
+    C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    S: Service<Uri, Response = TokioIo<C>, Error: Into<BoxError>, Future: Send> + Send + 'static,
+{
+    open_lazily(endpoint, boxed(connector))
 }
 
 /// Connects to an endpoint. Its scheme must be `http`, with or without TLS.
@@ -52,14 +78,13 @@ fn open(endpoint: Endpoint, connector: Connector) -> Opening {
 /// # Errors
 /// The connection or the TLS handshake fails.
 pub async fn channel(endpoint: Endpoint, tls: Option<ClientTls>) -> Result<Channel, Error> {
-    open(endpoint, boxed(connector(tls))).await
+    channel_with(endpoint, connector(tls)).await
 }
 
 /// Like [`channel`], but connects on first use.
 #[must_use]
-#[inline(never)]
 pub fn lazy_channel(endpoint: &Endpoint, tls: Option<ClientTls>) -> Channel {
-    endpoint.connect_with_connector_lazy(boxed(connector(tls)))
+    lazy_channel_with(endpoint, connector(tls))
 }
 
 /// Connects to a Unix socket.
@@ -67,7 +92,7 @@ pub fn lazy_channel(endpoint: &Endpoint, tls: Option<ClientTls>) -> Channel {
 /// # Errors
 /// The connection fails.
 pub async fn local_channel(socket: PathBuf) -> Result<Channel, Error> {
-    open(Endpoint::from_static("http://localhost"), boxed(local_connector(socket))).await
+    channel_with(Endpoint::from_static("http://localhost"), local_connector(socket)).await
 }
 
 /// Creates a channel over an established connection. Unlike other channels, it fails instead of reconnecting.
@@ -80,7 +105,7 @@ pub async fn channel_over(
 ) -> Result<Channel, Error> {
     let mut connection = Some(TokioIo::new(connection));
     let connector = tower::service_fn(move |_| {
-        std::future::ready(connection.take().ok_or_else(|| io::ErrorKind::NotConnected.into()))
+        std::future::ready(connection.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
-    open(endpoint, boxed(connector)).await
+    channel_with(endpoint, connector).await
 }

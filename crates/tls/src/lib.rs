@@ -57,7 +57,7 @@ mod verify;
 
 pub use accept::{ClientStream, accept, accept_local, accept_until, accept_within};
 pub use certificate::PeerCertificate;
-pub use channel::{channel, channel_over, lazy_channel, local_channel};
+pub use channel::{channel, channel_over, channel_with, lazy_channel, lazy_channel_with, local_channel};
 pub use coalesce::{Coalesced, Flusher, coalesce_writes};
 pub use connect::{ClientTls, ConnectError, HANDSHAKE_MAX, Stream, connector, dial, local_connector};
 pub use connection_info::ConnectionInfo;

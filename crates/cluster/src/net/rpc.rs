@@ -12,7 +12,7 @@ use tower::Service;
 
 /// Connects to a store's peer listener.
 pub(crate) async fn connect(endpoint: Endpoint, tls: Option<ClientTls>) -> Result<Channel, Error> {
-    endpoint.connect_with_connector(connector(tls)).await
+    pontoon_tls::channel_with(endpoint, connector(tls)).await
 }
 
 fn connector(

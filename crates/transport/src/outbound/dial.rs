@@ -192,11 +192,14 @@ async fn secure(
 }
 
 /// Opens a connection, with TLS if that is configured.
-pub(crate) async fn socket(
-    address: &Arc<Name>,
-    tls: Option<&ClientTls>,
-) -> Result<Box<dyn Connection>, DialError> {
-    secure(tcp(address, None).await?, address, tls).await
+///
+/// Returns a boxed future, because the body of an `async fn` would be compiled in each crate that awaits it.
+#[inline(never)]
+pub(crate) fn socket<'a>(
+    address: &'a Arc<Name>,
+    tls: Option<&'a ClientTls>,
+) -> BoxFuture<'a, Result<Box<dyn Connection>, DialError>> {
+    Box::pin(async move { secure(tcp(address, None).await?, address, tls).await })
 }
 
 /// Returns a gRPC channel for calls, which gets its connection from `dial` on first use and after a failure.
@@ -206,33 +209,39 @@ pub(crate) fn lazy_channel(dial: Box<dyn Fn() -> Dialling + Send>) -> Channel {
         async { connecting.await.unwrap_or(Err(DialError::TimedOut(CONNECT_TIMEOUT))).map(TokioIo::new) }
     });
     // An IP address as the authority selects no keyspace.
-    Endpoint::from_static("http://0.0.0.0")
+    let endpoint = Endpoint::from_static("http://0.0.0.0")
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CALLS_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .connect_with_connector_lazy(tower::util::BoxService::new(connector))
+        .keep_alive_while_idle(true);
+    #[cfg(feature = "tls")]
+    return pontoon_tls::lazy_channel_with(&endpoint, connector);
+    #[cfg(not(feature = "tls"))]
+    endpoint.connect_with_connector_lazy(tower::util::BoxService::new(connector))
 }
 
 /// Opens a gRPC channel. `keep_alive` enables HTTP/2 keep-alive, which control and log connections do not need: they send
-/// their own probes.
-pub(crate) async fn open(
-    address: &Arc<Name>,
-    tls: Option<&ClientTls>,
+/// their own probes. Boxed like [`socket`].
+#[inline(never)]
+pub(crate) fn open<'a>(
+    address: &'a Arc<Name>,
+    tls: Option<&'a ClientTls>,
     keep_alive: Option<Duration>,
-    unverified: Option<&mut Option<SocketAddr>>,
-) -> Result<(Channel, KillOnDrop), DialError> {
-    let (socket, kill) = PeerSocket::new(tcp(address, unverified).await?);
-    let socket = secure(socket, address, tls).await?;
-    let mut endpoint = Endpoint::from_shared(format!("http://{}", address.text()))
-        .map_err(|_| DialError::Address(address.text().to_owned()))?
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    if let Some(silence) = keep_alive {
-        endpoint = endpoint.http2_keep_alive_interval(silence / 2).keep_alive_timeout(silence / 2);
-    }
-    Ok((channel_over(endpoint, socket).await?, kill))
+    unverified: Option<&'a mut Option<SocketAddr>>,
+) -> BoxFuture<'a, Result<(Channel, KillOnDrop), DialError>> {
+    Box::pin(async move {
+        let (socket, kill) = PeerSocket::new(tcp(address, unverified).await?);
+        let socket = secure(socket, address, tls).await?;
+        let mut endpoint = Endpoint::from_shared(format!("http://{}", address.text()))
+            .map_err(|_| DialError::Address(address.text().to_owned()))?
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        if let Some(silence) = keep_alive {
+            endpoint = endpoint.http2_keep_alive_interval(silence / 2).keep_alive_timeout(silence / 2);
+        }
+        Ok((channel_over(endpoint, socket).await?, kill))
+    })
 }
 
 /// Opens a message stream to a peer and completes the handshake. The first item of `frames` is the `Hello`
