@@ -129,7 +129,7 @@ fn victim() {
 fn a_kill_leaves_the_state_of_some_applied_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
-    for round in 0..6 {
+    for round in pontoon_testing::variant(4..6, 0..6) {
         let mut victim = Process::new(std::env::current_exe().unwrap())
             .args(["--exact", "--ignored", "machine::victim"])
             .env("PONTOON_KV_VICTIM", dir.path())

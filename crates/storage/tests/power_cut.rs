@@ -95,7 +95,7 @@ fn run(seed: u64, batches: u64, unsynced: Option<&str>, cuts: usize) -> Vec<Stri
 
 #[test]
 fn acknowledged_batches_survive_and_all_batches_are_atomic() {
-    for seed in 0..8 {
+    for seed in 0..pontoon_testing::variant(2, 8) {
         let failures = run(seed, 250, None, 250);
         assert!(failures.is_empty(), "seed {seed}: {failures:#?}");
     }

@@ -1,5 +1,5 @@
 //! Skips a test visibly if a tool or a privilege is missing. With `PONTOON_REQUIRE_ALL=1`, as in CI, the test fails instead.
-//! [`S3Server`] saves the tests of backups from needing a tool.
+//! [`S3Server`] saves the tests of backups from needing a tool, and [`variant`] selects a test's length.
 
 mod s3;
 
@@ -9,6 +9,17 @@ use std::{env, thread};
 
 pub use s3::S3Server;
 
+fn is_set(variable: &str) -> bool {
+    env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
+}
+
+/// Returns a test's number of seeds, rounds or crash points: `long` with `PONTOON_LONG_TESTS=1`, as in CI, and otherwise `short`.
+/// Both variants of a test have the same assertions.
+#[must_use]
+pub fn variant<T>(short: T, long: T) -> T {
+    if is_set("PONTOON_LONG_TESTS") { long } else { short }
+}
+
 /// Reports that the current test is skipped, or a part of it. `needs` names what is missing, and how to get it.
 ///
 /// # Panics
@@ -17,8 +28,7 @@ pub use s3::S3Server;
 pub fn skip(needs: &str) {
     let thread = thread::current();
     let test = thread.name().unwrap_or("a test");
-    let is_required =
-        env::var_os("PONTOON_REQUIRE_ALL").is_some_and(|value| !value.is_empty() && value != "0");
+    let is_required = is_set("PONTOON_REQUIRE_ALL");
     assert!(!is_required, "{test} needs {needs}, and PONTOON_REQUIRE_ALL allows no skipped test");
     // The test harness hides the output of `eprintln!` if the test passes.
     let _ = io::stderr().write_all(format!("SKIPPED: {test} needs {needs}\n").as_bytes());

@@ -151,7 +151,8 @@ fn compare_reads(random: &mut Random, snapshot: &Snapshot, model: &Model) {
 
 /// The seeds of the model tests. `PONTOON_DB_SEEDS=500` runs more.
 fn seeds() -> std::ops::Range<u64> {
-    0..std::env::var("PONTOON_DB_SEEDS").map_or(3, |seeds| seeds.parse().unwrap())
+    0..std::env::var("PONTOON_DB_SEEDS")
+        .map_or_else(|_| pontoon_testing::variant(1, 3), |seeds| seeds.parse().unwrap())
 }
 
 #[test]

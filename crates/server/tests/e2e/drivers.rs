@@ -2,7 +2,7 @@
 //! change must end up completed or rolled back, and leave nothing behind.
 //!
 //! [`play_of`] maps each step to the scenario that reaches it. A new step does not compile without a
-//! scenario, and a scenario in which no process crashes fails.
+//! scenario, and a scenario in which no process crashes fails. The short variants crash at only some of the steps.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +12,7 @@ use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::{CrashPoint, DriverStep};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberUpdateRequest};
+use pontoon_testing::variant;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, retry};
@@ -89,6 +90,11 @@ fn play_of(step: DriverStep) -> Option<Play> {
 
 pub(crate) fn points(play: Play) -> Vec<CrashPoint> {
     CrashPoint::all().filter(|point| play_of(point.step) == Some(play)).collect()
+}
+
+/// Returns the points of a slow scenario. The short variant has the last one, and every fifth before it.
+fn sampled_points(play: Play) -> Vec<CrashPoint> {
+    points(play).into_iter().rev().step_by(variant(5, 1)).rev().collect()
 }
 
 /// A cluster that restarts its stores when they die at the armed crash point.
@@ -301,7 +307,7 @@ async fn rounds_of_membership(share: usize, of: usize) {
     stage.cluster.put(0, "w/first", "1").await;
     let joins = points(Play::Join);
     let goes: Vec<_> = points(Play::Leave).into_iter().chain(points(Play::Kick)).collect();
-    for round in (0..joins.len().max(goes.len())).filter(|round| round % of == share) {
+    for round in (0..joins.len().max(goes.len())).filter(|round| round % of == share).step_by(variant(6, 1)) {
         let (join, go) = (joins[round % joins.len()], goes[round % goes.len()]);
         eprintln!("round {round}: {join}, {go}");
         let i = stage.join(join).await;
@@ -336,7 +342,8 @@ async fn joins_and_leaves_survive_a_crash_at_each_step_last_third() {
 #[tokio::test(flavor = "multi_thread")]
 async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
     let mut stage = Stage::new(3);
-    for (n, point) in points(Play::Create).into_iter().chain(points(Play::Delete)).enumerate() {
+    for (n, point) in sampled_points(Play::Create).into_iter().chain(sampled_points(Play::Delete)).enumerate()
+    {
         let creates = play_of(point.step) == Some(Play::Create);
         let (kind, name) = (["keyspace", "log"][n % 2], format!("g{n}"));
         if creates {
@@ -398,7 +405,7 @@ async fn group_creation_and_deletion_survive_a_crash_at_each_step() {
 async fn delete_and_undelete_survive_a_crash_at_each_step() {
     let mut stage = Stage::new(3);
     stage.until("it is made", |stage| stage.try_any(&["keyspace", "create", "a"]).is_ok()).await;
-    for point in points(Play::Undelete) {
+    for point in sampled_points(Play::Undelete) {
         stage.arm(point).await;
         let deleted = |stage: &mut Stage| {
             let list = stage.try_any(&["keyspace", "list", "--deleted"]).unwrap_or_default();
@@ -426,7 +433,7 @@ async fn delete_and_undelete_survive_a_crash_at_each_step() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_member_calls_survive_a_crash_at_each_step() {
     let mut stage = Stage::new(3);
-    for point in points(Play::Reserve) {
+    for point in sampled_points(Play::Reserve) {
         let i = stage.cluster.stores.len();
         stage.cluster.add(i);
         let (name, peer) = (stage.cluster.stores[i].name.clone(), stage.cluster.stores[i].peer);
@@ -563,7 +570,7 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
         (output.status.code(), document, String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let words = || recover(&["plan"]).1["confirm"].as_str().map(str::to_owned);
-    for point in points(Play::Recover) {
+    for point in sampled_points(Play::Recover) {
         for (from, to) in kept.iter().zip(&survivors) {
             std::fs::remove_dir_all(to).expect("removed");
             copy(from, to);
@@ -636,7 +643,7 @@ async fn a_restore_that_dies_at_each_step_is_done_by_the_next_one() {
         assert!(out.lines().any(|l| l.starts_with("revision") && l.ends_with(" 101")), "{name}: {out}{err}");
         assert!(!out.contains("restore"), "{out}");
     };
-    for (n, point) in points(Play::Restore).into_iter().enumerate() {
+    for (n, point) in sampled_points(Play::Restore).into_iter().enumerate() {
         let name = format!("copy{n}");
         dies_at(&name, point);
         let (code, out, err) = again(&name);

@@ -402,8 +402,11 @@ async fn torture(n: usize) {
     let load = Load::start(&cluster, 10).await;
     load.progress(50).await;
     let leader = cluster.leader(&there).await;
-    let victims: Vec<_> =
-        [leader].into_iter().chain(there.clone().into_iter().filter(|i| *i != leader)).collect();
+    let victims: Vec<_> = [leader]
+        .into_iter()
+        .chain(there.clone().into_iter().filter(|i| *i != leader))
+        .take(pontoon_testing::variant(2, n))
+        .collect();
     for victim in &victims {
         cluster.kill(*victim);
         load.progress(30).await;

@@ -143,7 +143,7 @@ async fn every_watcher_sees_every_revision_once_while_stores_are_cut_off_and_get
     let load = Load::start(&cluster, 6).await;
     load.progress(200).await;
     let large = "x".repeat(500_000);
-    for round in 0..2 {
+    for round in pontoon_testing::variant(1..2, 0..2) {
         // Also partition the leader. Its watchers must not see uncommitted writes.
         let leader = cluster.leader(&[0, 1, 2]).await;
         let victim = if round == 1 { leader } else { (leader + 1) % 3 };

@@ -96,6 +96,8 @@ fn no_failed_call_loses_an_acknowledged_checkpoint_or_tears_a_batch() {
         eprintln!("{error} after {calls} calls");
         Disk::run(move |disk| run(disk, calls, error))
     };
-    let calls = (0..).take_while(reaches).count();
+    // The step is odd, so it reaches both errors and both kinds of power cut.
+    let step = pontoon_testing::variant(5, 1);
+    let calls = (0..).step_by(step).take_while(reaches).count() * step;
     assert!(calls > 100, "only {calls} calls");
 }

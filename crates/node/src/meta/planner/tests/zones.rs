@@ -454,7 +454,7 @@ fn a_cluster_that_lost_its_third_store_is_under_replicated_and_one_that_never_ha
 /// Placement converges for 30 stores in five zones, under random store losses, drains, full disks and loads.
 #[test]
 fn thirty_stores_converge_without_losing_a_zone() {
-    for seed in 0..3 {
+    for seed in 0..pontoon_testing::variant(1, 3) {
         let mut random = Random(seed);
         let mut world = World::in_zones(&"abcde".repeat(6));
         let mut groups = world.place_many(300, 3);
