@@ -10,19 +10,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// A waiter's key, and its pseudo-random place among the waiters of that key.
-type Place = (u64, u64);
+/// A waiter's key, and its place among the waiters of that key.
+type Place = (u64, Rank);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// Served first, in the order of arrival.
+    Urgent(u64),
+    Random(u64),
+}
+
+impl Rank {
+    const LAST: Self = Self::Random(u64::MAX);
+}
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct FairSemaphore(Mutex<State>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     free: usize,
     waiters: BTreeMap<Place, oneshot::Sender<Permit>>,
     last_key: u64,
     draws: u64,
+    urgent_arrivals: u64,
 }
 
 impl State {
@@ -35,11 +47,11 @@ impl State {
     }
 
     fn next_waiter(&mut self) -> Option<oneshot::Sender<Permit>> {
-        let later = self.waiters.range((Excluded((self.last_key, u64::MAX)), Unbounded)).next();
-        let (&first @ (key, _), _) = later.or_else(|| self.waiters.first_key_value())?;
-        let drawn = self.draw();
+        let later = self.waiters.range((Excluded((self.last_key, Rank::LAST)), Unbounded)).next();
+        let (&first @ (key, rank), _) = later.or_else(|| self.waiters.first_key_value())?;
+        let from = if matches!(rank, Rank::Urgent(_)) { rank } else { Rank::Random(self.draw()) };
         let place =
-            self.waiters.range((key, drawn)..=(key, u64::MAX)).next().map_or(first, |(place, _)| *place);
+            self.waiters.range((key, from)..=(key, Rank::LAST)).next().map_or(first, |(place, _)| *place);
         self.last_key = key;
         self.waiters.remove(&place)
     }
@@ -62,7 +74,7 @@ impl FairSemaphore {
     /// Creates a semaphore with this many permits.
     #[must_use]
     pub fn new(permits: usize) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(State { free: permits, waiters: BTreeMap::new(), last_key: 0, draws: 0 })))
+        Arc::new(Self(Mutex::new(State { free: permits, ..State::default() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -77,13 +89,27 @@ impl FairSemaphore {
 
     /// Waits for a permit on behalf of `key`. Dropping the future leaves the queue.
     pub async fn acquire(self: &Arc<Self>, key: u64) -> Permit {
+        self.acquire_with(key, |state| Rank::Random(state.draw())).await
+    }
+
+    /// Like [`acquire`](Self::acquire), but ahead of the key's other waiters. Urgent waiters form a FIFO queue, so a caller must leave
+    /// it while there is still time for its work.
+    pub async fn acquire_urgently(self: &Arc<Self>, key: u64) -> Permit {
+        self.acquire_with(key, |state| {
+            state.urgent_arrivals += 1;
+            Rank::Urgent(state.urgent_arrivals)
+        })
+        .await
+    }
+
+    async fn acquire_with(self: &Arc<Self>, key: u64, rank: fn(&mut State) -> Rank) -> Permit {
         let (_waiting, permit) = {
             let mut state = self.lock();
             if state.free > 0 {
                 state.free -= 1;
                 return Permit(Some(Arc::clone(self)));
             }
-            let (place, (sender, permit)) = ((key, state.draw()), oneshot::channel());
+            let (place, (sender, permit)) = ((key, rank(&mut state)), oneshot::channel());
             state.waiters.insert(place, sender);
             (Waiting(self, place), permit)
         };

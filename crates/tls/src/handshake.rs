@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pontoon_platform::fair_semaphore::FairSemaphore;
+use pontoon_platform::fair_semaphore::{FairSemaphore, Permit};
 use rustls::pki_types::UnixTime;
 use rustls::server::Acceptor;
 use tokio::io::AsyncReadExt as _;
@@ -31,6 +31,10 @@ use crate::verify::describe;
 
 /// The longest wait for a turn. gRPC clients give up after 20 s.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// A client that has waited this long is served first, until a second before gRPC's timeout. After a graceful stop its back-off has
+/// grown, so a timeout would keep it away for another 10 s or more. Clients with shorter timeouts have left by then.
+const URGENT_AFTER: Duration = Duration::from_secs(15);
+const URGENT_FOR: Duration = Duration::from_secs(4);
 /// The handshakes of one listener that may wait for each thread to start them. The listener's runtime hands out the turns, and
 /// its rounds take milliseconds under load, so a single turn would leave the thread idle.
 const TURNS_PER_THREAD: usize = 8;
@@ -113,6 +117,16 @@ async fn until_closed(socket: &TcpStream) {
     }
 }
 
+async fn take_turn(turns: &Arc<FairSemaphore>, source: u64) -> Permit {
+    if let Ok(turn) = timeout(URGENT_AFTER, turns.acquire(source)).await {
+        return turn;
+    }
+    if let Ok(turn) = timeout(URGENT_FOR, turns.acquire_urgently(source)).await {
+        return turn;
+    }
+    turns.acquire(source).await
+}
+
 fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
@@ -141,7 +155,7 @@ impl Handshakes {
         let turn = tokio::select! {
             biased;
             () = until_closed(&socket) => return Err(reason(left())),
-            turn = timeout(TURN_TIMEOUT, self.turns.acquire(source_of(remote.ip()))) => {
+            turn = timeout(TURN_TIMEOUT, take_turn(&self.turns, source_of(remote.ip()))) => {
                 turn.map_err(|_| "too many handshakes are waiting; the store lacks CPU time".to_owned())?
             }
         };
@@ -233,4 +247,46 @@ fn identify_resumed(
         );
         error.to_string()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::JoinSet;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Lets 100 clients a second dial a listener that starts 40 handshakes a second. Returns how many started, and how many
+    /// finished before their client's timeout.
+    async fn storm(seconds: u64, patience: Duration) -> (usize, usize) {
+        let (turns, mut clients) = (FairSemaphore::new(1), JoinSet::new());
+        for _ in 0..100 * seconds {
+            let turns = Arc::clone(&turns);
+            clients.spawn(async move {
+                let dialled = tokio::time::Instant::now();
+                let _turn = timeout(patience, take_turn(&turns, 1)).await.ok()?;
+                sleep(Duration::from_millis(25)).await;
+                Some(dialled.elapsed() < patience)
+            });
+            sleep(Duration::from_millis(10)).await;
+        }
+        let started: Vec<_> = clients.join_all().await.into_iter().flatten().collect();
+        (started.len(), started.into_iter().filter(|in_time| *in_time).count())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_grpc_client_times_out_in_a_storm_that_outlasts_its_timeout_if_all_can_be_served() {
+        assert_eq!(storm(10, Duration::from_secs(20)).await, (1000, 1000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lasting_overload_wastes_few_handshakes() {
+        for patience in [2, 5, 10, 20, 30] {
+            let (started, finished) = storm(60, Duration::from_secs(patience)).await;
+            assert!(
+                started >= 2300 && finished * 100 >= started * 95,
+                "{finished} of {started} within {patience} s"
+            );
+        }
+    }
 }
