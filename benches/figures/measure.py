@@ -5,7 +5,7 @@
     ./measure.py throughput floor  # only these
 
 It builds the server, and runs each figure's command as the page shows it, with the variables PONTOON, TORTURE and
-ETCD set. It needs root, etcd 3.5, strace, perf, binutils, nanio, and an otherwise idle machine. The
+ETCD set. It needs root, etcd 3.5, strace, perf, nanio, and an otherwise idle machine. The
 text of the pages is not rewritten: compare it with the new tables.
 """
 
