@@ -379,13 +379,10 @@ impl AdminService {
             max: max as u64,
             ..Default::default()
         };
-        let (load, config) = (self.node.load(), self.node.config());
         let mut usages: Vec<_> = self.files.places().into_iter().map(places).collect();
         usages.extend(files::open().map(|open| usage("open files", open, self.files.limit)));
         usages.extend(self.health.lately.stream_pools().map(|(what, used, max)| usage(what, used, max)));
-        usages.push(usage("waiting commands", load.proposals, config.proposals_max));
-        usages.push(usage("bytes of waiting commands", load.proposal_bytes, config.proposal_bytes_max));
-        usages.push(usage("waiting reads", load.reads, config.reads_max));
+        usages.extend(self.node.request_usages().map(|(what, (used, max))| usage(what, used, max)));
         usages
     }
 

@@ -152,6 +152,19 @@ impl<W> TenantPool<W> {
         self.used
     }
 
+    /// Returns the sum of all charges at which the tenant that holds the most has used up its share. Visits every tenant.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        let others = self.used - self.tenants.values().max().unwrap_or(&0);
+        (others + self.share(others, RESERVE_DIVISOR)).max(self.used)
+    }
+
+    /// Returns a tenant's share while other tenants hold `others`.
+    fn share(&self, others: usize, reserve_divisor: usize) -> usize {
+        let free = self.size.capacity.saturating_sub(others);
+        (free - free.div_ceil(reserve_divisor)).min(self.size.tenant_max)
+    }
+
     /// Returns whether a request waits.
     #[must_use]
     pub fn has_waiters(&self) -> bool {
@@ -204,11 +217,10 @@ impl<W> TenantPool<W> {
             Holder::UNROUTED => on_connection,
             tenant => others(self.tenants.get(&tenant), old.holder.tenant == tenant),
         };
-        let free = self.size.capacity.saturating_sub(self.used - old.amount - on_tenant);
         let (connection, tenant) = (on_connection.saturating_add(amount), on_tenant.saturating_add(amount));
         let is_light = connection <= self.size.light;
-        let reserve = free.div_ceil(if is_light { LIGHT_RESERVE_DIVISOR } else { RESERVE_DIVISOR });
-        let share = (free - reserve).min(self.size.tenant_max);
+        let reserve_divisor = if is_light { LIGHT_RESERVE_DIVISOR } else { RESERVE_DIVISOR };
+        let share = self.share(self.used - old.amount - on_tenant, reserve_divisor);
         let is_exempt =
             is_light || holder.connection.is_none() || (self.size.allows_one_large && on_connection == 0);
         if !is_exempt && tenant.saturating_add(connection) > share {

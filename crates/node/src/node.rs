@@ -232,6 +232,14 @@ impl Node {
         Load { proposals, proposal_bytes, reads: self.inner.reads.held().0 }
     }
 
+    /// Returns the name, the use and the current limit of each budget of requests in flight.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn request_usages(&self) -> [(&'static str, (usize, usize)); 3] {
+        let ([commands, bytes], [reads, _]) = (self.inner.proposals.usages(), self.inner.reads.usages());
+        [("waiting commands", commands), ("bytes of waiting commands", bytes), ("waiting reads", reads)]
+    }
+
     fn shared(&self, group: GroupId) -> Option<Arc<GroupShared>> {
         self.inner.groups.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }

@@ -54,6 +54,12 @@ impl Budget {
         let pools = self.lock();
         (pools.count.used(), pools.bytes.used())
     }
+
+    /// Returns the number of permits and their bytes, each with the value at which the first group is rejected.
+    pub(crate) fn usages(&self) -> [(usize, usize); 2] {
+        let pools = self.lock();
+        [&pools.count, &pools.bytes].map(|pool| (pool.used(), pool.limit()))
+    }
 }
 
 /// A share of a [`Budget`], released on drop.
@@ -87,5 +93,20 @@ mod tests {
         drop((first, second));
         assert_eq!(budget.held(), (0, 0));
         assert!(budget.take(group, 1000).is_some(), "one that is too large for the bound may go alone");
+    }
+
+    #[test]
+    fn the_usage_reaches_its_limit_when_a_group_is_rejected_and_never_exceeds_it() {
+        let usage = |permits_by_group: &[usize]| {
+            let budget = Budget::new(700, usize::MAX);
+            let groups = (0..).map(GroupId).zip(permits_by_group);
+            let requests = groups.flat_map(|(group, permits)| std::iter::repeat_n(group, *permits));
+            let _permits: Vec<_> = requests.map(|group| budget.take(group, 0).expect("room")).collect();
+            (budget.usages()[0], budget.take(GroupId(0), 0).is_some())
+        };
+        assert_eq!(usage(&[]), ((0, 700), true));
+        assert_eq!(usage(&[700]), ((700, 700), false));
+        assert_eq!(usage(&[700, 175]), ((875, 875), false));
+        assert_eq!(usage(&[10; 72]), ((720, 876), true));
     }
 }
