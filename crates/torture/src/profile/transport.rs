@@ -1,6 +1,7 @@
 //! One HTTP/2 connection, as grpc-go makes and uses it.
 
 use std::future::poll_fn;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,7 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -52,6 +53,8 @@ pub(crate) struct Target {
     pub(crate) authority: Authority,
     /// The dial tries these in turn, until one accepts.
     pub(crate) addresses: Vec<SocketAddr>,
+    /// The client's own address; `None` leaves it to the kernel.
+    pub(crate) source: Option<Ipv4Addr>,
     pub(crate) tls: Option<Arc<ClientConfig>>,
 }
 
@@ -60,7 +63,22 @@ impl Target {
     pub(crate) fn local(endpoint: &str, tls: Option<Arc<ClientConfig>>) -> anyhow::Result<Self> {
         let authority: Authority = endpoint.parse()?;
         let port = authority.port_u16().with_context(|| format!("{endpoint} has no port"))?;
-        Ok(Self { authority, addresses: vec![(Ipv4Addr::LOCALHOST, port).into()], tls })
+        Ok(Self { authority, addresses: vec![(Ipv4Addr::LOCALHOST, port).into()], source: None, tls })
+    }
+
+    async fn dial(&self) -> io::Result<TcpStream> {
+        let mut dialled = Err(io::ErrorKind::AddrNotAvailable.into());
+        for address in &self.addresses {
+            let socket = TcpSocket::new_v4()?;
+            if let Some(source) = self.source {
+                socket.bind((source, 0).into())?;
+            }
+            dialled = socket.connect(*address).await;
+            if dialled.is_ok() {
+                break;
+            }
+        }
+        dialled
     }
 }
 
@@ -141,7 +159,7 @@ async fn shake_hands(
     name: ServerName<'static>,
     tcp: TcpStream,
     stats: Arc<Stats>,
-) -> std::io::Result<TlsStream<TcpStream>> {
+) -> io::Result<TlsStream<TcpStream>> {
     let mut handshake = TlsConnector::from(tls).connect(name, tcp);
     // The first poll sends the ClientHello.
     if let Some(ended) = (&mut handshake).now_or_never() {
@@ -187,7 +205,7 @@ impl Driver {
 impl Connection {
     /// Dials, and waits for the server's settings.
     pub(super) async fn open(target: Target, stats: &Arc<Stats>) -> anyhow::Result<(Self, Driver)> {
-        let tcp = TcpStream::connect(&target.addresses[..]).await?;
+        let tcp = target.dial().await?;
         tcp.set_nodelay(true)?;
         stats.dials.increment();
         let Some(tls) = target.tls else {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub(crate) struct Tenant {
     pub(crate) profile: Profile,
     /// `HOST:PORT` of each server. With one endpoint in the profile, each dial goes to a random one that accepts.
     pub(crate) servers: Vec<String>,
+    /// The API server's own address.
+    pub(crate) source: Option<Ipv4Addr>,
     /// The CA file, and the client certificate's files without their extensions.
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// The certificate's common name, if the tenant uses etcd's authentication.
@@ -45,8 +48,9 @@ pub(crate) struct Tenant {
 impl Tenant {
     pub(crate) fn resolver(&self) -> anyhow::Result<Resolver> {
         let tls = self.tls.as_ref().map(|(ca, stem)| tls_config(ca, stem)).transpose()?;
-        let targets: Vec<_> =
-            self.servers.iter().map(|server| Target::local(server, tls.clone())).collect::<Result<_, _>>()?;
+        let target =
+            |server: &String| Ok(Target { source: self.source, ..Target::local(server, tls.clone())? });
+        let targets: Vec<_> = self.servers.iter().map(target).collect::<anyhow::Result<_>>()?;
         if self.profile.endpoints == targets.len() {
             return Ok(Arc::new(move |endpoint| Ok(targets[endpoint].clone())));
         }
@@ -57,7 +61,7 @@ impl Tenant {
             let (mut addresses, order): (Vec<_>, _) =
                 (targets.iter().map(|it| it.addresses[0]).collect(), RandomState::new());
             addresses.sort_by_key(|address| order.hash_one(address));
-            Ok(Target { authority: authority.clone(), addresses, tls: targets[0].tls.clone() })
+            Ok(Target { authority: authority.clone(), addresses, ..targets[0].clone() })
         }))
     }
 }

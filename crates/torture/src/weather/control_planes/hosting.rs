@@ -3,6 +3,7 @@
 //! Unless the benchmark asks for an open cluster, clients and peers use mutual TLS. Pontoon then runs as `pontoon init`
 //! configures it, with a continuous backup to a local S3 server, and each tenant has a certificate of its own.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -33,6 +34,9 @@ const CREATE_AT_ONCE: usize = 16;
 /// A file system in memory, and the free space that it needs to hold the backup of a run.
 const MEMORY_DIRECTORY: &str = "/dev/shm";
 const BACKUP_BYTES_MAX: u64 = 8 << 30;
+/// Each API server has its own address, like a real one. Stores share their handshakes among addresses, and a single address with over
+/// 14,000 connections to a store would make Linux scan half of its ephemeral ports for each dial.
+const FIRST_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Security {
@@ -175,7 +179,15 @@ impl Hosting {
         let user = if self.clusters[0].is_pontoon() { name } else { "admin".to_owned() };
         let user = (authenticates && !self.is_open).then_some(user);
         let skips_compaction = profile.skips_compaction || user.is_some();
-        Tenant { profile: Profile { skips_compaction, ..profile }, servers, tls: self.files(tenant), user }
+        // Only Linux routes all of 127.0.0.0/8 by default.
+        let source = cfg!(target_os = "linux").then(|| Ipv4Addr::from_bits(FIRST_SOURCE.to_bits() + tenant));
+        Tenant {
+            profile: Profile { skips_compaction, ..profile },
+            servers,
+            source,
+            tls: self.files(tenant),
+            user,
+        }
     }
 }
 
