@@ -101,7 +101,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Reads a certificate without verifying it. Parsing costs about as much as a signature, so a handshake does it once.
+    /// Reads a certificate without verifying it. Parsing is expensive, so a handshake does it once.
     pub(crate) fn read(leaf: &CertificateDer<'_>) -> (Self, Option<Summary>) {
         let parsed = X509Certificate::from_der(leaf).ok().map(|(_, parsed)| parsed);
         let certificate = parsed.as_ref().map_or_else(PeerCertificate::unreadable, PeerCertificate::of);
