@@ -7,6 +7,7 @@ mod destroyed;
 mod disk;
 mod doubt;
 mod flow;
+mod golden;
 mod identity;
 mod in_place;
 mod initial_voters;

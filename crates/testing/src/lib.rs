@@ -1,12 +1,15 @@
 //! Skips a test visibly if a tool or a privilege is missing. With `PONTOON_REQUIRE_ALL=1`, as in CI, the test fails instead.
 //! [`S3Server`] saves the tests of backups from needing a tool, and [`variant`] selects a test's length.
 
+mod memory;
 mod s3;
 
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{env, thread};
 
+pub use memory::PeakMemory;
 pub use s3::S3Server;
 
 fn is_set(variable: &str) -> bool {
@@ -51,6 +54,17 @@ pub fn require_command(command: &[&str], needs: &str) -> bool {
     let status =
         Command::new(command[0]).args(&command[1..]).stdout(Stdio::null()).stderr(Stdio::null()).status();
     require(status.is_ok_and(|status| status.success()), needs)
+}
+
+/// Extracts a `.tar.gz` file, such as a golden directory, into `directory`, which it creates.
+///
+/// # Panics
+/// `tar` fails.
+#[track_caller]
+pub fn unpack(archive: &Path, directory: &Path) {
+    std::fs::create_dir_all(directory).expect("a directory");
+    let status = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(directory).status();
+    assert!(status.expect("tar runs").success(), "cannot extract {}", archive.display());
 }
 
 #[cfg(test)]

@@ -1,0 +1,74 @@
+//! Opens the directory of a managed store that an earlier release wrote.
+//!
+//! `tests/golden/managed-0.3.0.tar.gz` was packed from the output of [`write`] at that release. The store did not shut down, so its
+//! log has batches of commands that no snapshot covers.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pontoon_node::{MemoryState, RequestId, Store, StoreId};
+use tokio::net::TcpListener;
+
+const GROUP: &str = "counts";
+const CLIENTS: u8 = 50;
+const COMMANDS: u8 = 10;
+const REQUEST: RequestId = RequestId { client: 7, sequence: 1 };
+
+/// Counts each client's commands. A command is the client's number, and its reply the new count.
+#[derive(Default)]
+struct Counts(Vec<u8>);
+
+impl MemoryState for Counts {
+    fn apply(&mut self, command: &[u8]) -> Vec<u8> {
+        self.0.resize(CLIENTS.into(), 0);
+        let count = &mut self.0[usize::from(command[0])];
+        *count += 1;
+        vec![*count]
+    }
+    fn query(&self, _: &[u8]) -> Vec<u8> {
+        self.0.clone()
+    }
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.clone()
+    }
+    fn restore(snapshot: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(Self(snapshot.to_vec()))
+    }
+}
+
+async fn start(dir: &Path) -> Store {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let members = [(StoreId(1), "127.0.0.1:1".to_owned())];
+    let builder = Store::builder(StoreId(1), dir, members).listener(listener).founding_delay(Duration::ZERO);
+    builder.configure_log(|log| log.segment_bytes = 1 << 20).manage::<Counts>().start().await.unwrap()
+}
+
+#[tokio::test]
+#[ignore = "writes a golden directory to PONTOON_GOLDEN"]
+async fn write() {
+    let store = start(std::env::var("PONTOON_GOLDEN").unwrap().as_ref()).await;
+    let group = store.create_group(GROUP, 1).await.unwrap();
+    group.finalize_upgrade().await.unwrap();
+    for _ in 0..COMMANDS {
+        let replies = join_all((0..CLIENTS).map(|client| group.propose([client]))).await;
+        assert!(replies.iter().all(Result::is_ok));
+    }
+    assert!(group.applied_index().await.unwrap().0 < 100, "the commands share no entries");
+    group.propose_once(REQUEST, [0]).await.unwrap();
+    std::process::exit(0);
+}
+
+#[tokio::test]
+async fn the_batches_and_request_ids_of_release_0_3_are_applied_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/managed-0.3.0.tar.gz");
+    pontoon_testing::unpack(&golden, dir.path());
+    let store = start(dir.path()).await;
+    let group = store.group(GROUP).await.unwrap();
+    assert_eq!(group.propose_once(REQUEST, [0]).await.unwrap()[..], [COMMANDS + 1]);
+    let expected: Vec<_> = (0..CLIENTS).map(|client| COMMANDS + u8::from(client == 0)).collect();
+    assert_eq!(group.query("").await.unwrap(), expected);
+    assert_eq!(group.propose([1]).await.unwrap()[..], [COMMANDS + 1]);
+    store.shutdown().await;
+}
