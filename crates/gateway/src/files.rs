@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_cluster::UsageError;
+use pontoon_platform::internal::raise_open_files_limit;
 use pontoon_tls::ConnectionLimit;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The descriptors reserved for the log, metadata files, certificates and outgoing connections.
 const RESERVED: usize = 64;
@@ -48,7 +48,7 @@ impl Files {
     /// # Errors
     /// The limit is too low to run a store.
     pub fn claim() -> Result<Self, UsageError> {
-        let limit = raised_limit();
+        let limit = usize::try_from(raise_open_files_limit()).unwrap_or(usize::MAX / 2);
         if limit < LIMIT_MIN {
             return Err(UsageError::new(format!(
                 "this process is limited to {limit} open files (ulimit -Hn); a store needs {LIMIT_MIN}, plus one for each client \
@@ -101,18 +101,10 @@ impl Files {
     }
 }
 
-/// Returns the number of open file descriptors of the process.
+/// Returns the number of open file descriptors of the process, or `None` on a system without `/proc`.
 pub fn open() -> Option<usize> {
     // Subtract the descriptor that reads the directory.
     Some(std::fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1))
-}
-
-fn raised_limit() -> usize {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    let limit = if raised.is_ok() { maximum } else { current };
-    // A resource limit of `None` means unlimited.
-    limit.map_or(usize::MAX / 2, |limit| usize::try_from(limit).unwrap_or(usize::MAX / 2))
 }
 
 #[cfg(test)]

@@ -727,6 +727,7 @@ fn a_directory_with_a_hole_opens_and_never_takes_a_lost_key_for_absent() {
 }
 
 /// The bytes that this thread has made the kernel fetch from devices.
+#[cfg(target_os = "linux")]
 fn device_read_bytes() -> Option<u64> {
     let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
     counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok())

@@ -18,6 +18,8 @@
 #[cfg(feature = "tokio")]
 #[doc(hidden)]
 pub mod fair_semaphore;
+#[cfg(feature = "os")]
+pub mod internal;
 #[cfg(not(feature = "simulation"))]
 mod native;
 #[doc(hidden)]

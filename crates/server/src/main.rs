@@ -23,7 +23,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     // Disable transparent huge pages: the first byte touched commits a whole page. With thousands of keyspaces that wastes a
     // quarter of a store's memory, with no gain in speed. If the kernel does not support the call, the only cost is that memory.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    pontoon_platform::internal::disable_huge_pages();
     BuildInfo::set_commit(env!("BUILD_COMMIT"));
     outlet::install_panic_hook();
     privacy::keep_new_files_private();

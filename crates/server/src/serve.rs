@@ -93,8 +93,7 @@ fn worker_threads() -> usize {
 /// On Linux the kernel kills this process at once, even if it is suspended. On all systems, and in case the parent died before
 /// this call, the end of standard input triggers a graceful shutdown: the parent holds the other end of the pipe.
 fn exit_with_parent() -> anyhow::Result<()> {
-    #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    pontoon_platform::internal::die_with_parent()?;
     std::thread::Builder::new().name("parent-watch".into()).spawn(|| {
         let mut buffer = [0; 64];
         while !matches!(std::io::stdin().read(&mut buffer), Ok(0) | Err(_)) {}

@@ -22,13 +22,6 @@ fn inputs() -> Vec<(String, Vec<u8>)> {
     found
 }
 
-/// Returns the peak resident memory of this process, in bytes.
-fn memory_max() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
-}
-
 /// Writes seed inputs of each kind for the fuzzer.
 #[test]
 #[ignore = "writes the first inputs of the corpus"]
@@ -99,7 +92,7 @@ fn no_input_panics_or_allocates_a_declared_size() {
     let inputs = inputs();
     assert!(inputs.len() >= 13, "{} inputs", inputs.len());
     hostile::exercise(&inputs[0].1);
-    let before = memory_max();
+    let memory = pontoon_testing::PeakMemory::start();
     let mut random = Random(1);
     let (mut opened, mut runs) = (0, 0);
     // Keep the total number of mutations constant as the corpus grows.
@@ -125,10 +118,10 @@ fn no_input_panics_or_allocates_a_declared_size() {
             opened += u64::from(hostile::exercise(&bytes));
             // Check the peak memory: a decoder that trusted a corrupt length field would allocate up to 4
             // GiB.
-            let grown = memory_max() - before;
+            let grown = memory.growth_bytes();
             assert!(grown < 256 << 20, "{name}: {grown} bytes of memory were taken");
         }
     }
-    eprintln!("{runs} inputs, {opened} opened, {} bytes of memory more", memory_max() - before);
+    eprintln!("{runs} inputs, {opened} opened, {} bytes of memory more", memory.growth_bytes());
     assert!(opened > 10 && opened < runs);
 }

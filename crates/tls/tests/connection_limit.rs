@@ -64,6 +64,7 @@ async fn a_client_without_a_preface_times_out() {
     assert!(tokio::time::timeout(Duration::from_secs(3600), connection.read_u8()).await.is_err());
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn tcp_keep_alive_detects_dead_clients_within_minutes() {
     let (listener, address) = listener().await;

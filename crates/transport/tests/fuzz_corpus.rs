@@ -135,13 +135,6 @@ fn write_seeds() {
     }
 }
 
-/// Returns the peak resident memory of this process, in bytes.
-fn memory_max() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
-}
-
 struct Random(u64);
 
 impl Random {
@@ -166,7 +159,7 @@ fn no_input_panics_or_allocates_a_declared_size() {
         let passes = hostile::exercise(bytes);
         assert!(passes || !good.contains(&name.as_str()), "{name} must pass");
     }
-    let before = memory_max();
+    let memory = pontoon_testing::PeakMemory::start();
     let mut random = Random(1);
     let (mut passed, mut runs) = (0, 0);
     let changes = (6_000 / inputs.len()).max(1);
@@ -193,10 +186,10 @@ fn no_input_panics_or_allocates_a_declared_size() {
             }
             runs += 1;
             passed += u64::from(hostile::exercise(&bytes));
-            let grown = memory_max() - before;
+            let grown = memory.growth_bytes();
             assert!(grown < 64 << 20, "{name}: {grown} bytes of memory were taken");
         }
     }
-    eprintln!("{runs} inputs, {passed} passed, {} bytes of memory more", memory_max() - before);
+    eprintln!("{runs} inputs, {passed} passed, {} bytes of memory more", memory.growth_bytes());
     assert!(passed > 100 && passed < runs);
 }

@@ -1,6 +1,7 @@
 //! Temporary files for downloads.
 //!
-//! They are unnamed files in `TMPDIR`, so nothing is left behind however the process exits.
+//! On Linux they are unnamed files in `TMPDIR`, so nothing is left behind however the process exits. Other systems get named
+//! files, because opening `/dev/fd/N` there duplicates the descriptor, and all readers would share one offset.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -8,21 +9,40 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use tempfile::TempPath;
+
+const NAME_PREFIX: &str = "pontoon-download-";
 
 /// A temporary file, deleted on drop.
 #[derive(Debug)]
 pub struct Scratch {
     file: File,
+    path: ScratchPath,
+}
+
+#[derive(Debug)]
+enum ScratchPath {
     /// A `/dev/fd` path, valid only in this process.
-    path: PathBuf,
+    Descriptor(PathBuf),
+    Named(TempPath),
 }
 
 impl Scratch {
     /// Creates an empty file.
     pub fn new() -> anyhow::Result<Self> {
-        let file = tempfile::tempfile().with_context(Self::trouble)?;
-        let path = format!("/dev/fd/{}", file.as_raw_fd()).into();
+        let created = if pontoon_platform::uses_linux_calls() { Self::unnamed() } else { Self::named() };
+        created.with_context(Self::trouble)
+    }
+
+    fn unnamed() -> io::Result<Self> {
+        let file = tempfile::tempfile()?;
+        let path = ScratchPath::Descriptor(format!("/dev/fd/{}", file.as_raw_fd()).into());
         Ok(Self { file, path })
+    }
+
+    fn named() -> io::Result<Self> {
+        let (file, path) = tempfile::NamedTempFile::with_prefix(NAME_PREFIX)?.into_parts();
+        Ok(Self { file, path: ScratchPath::Named(path) })
     }
 
     /// The error context for a failed write to a temporary file, with advice to set `TMPDIR`.
@@ -45,12 +65,16 @@ impl Scratch {
 
     /// The path for APIs that open files by name.
     pub fn path(&self) -> &Path {
-        &self.path
+        match &self.path {
+            ScratchPath::Descriptor(path) => path,
+            ScratchPath::Named(path) => path,
+        }
     }
 
-    /// Formats a path for messages, replacing a `/dev/fd` path with a description.
+    /// Formats a path for messages, replacing that of a temporary file with a description.
     pub fn shown(path: &Path) -> String {
-        if path.starts_with("/dev/fd") {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if path.starts_with("/dev/fd") || name.starts_with(NAME_PREFIX) {
             "the downloaded snapshot".to_owned()
         } else {
             path.display().to_string()
@@ -79,10 +103,18 @@ mod tests {
 
     #[test]
     fn it_is_read_by_its_path_while_it_lives() {
-        let mut scratch = Scratch::new().expect("a file");
-        scratch.write_all(b"now").expect("writes");
-        for _ in 0..2 {
-            assert_eq!(std::fs::read(scratch.path()).expect("reads"), b"now");
+        for mut scratch in [Scratch::new().expect("a file"), Scratch::named().expect("a file")] {
+            scratch.write_all(b"now").expect("writes");
+            for _ in 0..2 {
+                assert_eq!(std::fs::read(scratch.path()).expect("reads"), b"now");
+            }
+            assert_eq!(Scratch::shown(scratch.path()), "the downloaded snapshot");
         }
+    }
+
+    #[test]
+    fn a_named_file_is_deleted_on_drop() {
+        let path = Scratch::named().expect("a file").path().to_owned();
+        assert!(!path.exists());
     }
 }

@@ -112,8 +112,7 @@ pub(crate) async fn can_stop(args: &StopArgs, global: &Global) -> anyhow::Result
 /// Returns a name that stays the same when the command is run again, and differs between operators.
 fn default_holder() -> String {
     let user = ["SUDO_USER", "USER"].into_iter().find_map(|name| std::env::var(name).ok());
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    format!("{}@{}", user.as_deref().unwrap_or("unknown"), host.as_deref().map_or("localhost", str::trim))
+    format!("{}@{}", user.as_deref().unwrap_or("unknown"), pontoon_platform::internal::host_name())
 }
 
 async fn release(store: String, holder: String, global: &Global) -> anyhow::Result<()> {

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use pontoon_platform::fs::{self, File};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use rustix::fs::{Advice, fadvise};
 use tokio::sync::Notify;
 
 use super::label::{self, LABEL_BYTES, LABELED_BYTES_MIN};
@@ -410,10 +409,8 @@ impl<'a> SegmentWriter<'a> {
         if let (Some(file), Some((_, usage))) = (&mut self.open, self.created.last()) {
             file.write_all(&self.buffer)?;
             let len = self.buffer.len() as u64;
-            // Start the kernel's writeback of these bytes now. On dirty pages, `DontNeed` does that without
-            // evicting them from the cache. It is only a hint, so errors are ignored.
             if let Some((file, len)) = fs::as_real(file).zip(NonZeroU64::new(len)) {
-                let _ = fadvise(file, usage.len - len.get(), Some(len), Advice::DontNeed);
+                pontoon_platform::internal::start_writeback(file, usage.len - len.get(), len);
             }
             self.segments.written_bytes.fetch_add(len, Ordering::Relaxed);
             self.buffer.clear();

@@ -417,6 +417,7 @@ fn a_flipped_bit_or_a_missing_file_is_damage_and_never_wrong_data() {
 }
 
 /// `MANIFEST.new` is a link to `/dev/full` for a while, so that writing it fails as on a full disk.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_checkpoint_is_retried_on_a_full_disk_and_commits_continue() {
     let dir = tempfile::tempdir().unwrap();

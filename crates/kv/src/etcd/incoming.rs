@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use bytes::{Bytes, BytesMut};
 use pontoon_etcd_file::{Auth, EtcdFile, FileError, Latest};
 use pontoon_proto::authpb::Permission;
+use rustix::io::Errno;
 
 use crate::auth::{AuthStore, SECRET_BYTES};
 use crate::mvcc::control;
@@ -39,7 +40,7 @@ pub enum FromEtcdError {
     },
     /// The operating system provided no random bytes for the token signing secret.
     #[error("cannot get random bytes from the system: {0}")]
-    Random(#[from] rustix::io::Errno),
+    Random(#[from] Errno),
 }
 
 /// Buffers the encoded records of the converted keyspace, and passes them to the caller in chunks.
@@ -105,8 +106,8 @@ pub fn saved_from_etcd_prefix(
     leases(file, prefix, &latest, &mut chunks)?;
     if users {
         let auth = with_access(file.auth()?, prefix);
-        let mut secret = [0; SECRET_BYTES];
-        rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty())?;
+        let secret = pontoon_platform::random::bytes::<SECRET_BYTES>()
+            .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
         let auth = AuthStore::of_etcd(auth.enabled, auth.revision, secret, auth.users, auth.roles);
         for (key, value) in control::auth_records(&auth) {
             chunks.put(TAG_CONTROL, &key, &value);

@@ -88,6 +88,10 @@ mod tests {
             });
         }
         drop(tell);
-        assert_eq!(told.iter().collect::<Vec<_>>(), [0, 2].map(|n| (n, Ok(pontoon_platform::nice::IDLE))));
+        // Only Linux has a priority for each thread.
+        let own = rustix::process::getpriority_process(None);
+        let expected =
+            if pontoon_platform::uses_linux_calls() { Ok(pontoon_platform::nice::IDLE) } else { own };
+        assert_eq!(told.iter().collect::<Vec<_>>(), [0, 2].map(|n| (n, expected)));
     }
 }

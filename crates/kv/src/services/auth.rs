@@ -29,11 +29,8 @@ use crate::keyspace::OtherLogins;
 use crate::mvcc::state::Keyspace;
 
 pub(super) fn random<const N: usize>() -> Result<[u8; N], Status> {
-    let mut bytes = [0; N];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()).map_err(|e| {
-        outcome::internal(format!("pontoon: the system's random number generator failed: {e}"))
-    })?;
-    Ok(bytes)
+    pontoon_platform::random::bytes()
+        .map_err(|e| outcome::internal(format!("pontoon: the system's random number generator failed: {e}")))
 }
 
 impl<C: Consensus> EtcdServices<C> {

@@ -11,7 +11,6 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3;
 
 /// The tag that begins a journal record. A batch is a start, its items, and an end.
@@ -45,7 +44,7 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 pub(super) fn prepare(dir: &Path) -> io::Result<Option<u64>> {
     let mut journals = files(dir)?;
     for path in &journals {
-        leave_memory(path).map_err(|e| {
+        pontoon_platform::fs::evict(path).map_err(|e| {
             io::Error::new(e.kind(), format!("cannot sync the engine's journal {}: {e}", path.display()))
         })?;
     }
@@ -71,13 +70,6 @@ pub(super) fn prepare(dir: &Path) -> io::Result<Option<u64>> {
         file.sync_all()?;
     }
     Ok(last)
-}
-
-fn leave_memory(path: &Path) -> io::Result<()> {
-    let file = File::open(path)?;
-    // Sync first, because the kernel evicts only clean pages from its cache.
-    file.sync_all()?;
-    Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
 }
 
 /// Returns the offset of the first incomplete write batch in a journal file, and the sequence number of the

@@ -122,6 +122,7 @@ fn a_missing_file_is_damage_and_not_an_empty_table() {
 }
 
 /// `TABLES.new` is a link to `/dev/full`, so that the last write of the migration fails as on a full disk.
+#[cfg(target_os = "linux")]
 #[test]
 fn a_migration_that_runs_out_of_space_leaves_no_copy() {
     let (dir, hashes) = old_directory(true);
