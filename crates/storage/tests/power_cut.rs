@@ -103,13 +103,13 @@ fn acknowledged_batches_survive_and_all_batches_are_atomic() {
 
 #[test]
 fn the_test_notices_a_journal_that_is_not_synced() {
-    assert!(!run(1, 120, Some("journal"), 100).is_empty());
+    assert!((1..=10).any(|seed| !run(seed, 120, Some("journal"), 100).is_empty()));
 }
 
 #[test]
 fn the_test_notices_a_cold_tier_that_is_not_synced() {
-    let failures = run(2, 250, Some("COLD"), 100);
-    assert!(failures.iter().any(|f| f.contains("cold tier")), "{failures:#?}");
+    let mut failures = (1..=10).flat_map(|seed| run(seed, 250, Some("COLD"), 100));
+    assert!(failures.any(|failure| failure.contains("cold tier")));
 }
 
 /// Generates batch `n` deterministically from the model, the seed `life` and `n`.

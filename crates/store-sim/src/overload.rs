@@ -20,7 +20,7 @@ use pontoon_node_sim::machines::{Exit, Machines as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::load::Load;
+use self::load::{Load, Sample};
 use crate::cluster::Cluster;
 use crate::liveness::RECOVERY_TIMEOUT;
 use crate::operator::{Operator, REPLICAS};
@@ -60,7 +60,8 @@ pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow
     cluster.stores().into_iter().for_each(|store| cluster.drive(store).limit_log(Some(LOG_BYTES_PER_MS)));
 
     let clients = greedy.closed_loop(MODEST_CLIENTS / 3);
-    let [(capacity, _)] = measure([greedy], WARM_UP / 4).await;
+    let [alone] = measure([greedy], WARM_UP / 4).await;
+    let capacity = alone.total() / MEASURED_SECONDS;
     ensure!(capacity > 0, "a busy tenant is not served");
     drop(clients);
     check_shares(cluster, capacity, [greedy, modest, quiet]).await;
@@ -80,19 +81,24 @@ fn busy_stores(cluster: &Cluster) -> usize {
     loads.filter(|load| *load == background::Load::Busy).count()
 }
 
-/// Returns each tenant's puts per second, and the p90 of their latency.
-async fn measure<const N: usize>(loads: [&Arc<Load>; N], warm_up: Duration) -> [(u64, Duration); N] {
+async fn measure<const N: usize>(loads: [&Arc<Load>; N], warm_up: Duration) -> [Sample; N] {
     sleep(warm_up).await;
-    loads.iter().for_each(|load| drop(load.take_latencies()));
+    loads.iter().for_each(|load| drop(load.take_sample()));
     sleep(Duration::from_secs(MEASURED_SECONDS)).await;
-    loads.map(|load| {
-        let mut latencies = load.take_latencies();
-        latencies.sort_unstable();
-        (
-            latencies.len() as u64 / MEASURED_SECONDS,
-            latencies.get(latencies.len() * 9 / 10).copied().unwrap_or(Duration::MAX),
-        )
-    })
+    loads.map(|load| load.take_sample())
+}
+
+/// Returns whether each of two busy tenants got at least a third of their puts.
+///
+/// Each store divides its own window, and the stores' windows differ. Clients that call the stores in turn pile up at the store with
+/// the smallest one, so the shares there are those of the cluster. That no longer holds if this store rejects the greedy tenant's
+/// excess for lack of request slots, because the retries then use the other stores. The bound then applies to that store alone.
+fn is_fair(cluster: &Cluster, greedy: &Sample, modest: &Sample) -> bool {
+    let has_a_third = |(a, b): (u64, u64)| a + b > 0 && 3 * a.min(b) >= a + b;
+    let puts = |sample: &Sample, store| sample.puts.get(&store).copied().unwrap_or(0);
+    let by_store = cluster.stores().into_iter().map(|store| (puts(greedy, store), puts(modest, store)));
+    has_a_third((greedy.total(), modest.total()))
+        || (greedy.failures > 0 && by_store.min_by_key(|(a, b)| a + b).is_some_and(has_a_third))
 }
 
 fn require(cluster: &Cluster, property: &'static str, holds: bool, detail: String) {
@@ -108,7 +114,8 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
         modest.closed_loop(MODEST_CLIENTS),
         quiet.open_loop(QUIET_PUTS_PER_SECOND),
     );
-    let [(of_greedy, _), (of_modest, _), (_, p90)] = measure(loads, WARM_UP).await;
+    let [of_greedy, of_modest, of_quiet] = measure(loads, WARM_UP).await;
+    let p90 = of_quiet.p90();
     // Little's law gives the latency behind all requests of the busy tenants.
     let in_fifo = Duration::from_secs((GREEDY_CLIENTS + MODEST_CLIENTS) as u64) / capacity as u32;
     require(
@@ -117,13 +124,15 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
         p90 < in_fifo / 2,
         format!("p90 {p90:?}, and {in_fifo:?} in a FIFO queue"),
     );
-    let is_fair =
-        3 * of_greedy.min(of_modest) >= of_greedy + of_modest && 10 * (of_greedy + of_modest) >= 7 * capacity;
+    let rate = (of_greedy.total() + of_modest.total()) / MEASURED_SECONDS;
     require(
         cluster,
         "a busy tenant keeps its share",
-        is_fair,
-        format!("{of_greedy} and {of_modest} of {capacity} puts/s"),
+        is_fair(cluster, &of_greedy, &of_modest) && 10 * rate >= 7 * capacity,
+        format!(
+            "{rate} of {capacity} puts/s; puts by store {:?} and {:?}; {} failed attempts of the greedy tenant",
+            of_greedy.puts, of_modest.puts, of_greedy.failures
+        ),
     );
     let busy = busy_stores(cluster);
     require(

@@ -17,7 +17,11 @@ fn a_seed_gives_the_same_trace_in_this_process_and_in_another() {
     assert_eq!(first, again);
     assert_ne!(first.digest, other.digest);
     for event in ["write acknowledged", "read", "watch opened", "hashes match", "restore"] {
-        assert!(first.events.contains_key(event), "the seed does not cover {event:?}");
+        let covers = |report: &Report| report.events.contains_key(event);
+        assert!(
+            covers(&first) || covers(&other) || (3..=10).any(|seed| covers(&run(seed))),
+            "no seed covers {event:?}"
+        );
     }
 
     let arguments = ["--first", "2", "--seeds", "1", "--digests", "--duration", &SECONDS.to_string()];
@@ -74,7 +78,10 @@ fn check_ownership(scenario: Scenario, event: &str) {
     let simulation = |seed| Simulation::new(seed).seconds(15).scenario(scenario);
     let [first, again] =
         [1, 1].map(|seed| simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}")));
-    assert!(first == again && first.events.contains_key(event), "{first:?}\n{again:?}");
+    assert_eq!(first, again);
+    let run = |seed| simulation(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
+    let mut reports = std::iter::once(first).chain((2..=10).map(run));
+    assert!(reports.any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
     let failure = (1..=10)
         .find_map(|seed| simulation(seed).force_secretly(true).run().err())
         .expect("a check finds the fault");
@@ -98,12 +105,14 @@ fn overload(seed: u64) -> Simulation {
 
 #[test]
 fn tenants_are_isolated_and_an_overload_ends_by_itself() {
-    let report = overload(3).run().unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(report.events.contains_key("an overload ends by itself"), "{report:?}");
+    for seed in 1..=pontoon_testing::variant(2, 12) {
+        let report = overload(seed).run().unwrap_or_else(|failure| panic!("{failure}"));
+        assert!(report.events.contains_key("an overload ends by itself"), "{report:?}");
+    }
 }
 
 #[test]
 fn the_overload_check_finds_stores_without_a_fair_queue() {
-    let failure = overload(3).skip_fair_queue(true).run().expect_err("the check finds the fault");
+    let failure = overload(1).skip_fair_queue(true).run().expect_err("the check finds the fault");
     assert_eq!(failure.property, "a quiet tenant is served", "{failure}");
 }

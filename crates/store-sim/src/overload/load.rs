@@ -37,10 +37,31 @@ struct State {
     calls: usize,
     /// The latest acknowledged revision.
     revision: i64,
-    /// The latencies of the completed puts, retries included.
-    latencies: Vec<Duration>,
+    sample: Sample,
     /// The puts that have begun and not succeeded.
     backlog: usize,
+}
+
+/// The outcomes of a tenant's puts in a period.
+#[derive(Default)]
+pub(super) struct Sample {
+    /// The latencies of the completed puts, retries included.
+    latencies: Vec<Duration>,
+    /// The completed puts by the store that served them.
+    pub(super) puts: BTreeMap<StoreId, u64>,
+    /// The attempts that failed.
+    pub(super) failures: u64,
+}
+
+impl Sample {
+    pub(super) fn total(&self) -> u64 {
+        self.latencies.len() as u64
+    }
+
+    pub(super) fn p90(mut self) -> Duration {
+        self.latencies.sort_unstable();
+        self.latencies.get(self.latencies.len() * 9 / 10).copied().unwrap_or(Duration::MAX)
+    }
 }
 
 impl Load {
@@ -53,7 +74,7 @@ impl Load {
         Arc::new(Self { cluster: Arc::clone(cluster), name, group, timeout, state: Mutex::default() })
     }
 
-    async fn client(&self) -> Option<KvClient<Channel>> {
+    async fn client(&self) -> Option<(StoreId, KvClient<Channel>)> {
         let serving = self.cluster.serving();
         let (process, services) = {
             let mut state = lock(&self.state);
@@ -70,7 +91,7 @@ impl Load {
             None => services.gateway.as_ref()?.connect().await?,
         };
         lock(&self.state).channels.insert(process.store, (Arc::clone(process), channel.clone()));
-        Some(KvClient::new(channel))
+        Some((process.store, KvClient::new(channel)))
     }
 
     fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
@@ -85,23 +106,25 @@ impl Load {
         let key = world.random(|rng| rng.below(KEYS)).to_string().into();
         let put = PutRequest { key, value: vec![b'v'; VALUE_BYTES].into(), ..PutRequest::default() };
         lock(&self.state).backlog += 1;
-        let header = loop {
-            if let Some(mut client) = self.client().await
+        let (store, header) = loop {
+            if let Some((store, mut client)) = self.client().await
                 && let Ok(response) = client.put(self.request(put.clone(), self.timeout)).await
             {
-                break response.into_inner().header.unwrap_or_default();
+                break (store, response.into_inner().header.unwrap_or_default());
             }
+            lock(&self.state).sample.failures += 1;
             sleep(world.millis(RETRY_MS.0, RETRY_MS.1)).await;
         };
         let mut state = lock(&self.state);
         (state.backlog, state.revision) = (state.backlog - 1, state.revision.max(header.revision));
-        state.latencies.push(began.elapsed());
+        state.sample.latencies.push(began.elapsed());
+        *state.sample.puts.entry(store).or_default() += 1;
     }
 
     /// Compacts the history, and returns whether a store has removed the old versions within `timeout`.
     pub(super) async fn compact(&self, timeout: Duration) -> bool {
         let request = CompactionRequest { revision: lock(&self.state).revision, physical: true };
-        let Some(mut client) = self.client().await else { return false };
+        let Some((_, mut client)) = self.client().await else { return false };
         client.compact(self.request(request, timeout)).await.is_ok()
     }
 
@@ -131,9 +154,9 @@ impl Load {
         }))
     }
 
-    /// Returns the latencies since the last call.
-    pub(super) fn take_latencies(&self) -> Vec<Duration> {
-        std::mem::take(&mut lock(&self.state).latencies)
+    /// Returns the outcomes since the last call.
+    pub(super) fn take_sample(&self) -> Sample {
+        std::mem::take(&mut lock(&self.state).sample)
     }
 
     pub(super) fn backlog(&self) -> usize {

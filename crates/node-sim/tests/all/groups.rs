@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use pontoon_node_sim::{Fault, HashChain, Simulation};
 
+use crate::run_until_covered;
+
 /// Returns the simulation of a seed whose faults create, move and delete groups, and cause partitions.
 fn with_group_faults(seed: u64) -> Simulation {
     let kept = [Fault::Partition, Fault::Kill, Fault::GroupLifecycle, Fault::GroupMove, Fault::StaleMembers];
@@ -15,15 +17,8 @@ fn with_group_faults(seed: u64) -> Simulation {
 
 #[test]
 fn groups_are_created_moved_and_deleted() {
-    let mut missing = vec!["group created", "group deleted", "group moved back", "stale members"];
-    for seed in 1..100 {
-        let report = with_group_faults(seed).run(HashChain).unwrap();
-        missing.retain(|event| !report.events.contains_key(event));
-        if missing.is_empty() {
-            return;
-        }
-    }
-    panic!("no seed covers {missing:?}");
+    let events = ["group created", "group deleted", "group moved back", "stale members"];
+    run_until_covered(1, &events, |seed| with_group_faults(seed).run(HashChain).unwrap());
 }
 
 #[test]

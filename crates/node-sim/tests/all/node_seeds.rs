@@ -8,6 +8,8 @@ use std::time::Duration;
 use pontoon_node::{Bytes, GroupId, MachineError};
 use pontoon_node_sim::{Application, Chain, Disk, HashChain, MemoryMachine, Report, Rng, Simulation};
 
+use crate::run_until_covered;
+
 /// Runs one seed of the built-in application, and panics with the replay command if it fails.
 fn run(stores: u64, groups: u64, seed: u64) -> Report {
     Simulation::new(seed).stores(stores).groups(groups).run(HashChain).unwrap_or_else(|failure| {
@@ -36,10 +38,10 @@ fn a_trace_depends_only_on_its_seed() {
 
 #[test]
 fn a_few_seeds_pass_and_reach_the_rare_paths() {
-    let reports = [run(4, 2, 12), run(3, 2, 14), run(3, 2, 5), run(3, 2, 27), run(3, 2, 1), run(3, 10, 4)];
-    for event in ["read", "disk error", "disk full", "replica added", "stable", "record corrupted"] {
-        assert!(reports.iter().any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
-    }
+    let events = ["read", "disk error", "disk full", "replica added", "stable", "record corrupted"];
+    // Every fourth seed has a store to which replicas can move, and every fifth has more groups.
+    let run = |seed| run(if seed % 4 == 0 { 4 } else { 3 }, if seed % 5 == 0 { 10 } else { 2 }, seed);
+    run_until_covered(6, &events, run);
 }
 
 /// Opens a state machine like [`HashChain`], with a deliberate bug.

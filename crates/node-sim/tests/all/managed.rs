@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pontoon_node::{Bytes, MemoryState, StoreBuilder};
 use pontoon_node_sim::{HashChain, Report, Rng, Service, StoreSimulation};
 
+use crate::run_until_covered;
+
 fn run(seed: u64) -> Report {
     StoreSimulation::new(seed).run(HashChain).unwrap_or_else(|failure| {
         panic!(
@@ -14,12 +16,17 @@ fn run(seed: u64) -> Report {
 }
 
 #[test]
-fn a_few_seeds_pass_and_each_has_one_trace() {
-    let reports = [1, 2, 3, 4].map(run);
-    for event in ["read", "batch applied", "group moved", "group deleted", "store removed", "exit"] {
-        assert!(reports.iter().any(|report| report.events.contains_key(event)), "no seed covers {event:?}");
-    }
-    assert_eq!(reports[1], run(2));
+fn a_few_seeds_pass_and_reach_each_operation() {
+    run_until_covered(
+        4,
+        &["read", "batch applied", "group moved", "group deleted", "store removed", "exit"],
+        run,
+    );
+}
+
+#[test]
+fn a_seed_has_one_trace() {
+    assert_eq!(run(2), run(2));
 }
 
 /// A state whose replies depend on a counter outside it.
