@@ -11,7 +11,7 @@ verify:
     .ci/check-modules
     cargo clippy --workspace --all-targets --all-features --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
-    cargo test --workspace --locked
+    cargo test --locked
     @if cargo deny --version >/dev/null 2>&1; then cargo deny --locked check; \
      else echo "cargo-deny is not installed: licences, advisories and sources are not checked"; fi
 
@@ -20,13 +20,13 @@ fix:
     cargo clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged
     cargo fmt --all
 
-# The README's test command.
+# The README's test command: the product crates' tests, and a core of tests with real stores.
 test *arguments:
-    cargo test --workspace --locked {{arguments}}
+    cargo test --locked {{arguments}}
 
-# The unit tests and a core of end-to-end tests.
-quick *filters:
-    .ci/quick {{filters}}
+# All Rust tests, with the end-to-end tests and the simulations.
+test-all *arguments:
+    cargo test --workspace --locked {{arguments}}
 
 # The test suites of other people's etcd clients (from PyPI), unchanged, against `pontoon dev`.
 foreign *suites:

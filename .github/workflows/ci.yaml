@@ -1,4 +1,5 @@
-# Runs `.ci/run` for each change. For a tag vVERSION, it then attaches the files of `deploy/release` to a draft release.
+# Runs `.ci/run` for each change, and `.ci/run --all` nightly and for tags. For a tag vVERSION, it then attaches
+# the files of `deploy/release` to a draft release.
 name: ci
 
 on:
@@ -6,6 +7,8 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
@@ -13,7 +16,9 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 300
+    env:
+      ALL: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && '--all' || '' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -23,7 +28,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
       # The checks mount file systems and install a Debian system, so they need root.
-      - run: sudo --preserve-env env PATH="$PATH" .ci/run
+      - run: sudo --preserve-env env PATH="$PATH" .ci/run $ALL
+      - name: Check the dependencies for advisories
+        if: env.ALL != ''
+        run: sudo --preserve-env env PATH="$PATH:$PWD/target/tools/bin" cargo deny --locked check advisories
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')

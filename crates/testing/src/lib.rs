@@ -16,7 +16,7 @@ fn is_set(variable: &str) -> bool {
     env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
 }
 
-/// Returns a test's number of seeds, rounds or crash points: `long` with `PONTOON_LONG_TESTS=1`, as in CI, and otherwise `short`.
+/// Returns a test's number of seeds, rounds or crash points: `long` with `PONTOON_LONG_TESTS=1`, as in `.ci/run --all`, and otherwise `short`.
 /// Both variants of a test have the same assertions.
 #[must_use]
 pub fn variant<T>(short: T, long: T) -> T {
