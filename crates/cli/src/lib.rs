@@ -499,7 +499,7 @@ fn one_line(error: &clap::Error) -> String {
 impl<S: Args, B: Subcommand> Cli<S, B> {
     /// All commands and flags, including the flags that are added at run time.
     fn definition() -> clap::Command {
-        args::password::with_file_flags(Self::command())
+        args::password::with_file_flags(Self::command().bin_name("pontoon"))
     }
 
     /// The logging configuration.
