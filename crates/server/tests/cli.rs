@@ -4,9 +4,11 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use pontoon_harness::program;
+
 /// Runs the binary without any environment variable of this process that could configure it.
 fn pontoon(args: &[&str], env: &[(&str, &str)]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let mut command = Command::new(program());
     for (variable, _) in std::env::vars_os() {
         if variable.to_str().is_some_and(|variable| variable.starts_with("PONTOON_")) {
             command.env_remove(variable);
@@ -88,7 +90,7 @@ fn shells_complete_commands_flags_and_values() {
             _pontoon pontoon "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
             echo "${COMPREPLY[*]}"
         "#;
-        let program = env!("CARGO_BIN_EXE_pontoon");
+        let program = program();
         let bash = Command::new("bash").args(["-c", script, program, words]).output().expect("bash runs");
         assert!(bash.stderr.is_empty(), "{words}: {}", String::from_utf8_lossy(&bash.stderr));
         String::from_utf8(bash.stdout).expect("UTF-8").trim_end().to_owned()

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::program;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -53,7 +54,7 @@ impl Dev {
     /// Starts `pontoon dev` and waits for the single document on its standard output.
     fn start(more: &[&str]) -> Self {
         let ports = Ports::claim();
-        let mut process = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let mut process = Command::new(program())
             .args(["dev", "--output", "json", "--base-port", &ports.base.to_string()])
             .args(more)
             .stdout(Stdio::piped())
@@ -169,7 +170,7 @@ fn a_store_may_die_while_keyspaces_are_made() {
     killer.join().expect("it was killed");
     dev.hear("n1 (pid");
     let endpoint = dev.summary["stores"][1]["client"].as_str().expect("an address").to_owned();
-    let listed = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let listed = Command::new(program())
         .args(["keyspace", "list", "--timeout", "60s", "--endpoints", &endpoint])
         .output()
         .expect("the binary runs");
@@ -208,7 +209,7 @@ fn no_store_outlives_dev_even_if_dev_is_killed() {
 #[test]
 fn the_suggested_commands_work_after_the_suggested_kill() {
     let (ports, home) = (Ports::claim(), tempfile::tempdir().expect("a temporary directory"));
-    let mut process = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let mut process = Command::new(program())
         .args(["dev", "--base-port", &ports.base.to_string(), "--data-dir"])
         .arg(home.path())
         .stdout(Stdio::piped())
@@ -228,8 +229,8 @@ fn the_suggested_commands_work_after_the_suggested_kill() {
     };
     assert!(run(suggested.iter().find(|line| line.starts_with("  kill ")).expect("a kill")).status.success());
     dev.hear("died");
-    let is_pontoon =
-        |line: &&String| line.split_whitespace().next().is_some_and(|it| it.ends_with("pontoon"));
+    let name = program().rsplit('/').next().expect("a file name");
+    let is_pontoon = |line: &&String| line.split_whitespace().next().is_some_and(|it| it.ends_with(name));
     let commands: Vec<_> = suggested.iter().filter(is_pontoon).collect();
     assert_eq!(commands.len(), 7, "{suggested:#?}");
     for line in commands {

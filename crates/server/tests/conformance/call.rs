@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use pontoon_harness::PATIENCE;
 use pontoon_proto::DESCRIPTORS;
 use prost::Message as _;
 use prost_reflect::text_format::FormatOptions;
@@ -16,7 +17,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 
 use super::script::Case;
-use crate::cluster::PATIENCE;
 
 /// How long a stream must stay idle when no further response is expected.
 const QUIET: Duration = Duration::from_millis(400);

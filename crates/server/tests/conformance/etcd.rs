@@ -3,10 +3,9 @@
 use std::process::Command;
 use std::time::Instant;
 
+use pontoon_harness::PATIENCE;
 use pontoon_launcher::Server;
 use tonic::transport::Endpoint;
-
-use crate::cluster::PATIENCE;
 
 /// Whether the etcd on the `PATH` is version 3.4.
 pub(crate) fn is_older() -> bool {

@@ -18,11 +18,13 @@ mod script;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cluster::{Cluster, Open};
+use pontoon_harness::{Cluster, Open, program};
+
 use call::Caller;
-pub(crate) use call::{DynamicCodec, path};
 use etcd::Etcd;
 use script::Script;
+
+pub(crate) use call::{DynamicCodec, path};
 
 /// Selects the server under test, and whether its responses are compared or recorded.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,7 +63,7 @@ fn scripts() -> Vec<PathBuf> {
 /// Creates a keyspace, and waits until it has a leader, because a script may begin by asking for its status.
 async fn create_keyspace(store: &Cluster, name: &str) {
     let endpoint = format!("127.0.0.1:{}", store.stores[0].client);
-    let created = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let created = Command::new(program())
         .args(["--endpoints", &endpoint, "--timeout=60s", "keyspace", "create", name])
         .output()
         .expect("the binary runs");

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use pontoon_harness::{Cluster, Open, PATIENCE, program};
 use pontoon_proto::DESCRIPTORS;
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
@@ -21,7 +22,6 @@ use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, Valu
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::conformance::{DynamicCodec, path};
 
 mod credentials;
@@ -76,7 +76,7 @@ impl World {
     /// Runs a command with the admin's certificate, and returns the last line of its output.
     fn pontoon(&self, args: &[&str]) -> String {
         let file = |name: &str| self.directory.path().join(name);
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let output = Command::new(program())
             .args(["--endpoints", &self.cluster.endpoint(0), "--timeout", "20s"])
             .arg("--cacert")
             .arg(&self.ca)

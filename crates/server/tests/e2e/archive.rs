@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use pontoon_archive::{histories, survey};
 use pontoon_bucket::Bucket;
 use pontoon_bucket::testing::Server;
+use pontoon_harness::{Cluster, Open, PATIENCE, program};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -14,8 +15,6 @@ use pontoon_proto::etcdserverpb::{
 };
 use serde_json::Value;
 use tonic::Request;
-
-use crate::cluster::{Cluster, Open, PATIENCE};
 
 /// The object storage of a test, and the settings that commands need to reach it.
 pub(crate) struct Stage {
@@ -58,7 +57,7 @@ impl Stage {
     }
 
     pub(crate) fn run(&self, cluster: &Cluster, args: &[&str]) -> (Option<i32>, Value, String) {
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let output = Command::new(program())
             .args(args)
             .args(["--output", "json", "--timeout", "20s", "--endpoints", &cluster.endpoint(0)])
             .envs(self.server.environment())

@@ -2,12 +2,11 @@
 
 use std::process::{Command, Output};
 
+use pontoon_harness::{Cluster, Open, program, retry};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Open, retry};
-
 fn pontoon(cluster: &Cluster, i: usize, token: &str, args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    Command::new(program())
         .args(["--endpoints", &cluster.endpoint(i), "--timeout", "20s"])
         .args(args)
         .env("PONTOON_TOKEN", token)

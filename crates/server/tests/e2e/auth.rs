@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 
+use pontoon_harness::{Cluster, Open, addressed, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{
@@ -9,9 +10,8 @@ use pontoon_proto::etcdserverpb::{
 };
 use tonic::{Code, Request};
 
-use crate::cluster::{Cluster, Open, retry};
 use crate::etcdctl;
-use crate::keyspaces::{addressed, pontoon, pontoon_at};
+use crate::keyspaces::{pontoon, pontoon_at};
 
 fn run(endpoint: &str, args: &[&str]) -> (bool, String) {
     let output = Command::new("etcdctl")

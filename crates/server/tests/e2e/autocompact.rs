@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{HashKvRequest, RangeRequest};
 use tonic::Request;
 
-use crate::cluster::{Cluster, retry};
 use crate::keyspaces::pontoon;
 
 async fn compact_revision(cluster: &Cluster, store: usize, keyspace: &str) -> i64 {
@@ -62,7 +62,7 @@ async fn old_history_is_compacted_also_after_a_leader_change() {
     cluster.put(next, "k", "after").await;
     let start = std::time::Instant::now();
     while compact_revision(&cluster, next, "default").await < 12 {
-        assert!(start.elapsed() < crate::cluster::PATIENCE, "the new leader does not compact");
+        assert!(start.elapsed() < pontoon_harness::PATIENCE, "the new leader does not compact");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

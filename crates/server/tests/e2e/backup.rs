@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use pontoon_harness::{Cluster, Open, program};
 use pontoon_node::DriverStep;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -12,14 +13,13 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::Value;
 use tonic::Request;
 
-use crate::cluster::{Cluster, Open};
 use crate::drivers::{Play, points};
 use crate::restore_points::files;
 
 const USER: &str = "root:secret";
 
 fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, Value, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let output = Command::new(program())
         .args(args)
         .args(["--output", "json", "--timeout", "20s", "--endpoints", &cluster.endpoint(0)])
         .output()

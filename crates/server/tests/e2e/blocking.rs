@@ -8,6 +8,7 @@ pub(crate) mod raw;
 
 use std::io::{Read as _, Write as _};
 
+use pontoon_harness::{Cluster, Open, PATIENCE, addressed, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -18,9 +19,8 @@ use tonic::transport::Channel;
 
 use self::cap::MemoryCap;
 use self::raw::{RawClient, STREAM_WINDOW_BYTES, message};
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::gateway::http::Connection;
-use crate::keyspaces::{addressed, pontoon, pontoon_at};
+use crate::keyspaces::{pontoon, pontoon_at};
 use crate::placement::json;
 
 const PUT: &str = "/etcdserverpb.KV/Put";

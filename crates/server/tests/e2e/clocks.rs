@@ -1,8 +1,7 @@
 //! One store with a wrong wall clock causes no irreversible step.
 
+use pontoon_harness::Cluster;
 use serde_json::Value;
-
-use crate::cluster::Cluster;
 
 /// Runs a command at store `i` until it succeeds.
 fn run(cluster: &Cluster, i: usize, args: &[&str]) -> Value {
@@ -14,7 +13,7 @@ fn a_clock_that_is_two_days_off_does_not_end_a_grace_period() {
     if !pontoon_testing::require(cfg!(debug_assertions), "a debug build") {
         return;
     }
-    let mut cluster = Cluster::new(3, &[]);
+    let mut cluster = Cluster::new(3, &[]).with_debug_server();
     cluster.spawn(1);
     cluster.spawn(2);
     // A fast clock matters on the leader of the registry, and a slow one on the store that records the deletion.

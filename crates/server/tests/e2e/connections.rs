@@ -5,14 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
-
-use crate::cluster::{Cluster, Open, retry};
 
 const CLIENTS: usize = 240;
 

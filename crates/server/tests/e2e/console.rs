@@ -4,13 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
+use pontoon_harness::{Cluster, Open, free_ports, program, retry};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{PutRequest, SnapshotRequest};
 use pontoon_proto::metadata::KEYSPACE;
 use serde_json::Value;
 use tonic::Request;
-
-use crate::cluster::{Cluster, Open, free_ports, retry};
 
 /// Enough puts to exceed what a store sends to a client that does not read.
 const PUTS: usize = 40;
@@ -44,7 +43,7 @@ pub(crate) fn send(port: u16, target: &str, token: &str, headers: &str, body: &s
 }
 
 pub(crate) fn pontoon(cluster: &Cluster, token: &str, args: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let output = Command::new(program())
         .args(["--endpoints", &cluster.endpoint(0), "--timeout", "20s"])
         .args(args)
         .env("PONTOON_TOKEN", token)

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use pontoon_archive::{RewindOptions, Session, Until, rewind};
+use pontoon_harness::{Cluster, Open, free_ports, program, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, PutRequest,
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::archive::Stage;
-use crate::cluster::{Cluster, Open, free_ports, retry};
 use crate::console::{addressed, ask, cluster, pontoon, send};
 
 const OWN_PAGE: &str = "x-pontoon-console: 1\r\n";
@@ -298,7 +298,7 @@ fn the_metrics_listener_accepts_no_changes_that_the_admin_listener_would_not() {
         1,
         &["--metrics-listen", &metrics, "--listen-admin", &admin, "--cluster-name", "prod-eu"],
     );
-    let added = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let added = std::process::Command::new(program())
         .args(["operator", "add", "ann", "--role=admin", "--timeout=30s", "--endpoints", &admin])
         .output()
         .expect("the binary runs");

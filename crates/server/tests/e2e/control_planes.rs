@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
+use pontoon_harness::{free_ports, program};
 use pontoon_proto::peer::v1::JoinRequest;
 use pontoon_proto::peer::v1::membership_client::MembershipClient;
 use pontoon_tls::{Certificate, ClientTls};
 use tonic::transport::Endpoint;
 
-use crate::cluster::free_ports;
 use crate::security::init::{Process, three_ports};
 
 fn page() -> String {
@@ -63,7 +63,7 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     };
     let directory = tempfile::tempdir().expect("a directory");
     let at = |file: &str| directory.path().join(file).display().to_string();
-    let program = format!("pontoon() {{ '{}' --timeout 60s \"$@\"; }}\n", env!("CARGO_BIN_EXE_pontoon"));
+    let program = format!("pontoon() {{ '{}' --timeout 60s \"$@\"; }}\n", program());
     let run = |script: &str| {
         done(Command::new("sh").args(["-ec", &format!("{program}{script}")]).current_dir(directory.path()));
     };

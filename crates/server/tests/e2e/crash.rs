@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::Cluster;
 use pontoon_proto::etcdserverpb::PutRequest;
 use tokio::sync::{Mutex, watch};
-
-use crate::cluster::Cluster;
 
 /// The writers run without pauses while a test waits for their progress, and for this time afterwards, in which the test injects its
 /// next fault. While it waits for something else, they leave the CPU to that.
@@ -74,7 +73,7 @@ impl Load {
     /// Waits until `n` more writes are acknowledged.
     pub(crate) async fn progress(&self, n: u64) {
         let goal = self.count.load(Ordering::Relaxed) + n;
-        let waited = tokio::time::timeout(crate::cluster::PATIENCE, async {
+        let waited = tokio::time::timeout(pontoon_harness::PATIENCE, async {
             while self.count.load(Ordering::Relaxed) < goal {
                 self.awaited.send_replace(Instant::now());
                 tokio::time::sleep(Duration::from_millis(5)).await;

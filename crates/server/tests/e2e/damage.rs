@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, retry};
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{
@@ -11,7 +12,6 @@ use pontoon_proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, addressed, retry};
 use crate::keyspaces::{pontoon, pontoon_at};
 use crate::space::noise;
 

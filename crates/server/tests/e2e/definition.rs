@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use pontoon_harness::{Cluster, Open, addressed, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
@@ -14,8 +15,6 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::ServiceExt as _;
-
-use crate::cluster::{Cluster, Open, addressed, retry};
 
 /// A value for each setting except the alias, which no two keyspaces can share.
 const SETTINGS: [(&str, &str); 15] = [

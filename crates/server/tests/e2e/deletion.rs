@@ -1,12 +1,12 @@
 //! Deleting and undeleting keyspaces from the command line, interactively and from scripts.
 
+use pontoon_harness::{Cluster, PATIENCE, addressed, retry};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, retry};
-use crate::keyspaces::{addressed, pontoon, pontoon_at};
+use crate::keyspaces::{pontoon, pontoon_at};
 use crate::members::until;
 
 fn done(cluster: &Cluster, args: &[&str]) -> Value {

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cluster::{Cluster, free_ports};
+use pontoon_harness::{Cluster, free_ports, program};
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -119,10 +119,7 @@ fn the_chart_the_controller_and_the_changelog_have_the_workspaces_version() {
 
 #[test]
 fn deployments_use_flags_that_exist() {
-    let help = Command::new(env!("CARGO_BIN_EXE_pontoon"))
-        .args(["serve", "--help"])
-        .output()
-        .expect("the binary runs");
+    let help = Command::new(program()).args(["serve", "--help"]).output().expect("the binary runs");
     let help = String::from_utf8_lossy(&help.stdout).into_owned();
     let known: BTreeSet<_> = words(&help, "--").collect();
     for name in ["deploy/kubernetes/statefulset.yaml", "deploy/compose.yaml"] {
@@ -171,7 +168,7 @@ fn the_page_on_kubernetes_uses_commands_that_exist() {
         if words[0] != "keyspace" {
             words.truncate(1);
         }
-        let help = Command::new(env!("CARGO_BIN_EXE_pontoon")).args(&words).arg("--help").output();
+        let help = Command::new(program()).args(&words).arg("--help").output();
         assert!(help.expect("the binary runs").status.success(), "there is no `pontoon {}`", words.join(" "));
     }
 }
@@ -187,7 +184,7 @@ fn the_example_configuration_has_keys_that_exist() {
     for text in [text, with_examples] {
         let path = directory.path().join("pontoon.toml");
         std::fs::write(&path, &text).expect("a written file");
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let output = Command::new(program())
             .args(["serve", "--cluster-token=", "--data-dir", "d", "--config"])
             .arg(&path)
             .output()
@@ -251,7 +248,7 @@ fn under_the_systemd_unit_the_configuration_file_chooses_the_data_directory() {
     for (text, used) in [(String::new(), &state), (format!("data_dir = '{}'", chosen.display()), &chosen)] {
         std::fs::write(used, "").expect("a written file");
         std::fs::write(&config, text).expect("a written file");
-        let mut serve = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut serve = Command::new(program());
         let output = serve.args(["serve", "--config"]).arg(&config).env("STATE_DIRECTORY", &state).output();
         let error = String::from_utf8(output.expect("the binary runs").stderr).expect("UTF-8");
         assert!(error.contains(&format!("{} is not a directory", used.display())), "{error}");

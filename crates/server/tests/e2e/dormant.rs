@@ -1,14 +1,14 @@
 //! Dormant keyspaces, which are not loaded at startup, and all events that must load them.
 
+use pontoon_harness::{Cluster, addressed, retry};
 use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, retry};
 use crate::healing::metric;
-use crate::keyspaces::{addressed, pontoon_at};
+use crate::keyspaces::pontoon_at;
 use crate::placement::{json, put};
 use crate::space::noise;
 

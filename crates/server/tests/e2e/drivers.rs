@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, program, retry};
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::{CrashPoint, DriverStep};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -15,7 +16,6 @@ use pontoon_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, Member
 use pontoon_testing::variant;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, retry};
 use crate::failures::ALLOWED;
 use crate::keyspaces;
 use crate::saved::kill_a_restore;
@@ -284,7 +284,7 @@ fn rows<'a>(value: &'a Value, field: &str) -> &'a [Value] {
 
 /// Asserts that a stopped store has logs and states only for `groups`.
 fn nothing_left(dir: &Path, groups: &[u64]) {
-    let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let output = Command::new(program())
         .args(["inspect", "--output", "json", &dir.display().to_string()])
         .output()
         .expect("runs");
@@ -559,7 +559,7 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
     }
     let recover = |args: &[&str]| {
         let dirs = survivors.each_ref().map(|dir| dir.display().to_string());
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let output = Command::new(program())
             .arg("recover")
             .args(args)
             .args(dirs)

@@ -2,15 +2,15 @@
 
 use std::process::{Command, Stdio};
 
+use pontoon_harness::{Cluster, Process, free_ports, program, retry};
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::archive::{Stage, catalogued, hash, of, shipped};
-use crate::cluster::{Cluster, Process, free_ports, retry};
 use crate::health::page;
 
 fn serve(directory: &tempfile::TempDir, flags: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let mut command = Command::new(program());
     command.args(["--timeout", "9s", "serve", "--data-dir"]).arg(directory.path().join("data"));
     command.args(flags.split_whitespace()).stdout(Stdio::null());
     command

@@ -3,9 +3,9 @@
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use pontoon_harness::{Cluster, Open, program, retry};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 
-use crate::cluster::{Cluster, Open, retry};
 use crate::gateway::http::Connection;
 use crate::health::page;
 
@@ -71,7 +71,7 @@ async fn a_store_counts_calls_by_method_and_code_on_every_path() {
 async fn only_its_tenant_reads_the_metrics_of_a_closed_keyspace_through_any_store() {
     let cluster = Cluster::start_open(Open::Plaintext, 2, &["--keyspace-metrics"]);
     let run = |token: &str, args: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.args(["--endpoints", &cluster.endpoint(0), "--timeout", "30s"]).args(args.split(' '));
         let output = command.env("PONTOON_TOKEN", token).output().expect("the binary runs");
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, retry};
 
 /// Whether `etcdctl` is installed. Reports the test as skipped if not.
 pub(crate) fn available() -> bool {

@@ -1,8 +1,7 @@
 //! The output of `status`, `explain`, `get`, `put` and `del` on real stores: healthy, with a full keyspace, and as stores fail.
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
 use serde_json::Value;
-
-use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 
 /// Runs a command against the first store, which is killed last.
 fn pontoon(cluster: &Cluster, args: &[&str]) -> (i32, String) {

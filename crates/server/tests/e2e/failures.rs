@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 
-use crate::cluster::{Cluster, retry};
 use crate::crash::Load;
 
 pub(crate) const ALLOWED: &[&str] = &["--enable-failure-injection"];

@@ -1,5 +1,6 @@
 //! Fair queueing among the keyspaces of a real store.
 
+use pontoon_harness::{Cluster, Open, addressed, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::GetWaitsRequest;
@@ -8,8 +9,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, Open, retry};
-use crate::keyspaces::{addressed, pontoon};
+use crate::keyspaces::pontoon;
 
 fn json(cluster: &Cluster, args: &[&str]) -> Value {
     let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());

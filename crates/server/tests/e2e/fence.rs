@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 
-use crate::cluster::{Cluster, Open, retry};
 use crate::crash::{Load, all_there};
 
 fn copy(from: &Path, to: &Path) {

@@ -1,10 +1,10 @@
 //! Flow control and the bounds of send queues, as operators and clients see them.
 
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 use tonic::{Code, Request};
 
-use crate::cluster::{Cluster, retry};
 use crate::keyspaces::{pontoon, pontoon_at};
 
 fn put(key: &str, class: &str) -> Request<PutRequest> {

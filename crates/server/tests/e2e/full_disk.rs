@@ -4,10 +4,9 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use tonic::Code;
-
-use crate::cluster::{Cluster, retry};
 
 fn free(path: &Path) -> u64 {
     let stat = rustix::fs::statvfs(path).expect("a file system");

@@ -7,10 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use pontoon_harness::{Cluster, Open, program, retry};
 use pontoon_node::meta::{Registry, RegistryMachine};
 use serde_json::Value;
-
-use crate::cluster::{Cluster, Open, retry};
 
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
@@ -61,7 +60,7 @@ async fn a_registry_of_version_2_opens_with_all_its_data() {
         } else {
             fs::read_to_string(golden.join(format!("{who}.token"))).expect("a token")
         };
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.args(["--endpoints", &at, "--timeout", "20s", "--output", "json"]).args(args);
         let output = command.env("PONTOON_TOKEN", token.trim()).output().expect("the binary runs");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();

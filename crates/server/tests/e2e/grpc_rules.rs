@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
+use pontoon_harness::{Cluster, Open, PATIENCE, addressed};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,9 +17,7 @@ use pontoon_proto::etcdserverpb::{
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::gateway::http::Connection;
-use crate::keyspaces::addressed;
 use crate::placement::{json, put};
 
 const PUT: &str = "/etcdserverpb.KV/Put";

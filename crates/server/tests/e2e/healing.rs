@@ -3,12 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
 use pontoon_kv::{Command as KvCommand, Engine, EngineOptions};
 use pontoon_node::state_machine::{Committed, StateMachine as _};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_raft_core::types::{EntryId, GroupId};
-
-use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 
 const DEFAULT: GroupId = GroupId(1);
 

@@ -3,9 +3,9 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, retry};
 use crate::gateway::http::Connection;
 
 /// Fetches a path over plain HTTP, and returns the status and the body.

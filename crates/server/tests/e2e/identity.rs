@@ -1,8 +1,8 @@
 //! One cluster stays one cluster: a wiped founder does not found it again, and a stale store learns its new members.
 
+use pontoon_harness::Cluster;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
 use crate::keyspaces::pontoon_at;
 use crate::members::until;
 

@@ -1,8 +1,8 @@
 //! The bulk commands with `--from`, and the command-line conveniences that need a running store.
 
+use pontoon_harness::{Cluster, Open};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Open};
 use crate::keyspaces::pontoon;
 
 /// Runs `pontoon keyspace ARGS -o json`. Returns the exit code and the document.

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
+use pontoon_harness::{Cluster, Open, addressed, retry};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
 use pontoon_proto::v1::CreateKeyspaceRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
-
-pub(crate) use crate::cluster::addressed;
-use crate::cluster::{Cluster, Open, retry};
 
 pub(crate) fn pontoon(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
     pontoon_at(cluster, 0, args)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE};
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -21,7 +22,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Streaming};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE};
 use crate::keyspaces::pontoon;
 
 const PREFIX: &str = "/registry/pods/";

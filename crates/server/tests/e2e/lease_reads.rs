@@ -1,9 +1,9 @@
 //! `--lease-reads`: a recently confirmed leader serves reads without a quorum round trip, but only if all stores honour the
 //! lease.
 
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::RangeRequest;
 
-use crate::cluster::{Cluster, retry};
 use crate::healing::metric;
 use crate::members::{in_touch, until};
 use crate::placement::json;

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, PATIENCE, retry};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest,
 };
-
-use crate::cluster::{Cluster, PATIENCE, retry};
 
 async fn grant(cluster: &Cluster, i: usize, id: i64, ttl: i64) {
     let client = LeaseClient::new(cluster.tenant(i).channel().await);

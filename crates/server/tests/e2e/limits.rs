@@ -1,5 +1,6 @@
 //! Per-keyspace limits: a tenant over its limit gets errors, and other tenants are not affected.
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -16,8 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, retry};
-use crate::keyspaces::{addressed, pontoon};
+use crate::keyspaces::pontoon;
 
 fn done(cluster: &Cluster, args: &[&str]) -> Value {
     let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());

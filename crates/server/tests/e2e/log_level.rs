@@ -1,6 +1,7 @@
 //! The log level is changed while a store runs.
 
-use crate::cluster::{Cluster, retry};
+use pontoon_harness::{Cluster, retry};
+
 use crate::keyspaces::pontoon;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::cluster::Cluster;
+use pontoon_harness::Cluster;
 
 /// Flips a bit in the first occurrence of `text` in the journal.
 fn flip_in_journal(data: &Path, text: &str) {

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{AppendLogRequest, ReadLogRequest};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::cluster::{Cluster, retry};
 use crate::keyspaces::pontoon;
 
 /// Runs a command and returns its JSON output.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, Open, PATIENCE, Remote, retry};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -17,7 +18,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::cluster::{Cluster, Open, PATIENCE, Remote, retry};
 use crate::keyspaces::pontoon;
 use crate::members::{in_touch, until};
 

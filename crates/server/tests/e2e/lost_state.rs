@@ -5,10 +5,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, retry};
 use pontoon_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use tonic::Request;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, retry};
 use crate::keyspaces::pontoon;
 
 /// Enough values to trigger log compaction, so that the store needs a snapshot.

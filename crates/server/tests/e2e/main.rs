@@ -11,7 +11,6 @@ mod blocking;
 #[path = "../cli.rs"]
 mod cli;
 mod clocks;
-mod cluster;
 #[path = "../conformance/mod.rs"]
 mod conformance;
 mod connections;

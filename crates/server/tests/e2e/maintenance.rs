@@ -3,10 +3,10 @@
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 
+use pontoon_harness::{Cluster, PATIENCE, Process, addressed, free_ports, program, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, Process, addressed, free_ports, retry};
 use crate::keyspaces::pontoon;
 use crate::placement::{json, put};
 
@@ -92,7 +92,7 @@ fn a_store_reports_readiness_to_systemd() {
     let path = directory.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("binds");
     socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-    let mut serve = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let mut serve = Command::new(program());
     serve.args(["serve", "--log=error", "--data-dir"]).arg(directory.path().join("data"));
     serve.arg(format!("--listen-client=127.0.0.1:{}", ports[0]));
     serve.arg(format!("--listen-peer=127.0.0.1:{}", ports[1]));

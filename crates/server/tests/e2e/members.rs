@@ -5,17 +5,16 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, PATIENCE, Process, addressed, program};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, PATIENCE, Process};
 use crate::crash::{Load, all_there};
-use crate::keyspaces::addressed;
 
 fn pontoon(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().expect("runs")
+    Command::new(program()).args(args).output().expect("runs")
 }
 
 fn run_at(cluster: &Cluster, asked: usize, args: &[&str]) -> Output {

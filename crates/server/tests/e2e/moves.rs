@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use pontoon_etcd_file::EtcdFile;
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
@@ -16,7 +17,6 @@ use pontoon_tls::testing::Authority;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, retry};
 use crate::etcdctl;
 use crate::keyspaces::pontoon;
 use crate::saved::hash;

@@ -3,15 +3,14 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
+use pontoon_harness::{Cluster, program};
 use pontoon_raft_core::types::{GroupId, HardState, ReplicaId, StoreId, Term};
 use pontoon_storage::records::{Event, StoreRecords};
 use pontoon_storage::{Batch, GroupWrite, LogStore, Options};
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-
 fn pontoon(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon")).args(args).output().expect("the binary runs")
+    Command::new(program()).args(args).output().expect("the binary runs")
 }
 
 fn text(path: &Path) -> &str {

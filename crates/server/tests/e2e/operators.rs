@@ -5,11 +5,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use pontoon_harness::{Cluster, Open, program};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{ListStoresRequest, StatusRequest};
 use tonic::Code;
-
-use crate::cluster::{Cluster, Open};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -17,7 +16,7 @@ fn text(bytes: &[u8]) -> String {
 
 /// Runs a command against a store, with extra environment variables.
 fn pontoon(endpoint: &str, variables: &[(&str, &str)], args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    Command::new(program())
         .args(["--endpoints", endpoint, "--timeout", "20s"])
         .args(args)
         .envs(variables.iter().copied())
@@ -136,7 +135,7 @@ async fn every_caller_must_log_in_once_an_admin_exists() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_admin_api_can_have_an_address_of_its_own() {
     let mut cluster = Cluster::new_open(Open::OwnSecurity, 2, &[]);
-    let ports = crate::cluster::free_ports(2);
+    let ports = pontoon_harness::free_ports(2);
     for (i, port) in ports.iter().enumerate() {
         let flags = cluster.extra_mut();
         flags.clear();

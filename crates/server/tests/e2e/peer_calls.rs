@@ -1,5 +1,6 @@
 //! Calls between stores need only the peer transport: no client port, and no common clock.
 
+use pontoon_harness::{Cluster, free_ports, retry};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -7,8 +8,6 @@ use pontoon_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest,
 };
 use tokio_stream::StreamExt as _;
-
-use crate::cluster::{Cluster, free_ports, retry};
 
 /// Puts, watches and renews a lease through each store, and asks each for the reports of all.
 async fn every_store_serves(cluster: &Cluster) {
@@ -49,7 +48,7 @@ async fn stores_serve_although_their_client_addresses_are_closed_and_a_clock_is_
         return;
     }
     let closed = format!("--advertise-client=127.0.0.1:{}", free_ports(1)[0]);
-    let mut cluster = Cluster::start_with_forwarding(&[&closed]);
+    let mut cluster = Cluster::new_with_forwarding(&[&closed]).with_debug_server().started();
     every_store_serves(&cluster).await;
 
     let replicas = cluster.replicas().await;

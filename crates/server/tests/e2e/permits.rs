@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use pontoon_harness::{Cluster, free_ports, retry};
 use pontoon_node::meta::{ClusterVersion, Registry, RegistryMachine};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, free_ports, retry};
 use crate::keyspaces::{pontoon, pontoon_at};
 use crate::placement::{json, put};
 

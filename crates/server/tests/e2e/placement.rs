@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use pontoon_harness::{Cluster, addressed, retry};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, retry};
-use crate::keyspaces::{addressed, pontoon, pontoon_at};
+use crate::keyspaces::{pontoon, pontoon_at};
 
 pub(crate) fn json(cluster: &Cluster, args: &[&str]) -> Value {
     let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());

@@ -1,5 +1,6 @@
 //! The keyspace quota: which requests it rejects, which keyspaces it affects, and how the alarm clears.
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -12,7 +13,6 @@ use pontoon_proto::etcdserverpb::{
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 use crate::keyspaces::pontoon;
 
 fn to_tenant<T>(message: T) -> Request<T> {

@@ -8,9 +8,9 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use pontoon_harness::Cluster;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
 use crate::damage::until_repaired;
 use crate::space::noise;
 

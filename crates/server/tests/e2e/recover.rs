@@ -1,8 +1,8 @@
 //! Two of three stores are permanently lost. The third is recovered, the old stores stay excluded, and the cluster grows again.
 
+use pontoon_harness::{Cluster, retry};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, retry};
 use crate::crash::{Load, all_there};
 
 /// Runs the binary, and returns its exit code, standard output and standard error.

@@ -4,10 +4,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use pontoon_harness::{Cluster, program};
 use serde_json::Value;
 use tonic::Request;
-
-use crate::cluster::Cluster;
 
 mod continuous;
 mod cost;
@@ -53,7 +52,7 @@ impl Cli {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.args(args).args(["--output", "json", "--timeout", "30s", "--endpoints", &self.endpoint]);
         command.env("PONTOON_TOKEN", &self.token).envs(self.environment.iter().cloned());
         command

@@ -8,11 +8,10 @@ use std::time::Duration;
 use pontoon_client::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_client::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 use pontoon_client::{Client, Keyspace};
+use pontoon_harness::Cluster;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-
-use crate::cluster::Cluster;
 
 /// A proxy between a client and a store. On demand it drops the store's responses, and then breaks the connections.
 struct Proxy {

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, Task, retry};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -15,7 +16,6 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::Request;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, Task, retry};
 use crate::etcdctl;
 use crate::keyspaces::pontoon;
 

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, PATIENCE, Process, Signal, free_ports, program, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, PATIENCE, Process, Signal, free_ports, retry};
 use crate::keyspaces::pontoon;
 
 /// A single store whose process environment the test controls.
@@ -36,7 +36,7 @@ impl Alone {
         let at = |port: u16| format!("127.0.0.1:{port}");
         let mut command = Command::new("sh");
         command
-            .args(["-c", &format!("{shell}\nexec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_pontoon"), "serve"])
+            .args(["-c", &format!("{shell}\nexec \"$0\" \"$@\""), program(), "serve"])
             .args(["--data-dir", data.to_str().expect("UTF-8")])
             .args([
                 "--listen-client",
@@ -135,7 +135,7 @@ fn a_cluster_for_development_outlives_the_reader_of_its_output() {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let base = (4000..5500).rev().step_by(3).find(|base| (*base..base + 3).all(is_free)).expect("free ports");
     let full = || File::options().write(true).open("/dev/full").expect("Linux");
-    let mut dev = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let mut dev = Command::new(program())
         .args(["dev", "--nodes", "1", "--base-port", &base.to_string(), "--data-dir"])
         .arg(home.path().join("data"))
         .stdin(Stdio::null())
@@ -184,7 +184,7 @@ async fn clients_cannot_take_the_files_that_the_log_needs() {
 
     drop(idle);
     let status = retry("status", || async {
-        let output = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let output = Command::new(program())
             .args(["status", "--output", "json", "--endpoints", &format!("127.0.0.1:{}", store.client)])
             .output()
             .expect("runs");
@@ -325,7 +325,7 @@ async fn files_are_private_whatever_the_umask() {
         "create-cluster made --name n --advertise-peer h:1",
     ] {
         let done = Command::new("sh")
-            .args(["-c", "umask 0; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_pontoon")])
+            .args(["-c", "umask 0; exec \"$0\" \"$@\"", program()])
             .args(command.split(' '))
             .args(["--endpoints", &format!("127.0.0.1:{}", store.client)])
             .current_dir(home.path())
@@ -377,7 +377,7 @@ fn unprivileged(home: &Path, data: &Path) -> Alone {
     }
     std::fs::set_permissions(home, Permissions::from_mode(0o755)).expect("changed");
     let program = home.join("pontoon");
-    std::fs::copy(env!("CARGO_BIN_EXE_pontoon"), &program).expect("copied");
+    std::fs::copy(program(), &program).expect("copied");
     std::fs::create_dir(data).expect("a directory");
     std::os::unix::fs::chown(data, Some(65_531), Some(65_531)).expect("given away");
     let become_nobody = format!("exec {BECOME_NOBODY} {} \"$@\"", program.display());

@@ -7,15 +7,16 @@
 use std::time::Duration;
 
 use pontoon_client::Client;
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Open, retry};
 use crate::crash::{Load, all_there};
 use crate::failures::{ALLOWED, arm, died};
 use crate::keyspaces::pontoon_at;
 use crate::retries::once;
+use Who::{Follower2, Follower3, Leader};
 
 /// Identifies a store by its role at the start of a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +25,6 @@ enum Who {
     Follower2,
     Follower3,
 }
-
-use Who::{Follower2, Follower3, Leader};
 
 /// One crash scenario. The client first sends its transaction to the store `through`. The store `victim` dies
 /// at the crash point `point`, and the store `late`, if any, delays its election.

@@ -3,13 +3,12 @@
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use pontoon_harness::{Cluster, Open, program, retry};
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
 use serde_json::Value;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
-
-use crate::cluster::{Cluster, Open, retry};
 
 mod audit_log;
 mod blame;
@@ -46,7 +45,7 @@ impl Cli {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.args(&self.flags).args(args).env("PONTOON_TOKEN", &self.token);
         command
     }

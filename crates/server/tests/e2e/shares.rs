@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
+use pontoon_harness::{Cluster, Open, PATIENCE, addressed, program, retry};
 use pontoon_launcher::Server;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -14,9 +15,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::blocking::cap::MemoryCap;
 use crate::blocking::raw::{RawClient, message};
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::health::page;
-use crate::keyspaces::addressed;
 use crate::placement::{json, put};
 
 async fn with_other_keyspace(cluster: Cluster) -> Cluster {
@@ -102,7 +101,7 @@ impl SmallStore {
     fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let (mut server, mut command) = (Server::new(directory.path(), 0), Command::new("sh"));
-        command.args(["-c", "ulimit -n 256; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"]);
+        command.args(["-c", "ulimit -n 256; exec \"$@\"", "sh", program(), "serve"]);
         command.args(["--name", &server.name]).args(server.pontoon_flags());
         server.spawn(&mut command).expect("starts");
         server.wait_ready(PATIENCE).expect("ready");
@@ -114,7 +113,7 @@ impl SmallStore {
     }
 
     fn run(&self, args: &str) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.args(["--timeout", "30s", "--endpoints", &self.address.to_string()]).args(args.split(' '));
         let output = command.output().expect("runs");
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, MoveLeaderRequest, PutRequest,
@@ -14,7 +15,6 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::Value;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, KEEP_HISTORY, retry};
 use crate::healing::metric;
 use crate::keyspaces::{pontoon, pontoon_at};
 use crate::zones::{create, tenants};

@@ -1,8 +1,8 @@
 //! A store that reaches no quorum of the registry must not present its own copy as current.
 
+use pontoon_harness::Cluster;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
 use crate::failures::{ALLOWED, arm};
 
 /// Runs a command with these stores as its endpoints. Returns whether it succeeded, its JSON output and its standard error.

@@ -3,6 +3,7 @@
 
 use std::process::{Command, Output};
 
+use pontoon_harness::{Cluster, Open, PATIENCE, program, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -14,12 +15,11 @@ use pontoon_proto::etcdserverpb::{
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::etcdctl;
 use crate::gateway::http::Connection;
 
 fn output(cluster: &Cluster, token: &str, args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    Command::new(program())
         .args(["--endpoints", &cluster.endpoint(0), "--timeout", "20s"])
         .args(args)
         .env("PONTOON_TOKEN", token)

@@ -1,8 +1,8 @@
 //! Changes of the election timeout, which are replicated through the Raft log.
 
+use pontoon_harness::{Cluster, retry};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, retry};
 use crate::keyspaces::pontoon;
 
 /// Returns the election timeout that store `i` uses for the keyspace named `default`.

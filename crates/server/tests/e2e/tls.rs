@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, Open, PATIENCE, program, retry};
 use pontoon_proto::authpb::UserAddOptions;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -15,7 +16,6 @@ use pontoon_tls::{Certificate, ClientTls};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::drivers::{Play, points};
 use crate::etcdctl;
 
@@ -78,7 +78,7 @@ fn pontoon(
     client: Option<&Certificate>,
     args: &[&str],
 ) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    let mut command = Command::new(program());
     command.args(["--endpoints", &format!("127.0.0.1:{}", cluster.stores[i].client), "--timeout", "10s"]);
     command.args(["--cacert", path(&files.ca)]);
     if let Some(client) = client {
@@ -424,7 +424,7 @@ async fn stores_join_leave_and_are_kicked_with_mutual_tls_everywhere() {
     let dir = cluster.data_dir(3).display().to_string();
     let (peer, remote) =
         (format!("127.0.0.1:{}", cluster.stores[3].peer), format!("127.0.0.1:{}", cluster.stores[0].peer));
-    let prepared = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let prepared = Command::new(program())
         .args(["join-cluster", &dir, "--name", "n4", "--advertise-peer", &peer, "--remote", &remote])
         .output()
         .expect("runs");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use crate::cluster::{PATIENCE, free_ports};
+use pontoon_harness::{PATIENCE, free_ports, program};
 
 /// The output of a program, if it is installed and works here.
 fn output(program: &str, args: &[&str]) -> Option<String> {
@@ -68,7 +68,7 @@ fn the_unit_permits_every_system_call_of_a_store() {
     let mut traced = Command::new("strace")
         .args(["-f", "-qq", "-o"])
         .arg(&trace)
-        .arg(env!("CARGO_BIN_EXE_pontoon"))
+        .arg(program())
         .args(["serve", "--name", "n1", "--data-dir"])
         .arg(directory.path().join("data"))
         .args(["--listen-client", &format!("127.0.0.1:{}", ports[0])])
@@ -81,8 +81,7 @@ fn the_unit_permits_every_system_call_of_a_store() {
         .expect("starts");
     let endpoint = format!("127.0.0.1:{}", ports[0]);
     let began = Instant::now();
-    let client =
-        |args: &[&str]| output(env!("CARGO_BIN_EXE_pontoon"), &[args, &["--endpoints", &endpoint]].concat());
+    let client = |args: &[&str]| output(program(), &[args, &["--endpoints", &endpoint]].concat());
     while client(&["keyspace", "create", "a"]).is_none() {
         assert!(began.elapsed() < PATIENCE, "the store does not come up");
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, Remote};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -11,7 +12,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, PATIENCE, Remote};
 use crate::crash::{Load, all_there};
 use crate::failures::{ALLOWED, arm};
 

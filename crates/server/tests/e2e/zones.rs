@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, free_ports, program, retry};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{MemberListRequest, RangeRequest};
@@ -10,7 +11,6 @@ use serde_json::{Value, json as object};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, free_ports, retry};
 use crate::keyspaces::{pontoon, pontoon_at};
 use crate::placement::{json, put};
 
@@ -215,7 +215,7 @@ async fn the_audit_log_wants_as_many_replicas_as_there_are_stores() {
     let (_, out, _) = pontoon(&cluster, &["operator", "add", "ann", "--role=admin"]);
     let token = out.lines().last().expect("a token");
     let found = retry("the audit log", || async {
-        let mut describe = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut describe = std::process::Command::new(program());
         describe.args([
             "keyspace",
             "describe",

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::cluster::PATIENCE;
+use pontoon_harness::PATIENCE;
 
 /// An HTTP response.
 #[derive(Debug, Default)]

@@ -14,10 +14,11 @@ mod websocket;
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::cluster::{Cluster, Open};
+use pontoon_harness::{Cluster, Open, program};
+use serde_json::Value;
+
 use crate::conformance::etcd::Etcd;
 use http::Connection;
-use serde_json::Value;
 use table::{Case, Part};
 
 /// Logs in through the gateway, and returns the user's token.
@@ -191,7 +192,7 @@ async fn limits_and_deadlines_are_those_of_grpc() {
 
 fn pontoon(store: &Cluster, args: &[&str]) {
     let endpoint = format!("127.0.0.1:{}", store.stores[0].client);
-    let done = std::process::Command::new(env!("CARGO_BIN_EXE_pontoon"))
+    let done = std::process::Command::new(program())
         .args(["--endpoints", &endpoint])
         .args(args)
         .output()
@@ -201,7 +202,7 @@ fn pontoon(store: &Cluster, args: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_named_as_over_grpc() {
-    let bound = crate::cluster::free_ports(1)[0];
+    let bound = pontoon_harness::free_ports(1)[0];
     let store =
         Cluster::start_open(Open::Plaintext, 1, &["--listen-client", &format!("127.0.0.1:{bound}=tenant")]);
     store.leader(&[0]).await;
@@ -244,7 +245,7 @@ async fn a_store_without_a_quorum_reports_that_and_serves_local_requests() {
     let mut watch = Connection::open(cluster.stores[0].client);
     watch.send("POST", "/v3/watch", "", r#"{"create_request":{"key":"Zm9v"}}"#);
     assert!(watch.answer(1).body().contains(r#""created":true"#));
-    assert!(started.elapsed() < crate::cluster::PATIENCE / 10, "at once: {:?}", started.elapsed());
+    assert!(started.elapsed() < pontoon_harness::PATIENCE / 10, "at once: {:?}", started.elapsed());
     let renewed = connection.post("/v3/lease/keepalive", r#"{"ID":"7"}"#);
     let answer: Value = serde_json::from_str(&renewed.body()).expect("JSON");
     assert_eq!(

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use pontoon_harness::{Cluster, Open};
 use serde_json::Value;
 
 use super::http::Connection;
 use super::log_in;
-use crate::cluster::{Cluster, Open};
+use Who::{Anybody, Owners, Root, Users};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Who {
@@ -19,8 +20,6 @@ enum Who {
     Owners,
     Root,
 }
-
-use Who::{Anybody, Owners, Root, Users};
 
 /// Each API path, with a request body and the callers that may use it. The key `x` is attached to lease 5, and
 /// the user bob has access only to the prefix `r/`.

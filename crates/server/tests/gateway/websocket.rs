@@ -2,10 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 
+use pontoon_harness::{Cluster, Open};
 use serde_json::Value;
 
 use super::http::Connection;
-use crate::cluster::{Cluster, Open};
 
 fn send(connection: &mut Connection, kind: u8, text: &str) {
     let mask = [1, 2, 3, 4];

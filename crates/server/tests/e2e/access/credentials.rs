@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use pontoon_harness::PATIENCE;
 use pontoon_proto::DESCRIPTORS;
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
@@ -15,7 +16,6 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use super::{AT_A_TIME, Caller, World, is_refusal, passes, request};
-use crate::cluster::PATIENCE;
 use crate::conformance::{DynamicCodec, path};
 
 /// The calls of the peer port, or those of the client port.

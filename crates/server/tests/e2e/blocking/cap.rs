@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::cluster::Cluster;
+use pontoon_harness::Cluster;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 

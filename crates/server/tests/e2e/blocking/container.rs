@@ -2,12 +2,12 @@
 
 use std::process::{Command, Stdio};
 
+use pontoon_harness::{free_ports, program, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::transport::Endpoint;
 
 use super::raw::RawClient;
-use crate::cluster::{free_ports, retry};
 
 const LIMIT_MIB: u64 = 512;
 
@@ -23,7 +23,7 @@ struct Container(String);
 impl Container {
     /// Builds an image from the binary and its libraries, and runs it without swap.
     fn start(port: u16) -> Self {
-        let (this, binary) = (Self(format!("pontoon-memory-{port}")), env!("CARGO_BIN_EXE_pontoon"));
+        let (this, binary) = (Self(format!("pontoon-memory-{port}")), program());
         let libraries = run(Command::new("ldd").arg(binary));
         let files = libraries.split_whitespace().filter(|word| word.starts_with('/')).chain([binary]);
         let mut tar = Command::new("tar")

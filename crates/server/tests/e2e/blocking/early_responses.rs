@@ -1,9 +1,9 @@
 //! Requests that are refused before they are read or decoded.
 
+use pontoon_harness::{Cluster, Open};
 use pontoon_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use super::cap::MemoryCap;
-use crate::cluster::{Cluster, Open};
 use crate::gateway::http::Connection;
 use crate::keyspaces::pontoon;
 

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 
+use pontoon_harness::{Cluster, PATIENCE, addressed, free_ports, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -25,10 +26,8 @@ use super::{
     LARGE_VALUE_BYTES, POOL_CAP_MIB, PUT, WATCH, assert_all_served, assert_served, put_request, single_store,
     single_store_with, websocket,
 };
-use crate::cluster::{Cluster, PATIENCE, free_ports, retry};
 use crate::gateway::http::Connection;
 use crate::health::page;
-use crate::keyspaces::addressed;
 
 /// With this flag, the store's three memory pools for responses total 45 MiB.
 const SMALL_POOLS: [&str; 2] = ["--answers-bytes-max", "16MiB"];

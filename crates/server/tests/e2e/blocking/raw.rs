@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 
-use crate::cluster::PATIENCE;
+use pontoon_harness::PATIENCE;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::testing::{Fault, Proxy};
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, PutRequest,
@@ -12,7 +13,6 @@ use pontoon_proto::etcdserverpb::{
 
 use super::{Cli, files, now};
 use crate::archive::{Stage, catalogued, hash, of, put, shipped};
-use crate::cluster::{Cluster, retry};
 
 fn metric(cluster: &Cluster, name: &str) -> f64 {
     let mut stream = std::net::TcpStream::connect(cluster.endpoint(0)).expect("connects");
@@ -279,7 +279,7 @@ async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_verifies_while_an_import_waits_for_its_cut_over() {
     let scene = Scene::new(&[]).await;
-    let etcd = Cluster::start_open(crate::cluster::Open::LikeEtcd, 1, &[]);
+    let etcd = Cluster::start_open(pontoon_harness::Open::LikeEtcd, 1, &[]);
     etcd.put(0, "k", "first").await;
     let mut import = super::migration::Import::start(&scene.cli, "copy", &etcd.endpoint(0), &[]);
     import.until_it_says("follows from");

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_archive::{Catalogue, Download, Until, histories};
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 
 use super::{Cli, text};
 use crate::archive::{Stage, catalogued, of};
-use crate::cluster::{Cluster, retry};
 use crate::healing::metric;
 
 async fn write_all(cluster: &Cluster, names: &[String]) {

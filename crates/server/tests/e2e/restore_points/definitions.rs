@@ -1,6 +1,7 @@
 //! A one-off backup runs with the cluster's permissions instead of a tenant's login and limits, and a restore
 //! preserves each keyspace's settings.
 
+use pontoon_harness::{Cluster, Open};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::SaveRequest;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
@@ -8,7 +9,6 @@ use tonic::Code;
 
 use super::{Cli, text};
 use crate::backup::guard;
-use crate::cluster::{Cluster, Open};
 
 async fn put(cluster: &Cluster, cli: &Cli, keyspace: &str, value: &str) {
     let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
+use pontoon_harness::{Cluster, Open, PATIENCE, Process, retry};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
@@ -13,7 +14,6 @@ use tonic::Status;
 
 use super::{Cli, files, text};
 use crate::archive::{Stage, catalogued, of, shipped};
-use crate::cluster::{Cluster, Open, PATIENCE, Process, retry};
 
 /// Puts a key at store 0, without retries, and returns the revision.
 pub(super) async fn write(cluster: &Cluster, keyspace: &str, key: &str, value: &str) -> Result<i64, Status> {

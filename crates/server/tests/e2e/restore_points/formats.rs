@@ -7,11 +7,11 @@
 
 use std::path::Path;
 
+use pontoon_harness::{Cluster, Open};
 use pontoon_proto::etcdserverpb::RangeRequest;
 
 use super::{Cli, files, text};
 use crate::archive::Stage;
-use crate::cluster::{Cluster, Open};
 
 async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_limits: bool) {
     let mut cluster = Cluster::start_open(Open::Golden, 1, &[]);

@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{ChildStderr, Stdio};
 use std::time::Duration;
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
@@ -12,7 +13,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Cli, text};
-use crate::cluster::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process};
 use crate::saved::hash;
 
 pub(super) const AT_ONCE: [&str; 3] = ["--cut-over", "--quiet-for=0s", "--watch-for=0s"];

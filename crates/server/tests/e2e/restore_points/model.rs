@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_bucket::testing::Fault;
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
@@ -18,7 +19,6 @@ use tonic::Status;
 use super::migration::{AT_ONCE, Import};
 use super::{Cli, now};
 use crate::archive::Stage;
-use crate::cluster::{Cluster, Open, retry};
 
 const NAMES: [&str; 2] = ["a", "b"];
 const ROUNDS: usize = 10;

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_node::DriverStep;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -15,7 +16,6 @@ use super::disaster::{read, resume, write};
 use super::standby::until_fenced;
 use super::{Cli, text};
 use crate::archive::of;
-use crate::cluster::{Cluster, Open, retry};
 
 /// Starts a source whose keyspace `a` has the key `k`, and a target.
 async fn start(stores: usize) -> [Cluster; 2] {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open};
 use pontoon_node::meta::{Registry, RegistryMachine};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
@@ -9,7 +10,6 @@ use pontoon_proto::etcdserverpb::{
 };
 
 use super::{Cli, files, now, text};
-use crate::cluster::{Cluster, KEEP_HISTORY, Open};
 
 async fn value(cluster: &Cluster, cli: &Cli, keyspace: &str) -> String {
     let range = cli.request(keyspace, RangeRequest { key: "k".into(), ..RangeRequest::default() });

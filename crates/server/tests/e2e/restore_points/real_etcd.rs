@@ -3,6 +3,7 @@
 //! `just etcd-interop` runs the full [`sweep`] and more seeds of [`round_trip`].
 
 use pontoon_etcd_file::{EtcdFile, FileError};
+use pontoon_harness::{Cluster, Open};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::compare::TargetUnion;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -17,7 +18,6 @@ use tonic::transport::Channel;
 
 use super::migration::{AT_ONCE, Import};
 use super::{Cli, text};
-use crate::cluster::{Cluster, Open};
 use member::{Member, is_available};
 
 mod history;

@@ -1,5 +1,6 @@
 //! `keyspace rewind`, from the keyspace's history and from a backup.
 
+use pontoon_harness::{Cluster, KEEP_HISTORY};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -11,7 +12,6 @@ use tokio_stream::StreamExt as _;
 
 use super::{Cli, now};
 use crate::archive::{Stage, catalogued, shipped};
-use crate::cluster::{Cluster, KEEP_HISTORY};
 
 async fn pairs(cluster: &Cluster, prefix: &str) -> Vec<(bytes::Bytes, bytes::Bytes)> {
     cluster.range(0, prefix, false).await.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()

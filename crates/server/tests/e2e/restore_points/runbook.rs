@@ -4,11 +4,12 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
+use pontoon_harness::{Cluster, retry};
+
 use super::Cli;
 use super::disaster::{read, write};
 use super::standby::until_followed;
 use crate::archive::Stage;
-use crate::cluster::{Cluster, retry};
 
 const TENANTS: [&str; 3] = ["tenant-a", "tenant-b", "tenant-c"];
 

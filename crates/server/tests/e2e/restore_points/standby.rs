@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pontoon_bucket::testing::{Fault, Proxy};
+use pontoon_harness::{Cluster, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -17,7 +18,6 @@ use tokio::net::{TcpListener, TcpStream};
 use super::Cli;
 use super::disaster::{read, resume, write};
 use crate::archive::{Stage, hash, of};
-use crate::cluster::{Cluster, retry};
 
 /// A primary that uploads through a proxy, and its standby. Both have the keyspaces `a` and `b`.
 struct Pair {

@@ -1,5 +1,6 @@
 //! `import --prefix`: one tenant leaves a shared etcd while another keeps writing. A Pontoon store stands in for the etcd.
 
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open};
 use pontoon_proto::authpb::Permission;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -10,7 +11,6 @@ use pontoon_proto::etcdserverpb::{
 
 use super::Cli;
 use super::migration::{AT_ONCE, Import};
-use crate::cluster::{Cluster, KEEP_HISTORY, Open};
 
 async fn put_with_lease(etcd: &Cluster, key: &str, id: i64) {
     LeaseClient::new(etcd.channel(0).await)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -12,7 +13,6 @@ use pontoon_proto::v1::{CreateKeyspaceRequest, DeleteKeyspaceRequest, KickStoreR
 use tonic::Code;
 
 use super::Cli;
-use crate::cluster::{Cluster, Open, retry};
 
 const AUDIT: &str = "pontoon-audit";
 
@@ -139,7 +139,7 @@ async fn an_operator_reading_a_closed_keyspace_is_recorded() {
 async fn without_its_record_a_change_is_refused_except_on_the_unix_socket() {
     let mut cluster = Cluster::new_open(Open::OwnSecurity, 1, &[]);
     let socket = format!("unix:{}", cluster.beside("admin.sock").display());
-    let network = format!("127.0.0.1:{}", crate::cluster::free_ports(1)[0]);
+    let network = format!("127.0.0.1:{}", pontoon_harness::free_ports(1)[0]);
     cluster.extra_mut().push(format!("--listen-admin={socket},{network}"));
     cluster.restart_all();
     Cli::at(&network).run(&["log", "create", AUDIT]);

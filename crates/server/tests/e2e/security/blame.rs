@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pontoon_harness::retry;
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -12,7 +13,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::isolation::{Scene, put};
 use super::{Ca, Cli};
-use crate::cluster::retry;
 use crate::restore_points::model::Random;
 
 /// Problems that an overloaded test machine really has.

@@ -3,6 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use pontoon_harness::{Cluster, Open, free_ports, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{PutRequest, SnapshotRequest};
@@ -16,7 +17,6 @@ use tonic::{Code, Status};
 use super::revocation::{end, watch};
 use super::{Ca, Cli};
 use crate::archive::{Stage, catalogued};
-use crate::cluster::{Cluster, Open, free_ports, retry};
 
 /// Stores with mutual TLS and an admin that has a token.
 struct Scene {

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Command, Stdio};
 
+use pontoon_harness::{Cluster, Open, Process, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -13,7 +14,6 @@ use tonic::transport::Channel;
 
 use super::isolation::{Scene, put};
 use super::{Cli, text};
-use crate::cluster::{Cluster, Open, Process, retry};
 use crate::console::ask;
 
 fn json(cli: &Cli, args: &[&str]) -> Value {

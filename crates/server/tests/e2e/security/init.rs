@@ -6,17 +6,17 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use pontoon_harness::{PATIENCE, free_ports, program, retry};
 use serde_json::Value;
 
 use super::Cli;
-use crate::cluster::{PATIENCE, free_ports, retry};
 
 /// A `pontoon` command in the background.
 pub(crate) struct Process(pontoon_launcher::Process);
 
 impl Process {
     pub(crate) fn start(args: &[&str]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.args(args).args(["--log", "error"]).stdin(Stdio::null()).stdout(Stdio::piped());
         Self(pontoon_launcher::Process::spawn(&mut command).expect("the binary runs"))
     }
@@ -60,9 +60,8 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
     let dir = home.path().join("cluster");
     let (out_dir, store) =
         (format!("--out-dir={}", dir.display()), format!("n1=127.0.0.1:{}", three_ports()));
-    let init = |more: &[&str]| {
-        Command::new(env!("CARGO_BIN_EXE_pontoon")).arg("init").args([&out_dir, &store]).args(more).output()
-    };
+    let init =
+        |more: &[&str]| Command::new(program()).arg("init").args([&out_dir, &store]).args(more).output();
     let init = |more: &[&str]| init(more).expect("the binary runs").status.code();
     assert_eq!(init(&["--renew"]), Some(2), "there is nothing to renew");
     assert_eq!(init(&[]), Some(0));

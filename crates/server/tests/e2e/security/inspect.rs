@@ -2,7 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_proto::authpb::{Permission, permission::Type};
+use pontoon_harness::{Cluster, Open, free_ports, retry};
+use pontoon_proto::authpb::Permission;
+use pontoon_proto::authpb::permission::Type;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -15,7 +17,6 @@ use pontoon_proto::keyspace::v1::inspect_client::InspectClient;
 use serde_json::{Value, json};
 
 use super::{Ca, Cli};
-use crate::cluster::{Cluster, Open, free_ports, retry};
 use crate::console::ask;
 
 fn json(cli: &Cli, args: &[&str]) -> Value {

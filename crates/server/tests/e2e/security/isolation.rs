@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pontoon_harness::{Cluster, Open, PATIENCE, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -14,7 +15,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{Ca, Cli, start_with_tls};
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
 
 /// One store with mutual TLS, an admin, and the private keyspaces `tenant-a` and `tenant-b`.
 pub(super) struct Scene {

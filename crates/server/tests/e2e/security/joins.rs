@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use pontoon_harness::{Cluster, Open, free_ports, retry};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
@@ -12,7 +13,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::{Ca, Cli, start_with_tls, text};
-use crate::cluster::{Cluster, Open, free_ports, retry};
 
 const TENANT_A: &str = "pontoon://keyspace/tenant-a";
 

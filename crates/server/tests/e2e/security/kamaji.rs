@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use pontoon_harness::{Cluster, Open, retry};
 use pontoon_proto::authpb::permission::Type;
 use pontoon_proto::authpb::{Permission, UserAddOptions};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -18,7 +19,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{Ca, Cli, text};
-use crate::cluster::{Cluster, Open, retry};
 
 /// Kamaji's default for both the user and the key prefix of a tenant is the tenant's UID.
 const TENANT: &str = "6f1c3f0e-52b7-4c0b-9a55-0d1f6a1be001";

@@ -4,6 +4,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use pontoon_harness::program;
+
 use super::init::{Process, three_ports};
 use super::text;
 
@@ -29,8 +31,7 @@ fn the_policy_holds_on_every_listener_and_the_metrics_need_a_certificate() {
     let (home, port) = (tempfile::tempdir().expect("a directory"), three_ports());
     let dir = home.path();
     let pontoon = |line: &str| {
-        let output =
-            Command::new(env!("CARGO_BIN_EXE_pontoon")).args(line.split(' ')).current_dir(dir).output();
+        let output = Command::new(program()).args(line.split(' ')).current_dir(dir).output();
         assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{line}: {output:?}");
     };
     pontoon(&format!("init n1=127.0.0.1:{port} --out-dir c"));

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use pontoon_harness::retry;
 use pontoon_tls::Summary;
 
 use super::init::{Process, three_ports, with_config};
 use super::{Cli, text};
-use crate::cluster::retry;
 
 fn init(dir: &Path) -> Cli {
     Cli { flags: vec!["init".into(), format!("--out-dir={}", dir.display())], token: String::new() }

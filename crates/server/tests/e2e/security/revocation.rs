@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use pontoon_harness::{Cluster, Open, PATIENCE, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -28,7 +29,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::{Ca, Cli, start_with_tls};
-use crate::cluster::{Cluster, Open, PATIENCE, retry};
 use crate::conformance::DynamicCodec;
 
 /// The part of its request that a call has sent before its credential is revoked or expires.

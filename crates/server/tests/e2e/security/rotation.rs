@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use pontoon_harness::{PATIENCE, program, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_tls::{Certificate, ClientTls, ServerTls};
@@ -11,7 +12,6 @@ use tonic::transport::Endpoint;
 
 use super::Cli;
 use super::init::{Process, three_ports, with_config};
-use crate::cluster::{PATIENCE, retry};
 
 fn pair(dir: &Path, name: &str) -> Certificate {
     Certificate { chain: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) }
@@ -142,7 +142,7 @@ async fn the_compose_files_init_runs_at_every_start_and_replaces_only_lost_files
         compose.lines().find_map(|line| line.trim().strip_prefix("command: init ")).expect("the command");
     let home = tempfile::tempdir().expect("a directory");
     let init = || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.arg("init").args(args.split(' ')).env("PONTOON_OUT_DIR", home.path()).output().expect("runs")
     };
     let read = |file: &str| std::fs::read_to_string(home.path().join(file)).expect(file);

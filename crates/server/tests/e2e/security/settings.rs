@@ -2,8 +2,9 @@
 
 use std::fs::File;
 
+use pontoon_harness::{Cluster, Open, free_ports, retry};
+
 use super::{Cli, text};
-use crate::cluster::{Cluster, Open, free_ports, retry};
 use crate::gateway::http::Connection;
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! One credential for a control plane whose events and leases have keyspaces of their own.
 
+use pontoon_harness::retry;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_tls::{Certificate, ClientTls};
@@ -8,7 +9,6 @@ use tonic::transport::Endpoint;
 
 use super::Cli;
 use super::init::{Process, three_ports, with_config};
-use crate::cluster::retry;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_command_creates_the_shards_and_one_certificate_opens_only_them() {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use pontoon_harness::retry;
 use pontoon_proto::authpb::Permission;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -20,7 +21,6 @@ use pontoon_proto::etcdserverpb::{
 use pontoon_proto::mvccpb::KeyValue;
 use tonic::transport::Channel;
 
-use crate::cluster::retry;
 use crate::restore_points::model::Random;
 
 /// The key prefixes of the two tenants. Each has a role of the same name with access to it.

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use pontoon_harness::{PATIENCE, retry, signal_named};
 use pontoon_launcher::Server;
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-use crate::cluster::{PATIENCE, retry, signal_named};
 use crate::restore_points::text;
 
 /// Whether `etcd` and `etcdctl` are on the `PATH`. Reports the test as skipped if not.

@@ -7,9 +7,10 @@ use std::fs::File;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use pontoon_harness::{Cluster, Open, PATIENCE, program};
+
 use super::history::{KEYSPACE, Model, Server, TENANTS};
 use super::member::{Member, is_available};
-use crate::cluster::{Cluster, Open, PATIENCE};
 use crate::restore_points::migration::AT_ONCE;
 use crate::restore_points::model::Random;
 use crate::restore_points::{Cli, text};
@@ -54,7 +55,7 @@ impl Run {
             .append(true)
             .open(self.cluster.beside("command.log"))
             .expect("a file");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(program());
         command.arg("keyspace").args(&self.args).args(more);
         // `--timeout` is also the time that the command needs to detect a hung etcd member. If it is too
         // short for a busy machine, the command fails and the test runs it again.

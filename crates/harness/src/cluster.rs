@@ -1,6 +1,6 @@
 //! A cluster of real `pontoon serve` processes on free loopback ports.
 //!
-//! A cluster has the [production profile](profile), and its clients and commands carry the credentials. A test that needs
+//! A cluster has the production profile (`cluster/profile.rs`), and its clients and commands carry the credentials. A test that needs
 //! an open cluster gives its [reason](Open).
 
 mod background;
@@ -13,8 +13,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-pub(crate) use pontoon_launcher::{Process, Signal, free_ports};
-use pontoon_launcher::{Server, initial_cluster};
+use pontoon_launcher::{Server, Signal, free_ports, initial_cluster};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, RangeResponse, StatusRequest};
@@ -26,23 +25,27 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use serde_json::Value;
 use tonic::transport::Channel;
 
-pub(crate) use self::background::Task;
+pub use self::background::Task;
 use self::background::block_on;
-pub(crate) use self::open::Open;
-pub(crate) use self::profile::KEEP_HISTORY;
+pub use self::open::Open;
+pub use self::profile::KEEP_HISTORY;
 use self::profile::Profile;
-pub(crate) use self::remote::Remote;
+pub use self::remote::Remote;
+use crate::program::{built_program, program};
 
 /// The timeout of every wait, generous enough for a loaded machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The stores, and the directory that holds their data and logs.
-pub(crate) struct Cluster {
-    pub(crate) stores: Vec<Server>,
+#[derive(Debug)]
+pub struct Cluster {
+    /// The stores, in the order of their names `n1`, `n2`, and so on.
+    pub stores: Vec<Server>,
+    program: &'static str,
     initial_cluster: String,
     extra: Vec<String>,
     /// Environment variables for the stores.
-    pub(crate) environment: Vec<(&'static str, &'static str)>,
+    pub environment: Vec<(&'static str, &'static str)>,
     /// The production profile, or the reason why the cluster is open.
     profile: Result<Profile, Open>,
     is_provisioned: bool,
@@ -50,15 +53,17 @@ pub(crate) struct Cluster {
 }
 
 /// A store process that listens on other ports than the ones that its cluster has recorded for it.
-pub(crate) struct Elsewhere(Server);
+#[derive(Debug)]
+pub struct Elsewhere(Server);
 
 impl Elsewhere {
-    pub(crate) fn log(&self) -> String {
+    /// Returns the store's log so far.
+    pub fn log(&self) -> String {
         self.0.read_log()
     }
 
     /// Waits for the process to exit, and returns its exit code.
-    pub(crate) fn wait_exit(&mut self) -> Option<i32> {
+    pub fn wait_exit(&mut self) -> Option<i32> {
         exit_code(&mut self.0)
     }
 }
@@ -68,7 +73,7 @@ fn exit_code(store: &mut Server) -> Option<i32> {
 }
 
 /// Returns the signal with this name, as `kill` takes it.
-pub(crate) fn signal_named(name: &str) -> Signal {
+pub fn signal_named(name: &str) -> Signal {
     match name {
         "CONT" => Signal::CONT,
         "KILL" => Signal::KILL,
@@ -80,45 +85,57 @@ pub(crate) fn signal_named(name: &str) -> Signal {
 
 impl Cluster {
     /// Starts `n` stores with the production profile, and waits until each serves clients.
-    pub(crate) fn start(n: usize, extra: &[&str]) -> Self {
+    pub fn start(n: usize, extra: &[&str]) -> Self {
         Self::new(n, extra).started()
     }
 
     /// Like [`Self::start`], without the production profile.
-    pub(crate) fn start_open(reason: Open, n: usize, extra: &[&str]) -> Self {
+    pub fn start_open(reason: Open, n: usize, extra: &[&str]) -> Self {
         Self::new_open(reason, n, extra).started()
     }
 
     /// Starts five stores with the production profile. The tenant's keyspace has three replicas, so two stores forward
     /// its calls.
-    pub(crate) fn start_with_forwarding(extra: &[&str]) -> Self {
-        Self::prepare(5, extra, |directory| Ok(Profile::new(directory, "tenant"))).started()
+    pub fn start_with_forwarding(extra: &[&str]) -> Self {
+        Self::new_with_forwarding(extra).started()
+    }
+
+    /// Like [`Self::start_with_forwarding`], without starting the stores.
+    pub fn new_with_forwarding(extra: &[&str]) -> Self {
+        Self::prepare(5, extra, |directory| Ok(Profile::new(directory, "tenant")))
     }
 
     /// Prepares `n` stores with the production profile, without starting them. The tenant's keyspace is `default`.
-    pub(crate) fn new(n: usize, extra: &[&str]) -> Self {
+    pub fn new(n: usize, extra: &[&str]) -> Self {
         Self::prepare(n, extra, |directory| Ok(Profile::new(directory, "default")))
     }
 
     /// Like [`Self::new`], without the production profile.
-    pub(crate) fn new_open(reason: Open, n: usize, extra: &[&str]) -> Self {
+    pub fn new_open(reason: Open, n: usize, extra: &[&str]) -> Self {
         Self::prepare(n, extra, |_| Err(reason))
     }
 
     /// Gives each store its own zone, so that zones neither limit the voters nor restrict a move.
-    pub(crate) fn in_separate_zones(mut self) -> Self {
+    pub fn in_separate_zones(mut self) -> Self {
         self.profile.as_mut().expect("the production profile").zones = usize::MAX;
         self
     }
 
     /// Leaves etcd's authentication disabled in the tenant's keyspace.
-    pub(crate) fn without_users(mut self) -> Self {
+    pub fn without_users(mut self) -> Self {
         self.profile.as_mut().expect("the production profile").has_users = false;
         self
     }
 
+    /// Uses the binary that Cargo built for the test, whatever `PONTOON_SERVER` says. That binary has debug assertions if
+    /// the test has, and only such a binary can shift its clock.
+    pub fn with_debug_server(mut self) -> Self {
+        self.program = built_program();
+        self
+    }
+
     /// Starts the prepared stores, and waits until each serves clients.
-    pub(crate) fn started(mut self) -> Self {
+    pub fn started(mut self) -> Self {
         self.restart_all();
         self
     }
@@ -131,6 +148,7 @@ impl Cluster {
         let extra = extra.iter().map(|s| (*s).to_owned()).collect();
         Self {
             stores,
+            program: program(),
             initial_cluster,
             extra,
             environment: Vec::new(),
@@ -142,7 +160,7 @@ impl Cluster {
 
     /// Creates the tenant's keyspace if needed, and gives it limits and users. [`Self::restart_all`] does this at the first
     /// start; a test that starts the stores one by one calls it when all are ready.
-    pub(crate) fn provision(&mut self) {
+    pub fn provision(&mut self) {
         let Ok(profile) = &self.profile else { return };
         if std::mem::replace(&mut self.is_provisioned, true) {
             return;
@@ -176,12 +194,7 @@ impl Cluster {
 
     /// Repeats a command at store `i` until `is_done` accepts its JSON output, which is `None` if the command failed.
     /// Returns that output.
-    pub(crate) fn run_until(
-        &self,
-        i: usize,
-        args: &[&str],
-        is_done: impl Fn(Option<&Value>) -> bool,
-    ) -> Value {
+    pub fn run_until(&self, i: usize, args: &[&str], is_done: impl Fn(Option<&Value>) -> bool) -> Value {
         let start = Instant::now();
         loop {
             let mut command = self.command();
@@ -199,13 +212,13 @@ impl Cluster {
     }
 
     /// Returns the URL of the continuous backup.
-    pub(crate) fn backup_url(&self) -> String {
+    pub fn backup_url(&self) -> String {
         self.profile.as_ref().expect("the production profile").backup_url()
     }
 
     /// Waits until the continuous backup has the current revision of each keyspace, as store `i` reports it, and passes
     /// `pontoon backup verify`.
-    pub(crate) fn verify_backup(&self, i: usize, keyspaces: &[&str]) {
+    pub fn verify_backup(&self, i: usize, keyspaces: &[&str]) {
         let url = self.backup_url();
         for name in keyspaces {
             let described = self.run_until(i, &["keyspace", "describe", name], |it| it.is_some());
@@ -233,38 +246,38 @@ impl Cluster {
     }
 
     /// Prepares an additional store that will join.
-    pub(crate) fn add(&mut self, i: usize) {
+    pub fn add(&mut self, i: usize) {
         assert_eq!(i, self.stores.len(), "stores are added in order");
         self.stores.push(Server::new(self.directory.path(), i));
         self.stores[i].joins = true;
     }
 
     /// Extra flags for the stores that are started from now on.
-    pub(crate) fn extra_mut(&mut self) -> &mut Vec<String> {
+    pub fn extra_mut(&mut self) -> &mut Vec<String> {
         &mut self.extra
     }
 
     /// Starts a store and does not wait for it.
-    pub(crate) fn spawn(&mut self, i: usize) {
+    pub fn spawn(&mut self, i: usize) {
         let first = ["--initial-cluster".to_owned(), self.initial_cluster.clone()];
         self.spawn_with(i, if self.stores[i].joins { &[] } else { &first });
     }
 
     /// Starts a store that joins through the stores in `via`.
-    pub(crate) fn spawn_joining(&mut self, i: usize, via: &[usize]) {
+    pub fn spawn_joining(&mut self, i: usize, via: &[usize]) {
         let via: Vec<_> = via.iter().map(|i| self.stores[*i].peer_address()).collect();
         self.stores[i].joins = true;
         self.spawn_with(i, &["--join".to_owned(), via.join(",")]);
     }
 
     /// Starts a store from its prepared data directory.
-    pub(crate) fn spawn_prepared(&mut self, i: usize) {
+    pub fn spawn_prepared(&mut self, i: usize) {
         self.stores[i].joins = true;
         self.spawn_with(i, &[]);
     }
 
     /// Starts a store that joins with etcd's `--initial-cluster-state existing`.
-    pub(crate) fn spawn_existing(&mut self, i: usize) {
+    pub fn spawn_existing(&mut self, i: usize) {
         let (name, peer) = (self.stores[i].name.clone(), self.stores[i].peer);
         let all = format!("{},{name}=127.0.0.1:{peer}", self.initial_cluster);
         self.stores[i].joins = true;
@@ -274,13 +287,13 @@ impl Cluster {
     }
 
     /// Assigns new ports to a stopped store.
-    pub(crate) fn move_elsewhere(&mut self, i: usize) {
+    pub fn move_elsewhere(&mut self, i: usize) {
         let ports = free_ports(2);
         (self.stores[i].client, self.stores[i].peer) = (ports[0], ports[1]);
     }
 
     /// Assigns new ports to all stores, which must be stopped, and updates `--initial-cluster`.
-    pub(crate) fn move_all_elsewhere(&mut self) {
+    pub fn move_all_elsewhere(&mut self) {
         for i in 0..self.stores.len() {
             self.move_elsewhere(i);
         }
@@ -290,7 +303,7 @@ impl Cluster {
 
     /// Returns `pontoon serve` with the profile's settings for store `i`.
     fn serve(&self, i: usize) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        let mut command = Command::new(self.program);
         command.arg("serve").env("PONTOON_FOUNDING_DELAY", "0s");
         if let Ok(profile) = &self.profile {
             profile.configure_store(&mut command, i);
@@ -305,31 +318,31 @@ impl Cluster {
     }
 
     /// Waits for the store's `ready` line.
-    pub(crate) fn wait_ready(&mut self, i: usize) {
+    pub fn wait_ready(&mut self, i: usize) {
         self.stores[i].wait_ready(PATIENCE).unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// The store's log so far.
-    pub(crate) fn log(&self, i: usize) -> String {
+    pub fn log(&self, i: usize) -> String {
         self.stores[i].read_log()
     }
 
     /// Verifies the continuous backup if the stores still run. Then kills them, and checks their data directories against
     /// Raft's safety properties.
-    pub(crate) fn kill_and_check(self) {
+    pub fn kill_and_check(self) {
         let all: Vec<_> = (0..self.stores.len()).collect();
         self.kill_and_check_of(&all);
     }
 
     /// Like [`Self::kill_and_check`], but checks only the given stores.
-    pub(crate) fn kill_and_check_of(mut self, stores: &[usize]) {
+    pub fn kill_and_check_of(mut self, stores: &[usize]) {
         if self.profile.is_ok()
             && let Some(running) = stores.iter().find(|i| self.stores[**i].pid().is_some())
         {
             self.verify_backup(*running, &[self.keyspace()]);
         }
         self.stores.iter_mut().for_each(Server::kill);
-        let checked = Command::new(env!("CARGO_BIN_EXE_pontoon"))
+        let checked = Command::new(self.program)
             .arg("check-cluster")
             .args(stores.iter().map(|i| &self.stores[*i].data_dir))
             .output()
@@ -340,22 +353,22 @@ impl Cluster {
     }
 
     /// The store's data directory.
-    pub(crate) fn data_dir(&self, i: usize) -> &Path {
+    pub fn data_dir(&self, i: usize) -> &Path {
         &self.stores[i].data_dir
     }
 
     /// Returns a path next to the data directories.
-    pub(crate) fn beside(&self, name: &str) -> PathBuf {
+    pub fn beside(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
     /// Whether the process of store `i` is running.
-    pub(crate) fn runs(&mut self, i: usize) -> bool {
+    pub fn runs(&mut self, i: usize) -> bool {
         self.stores[i].pid().is_some() && self.stores[i].exit_status().is_none()
     }
 
     /// Starts a store from `directory` on different ports.
-    pub(crate) fn spawn_elsewhere(&self, directory: &Path) -> Elsewhere {
+    pub fn spawn_elsewhere(&self, directory: &Path) -> Elsewhere {
         let (mut store, mut serve) = (Server::new(self.directory.path(), 0), self.serve(0));
         (store.data_dir, store.log) = (directory.to_owned(), directory.with_extension("log"));
         std::fs::write(&store.log, "").expect("an empty log");
@@ -364,18 +377,19 @@ impl Cluster {
         Elsewhere(store)
     }
 
-    pub(crate) fn pid(&self, i: usize) -> u32 {
+    /// Returns the process id of store `i`, which must be running.
+    pub fn pid(&self, i: usize) -> u32 {
         self.stores[i].pid().expect("runs")
     }
 
     /// Kills a store with SIGKILL.
-    pub(crate) fn kill(&mut self, i: usize) {
+    pub fn kill(&mut self, i: usize) {
         drop(self.stores[i].take_process().expect("runs"));
     }
 
     /// Sends a signal, named as for `kill`. After STOP, waits until all threads have stopped, because they can still serve a
     /// request until then.
-    pub(crate) fn signal(&self, i: usize, signal: &str) {
+    pub fn signal(&self, i: usize, signal: &str) {
         self.stores[i].signal(signal_named(signal)).expect("runs");
         if signal == "STOP" {
             let pid = Pid::from_raw(self.pid(i).cast_signed()).expect("a process id");
@@ -386,18 +400,18 @@ impl Cluster {
     }
 
     /// Waits for a stopping store to exit, and returns its exit code.
-    pub(crate) fn wait_exit(&mut self, i: usize) -> Option<i32> {
+    pub fn wait_exit(&mut self, i: usize) -> Option<i32> {
         exit_code(&mut self.stores[i])
     }
 
     /// Starts a store that was killed and waits until it serves clients.
-    pub(crate) fn restart(&mut self, i: usize) {
+    pub fn restart(&mut self, i: usize) {
         self.spawn(i);
         self.wait_ready(i);
     }
 
     /// Starts all stores (all must be down) and waits until they serve clients.
-    pub(crate) fn restart_all(&mut self) {
+    pub fn restart_all(&mut self) {
         for i in 0..self.stores.len() {
             self.spawn(i);
         }
@@ -407,17 +421,18 @@ impl Cluster {
         self.provision();
     }
 
-    pub(crate) fn endpoint(&self, i: usize) -> String {
+    /// Returns the client address of store `i`.
+    pub fn endpoint(&self, i: usize) -> String {
         self.stores[i].client_address()
     }
 
     /// The tenant's keyspace, on which [`Self::put`], [`Self::range`], [`Self::leader`] and the hashes work.
-    pub(crate) fn keyspace(&self) -> &'static str {
+    pub fn keyspace(&self) -> &'static str {
         self.profile.as_ref().map_or("default", |profile| profile.keyspace)
     }
 
     /// Store `i` for the admin, who may use the admin API and every keyspace.
-    pub(crate) fn admin(&self, i: usize) -> Remote {
+    pub fn admin(&self, i: usize) -> Remote {
         Remote {
             address: self.endpoint(i),
             credentials: self.profile.as_ref().ok().map(|it| it.admin.clone()),
@@ -425,7 +440,7 @@ impl Cluster {
     }
 
     /// Store `i` for the tenant, who may read and write its own keyspace.
-    pub(crate) fn tenant(&self, i: usize) -> Remote {
+    pub fn tenant(&self, i: usize) -> Remote {
         Remote {
             address: self.endpoint(i),
             credentials: self.profile.as_ref().ok().map(|it| it.tenant.clone()),
@@ -433,8 +448,8 @@ impl Cluster {
     }
 
     /// Returns a `pontoon` command with the admin's credentials, and without endpoints.
-    pub(crate) fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pontoon"));
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(self.program);
         if let Ok(profile) = &self.profile {
             profile.configure_command(&mut command);
         }
@@ -442,17 +457,18 @@ impl Cluster {
     }
 
     /// Connects to store `i` as the admin.
-    pub(crate) async fn channel(&self, i: usize) -> Channel {
+    pub async fn channel(&self, i: usize) -> Channel {
         self.admin(i).channel().await
     }
 
-    pub(crate) async fn kv(&self, i: usize) -> KvClient<Channel> {
+    /// Connects to the KV service of store `i` as the admin.
+    pub async fn kv(&self, i: usize) -> KvClient<Channel> {
         self.admin(i).kv().await
     }
 
     /// Puts a key, and retries until the write is acknowledged. Under the production profile the attempts share an
     /// idempotency key, so that a timeout adds no revision. An open cluster gets none, to keep it on the fast path.
-    pub(crate) async fn put(&self, i: usize, key: &str, value: &str) {
+    pub async fn put(&self, i: usize, key: &str, value: &str) {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let new_id = || NEXT.fetch_add(1, Ordering::Relaxed);
         let (kv, id) = (self.tenant(i).kv().await, AtomicU64::new(new_id()));
@@ -475,7 +491,7 @@ impl Cluster {
     }
 
     /// Reads a prefix; linearizable unless `serializable`.
-    pub(crate) async fn range(&self, i: usize, prefix: &str, serializable: bool) -> RangeResponse {
+    pub async fn range(&self, i: usize, prefix: &str, serializable: bool) -> RangeResponse {
         let kv = self.tenant(i).kv().await;
         let mut range_end = prefix.as_bytes().to_vec();
         *range_end.last_mut().expect("a prefix") += 1;
@@ -494,7 +510,7 @@ impl Cluster {
 
     /// Waits until store `i` has applied all acknowledged writes of a keyspace. Hashes, snapshots and watches do not wait
     /// for that.
-    pub(crate) async fn catch_up(&self, i: usize, keyspace: &str) {
+    pub async fn catch_up(&self, i: usize, keyspace: &str) {
         let kv = self.kv(i).await;
         retry("a linearizable read", || async {
             let range = RangeRequest { key: "\0".into(), ..RangeRequest::default() };
@@ -503,7 +519,8 @@ impl Cluster {
         .await;
     }
 
-    pub(crate) async fn store_id(&self, i: usize) -> u64 {
+    /// Returns the id of store `i`.
+    pub async fn store_id(&self, i: usize) -> u64 {
         retry("identity", || async {
             let identity = AdminClient::new(self.channel(i).await).identity(IdentityRequest {}).await;
             identity.map(|identity| identity.into_inner().store).map_err(|status| status.to_string())
@@ -512,7 +529,7 @@ impl Cluster {
     }
 
     /// The stores that have a replica of the tenant's keyspace. All stores must be up.
-    pub(crate) async fn replicas(&self) -> Vec<usize> {
+    pub async fn replicas(&self) -> Vec<usize> {
         let described = self.run_until(0, &["keyspace", "describe", self.keyspace()], |it| it.is_some());
         let ids = described["replicas"].as_array().expect("a list");
         let mut replicas = Vec::new();
@@ -525,7 +542,7 @@ impl Cluster {
     }
 
     /// The store that leads the tenant's keyspace.
-    pub(crate) async fn leader(&self, among: &[usize]) -> usize {
+    pub async fn leader(&self, among: &[usize]) -> usize {
         for _ in 0..600 {
             for &i in among {
                 let mut client = MaintenanceClient::new(self.tenant(i).channel().await);
@@ -546,12 +563,12 @@ impl Cluster {
     }
 
     /// Waits until all stores have the same hash at the same revision, and returns it.
-    pub(crate) async fn equal_hashes(&self) -> (i64, u32) {
+    pub async fn equal_hashes(&self) -> (i64, u32) {
         self.equal_hashes_of(&(0..self.stores.len()).collect::<Vec<_>>()).await
     }
 
     /// Like [`Self::equal_hashes`], but for the given stores.
-    pub(crate) async fn equal_hashes_of(&self, stores: &[usize]) -> (i64, u32) {
+    pub async fn equal_hashes_of(&self, stores: &[usize]) -> (i64, u32) {
         let start = Instant::now();
         loop {
             // A linearizable read brings each store up to date before its hash is taken.
@@ -594,17 +611,14 @@ impl Drop for Cluster {
 }
 
 /// A request for the named keyspace.
-pub(crate) fn addressed<T>(message: T, keyspace: &str) -> tonic::Request<T> {
+pub fn addressed<T>(message: T, keyspace: &str) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert(KEYSPACE, keyspace.parse().expect("ASCII"));
     request
 }
 
 /// Retries an operation until it succeeds or `PATIENCE` has elapsed.
-pub(crate) async fn retry<T, F: Future<Output = Result<T, String>>>(
-    what: &str,
-    attempt: impl Fn() -> F,
-) -> T {
+pub async fn retry<T, F: Future<Output = Result<T, String>>>(what: &str, attempt: impl Fn() -> F) -> T {
     let start = Instant::now();
     loop {
         match attempt().await {

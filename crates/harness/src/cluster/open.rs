@@ -2,7 +2,7 @@
 
 /// Why a test needs an open cluster: one without TLS, admin, limits, users, zones, compaction and backup.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Open {
+pub enum Open {
     /// The test's client speaks only plaintext: raw HTTP/1.1, WebSocket or HTTP/2 frames, or a tool without TLS.
     Plaintext,
     /// The test sets up TLS, operators, private keyspaces or users itself, or checks the behaviour without them.

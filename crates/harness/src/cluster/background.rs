@@ -9,10 +9,12 @@ static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime"));
 
 /// A task that is aborted when this handle is dropped.
-pub(crate) struct Task(AbortHandle);
+#[derive(Debug)]
+pub struct Task(AbortHandle);
 
 impl Task {
-    pub(crate) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Self {
+    /// Runs `future` on the harness's runtime.
+    pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(RUNTIME.spawn(future).abort_handle())
     }
 }

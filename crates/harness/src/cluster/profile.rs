@@ -25,7 +25,7 @@ use super::{addressed, retry};
 
 /// The flag for a test that reads old revisions, or counts on their size. The profile's retention is so short that
 /// compactions run during a test.
-pub(crate) const KEEP_HISTORY: &str = "--auto-compaction-retention=1h";
+pub const KEEP_HISTORY: &str = "--auto-compaction-retention=1h";
 
 /// The limits of the tenant's keyspace, which no test reaches. Its storage quota is that of the stores.
 pub(super) const LIMITS: [&str; 6] = [
@@ -41,6 +41,7 @@ pub(super) const LIMITS: [&str; 6] = [
 const ADMIN: &str = "admin";
 const TENANT: &str = "tenant";
 
+#[derive(Debug)]
 pub(super) struct Profile {
     pub(super) admin: Credentials,
     /// The tenant's certificate is bound to [`Self::keyspace`], and selects it.
@@ -68,8 +69,9 @@ impl Profile {
         let ca = clients.write(&client_dir);
         let credentials =
             |name: &str, uris: &[&str]| Credentials::load(ca.clone(), clients.issue(&client_dir, name, uris));
-        // Some tests fill the file system of `directory`.
-        let objects = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+        // Some tests fill the file system of `directory`, so the objects go next to the test's executable.
+        let executable = std::env::current_exe().expect("a path");
+        let objects = tempfile::tempdir_in(executable.parent().expect("a directory")).expect("a directory");
         Self {
             admin: credentials(ADMIN, &[]),
             tenant: credentials(TENANT, &[&format!("pontoon://keyspace/{keyspace}")]),

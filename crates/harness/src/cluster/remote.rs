@@ -11,7 +11,7 @@ use super::background::block_on;
 use super::{PATIENCE, retry};
 
 /// A client certificate, and the CA that verifies the stores.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Credentials {
     ca: PathBuf,
     certificate: Certificate,
@@ -35,15 +35,16 @@ impl Credentials {
 }
 
 /// The client address of a store, and a caller's credentials unless the cluster is open.
-#[derive(Clone)]
-pub(crate) struct Remote {
-    pub(crate) address: String,
+#[derive(Clone, Debug)]
+pub struct Remote {
+    /// `host:port` of the store.
+    pub address: String,
     pub(super) credentials: Option<Credentials>,
 }
 
 impl Remote {
     /// The same caller at another address, such as a proxy's.
-    pub(crate) fn with_address(&self, address: String) -> Self {
+    pub fn with_address(&self, address: String) -> Self {
         Self { address, credentials: self.credentials.clone() }
     }
 
@@ -56,37 +57,39 @@ impl Remote {
     }
 
     /// Connects, and retries until the store accepts the connection.
-    pub(crate) async fn channel(&self) -> Channel {
+    pub async fn channel(&self) -> Channel {
         retry("connect", || self.try_channel()).await
     }
 
-    pub(crate) async fn try_channel(&self) -> Result<Channel, String> {
+    /// Connects, without retries.
+    pub async fn try_channel(&self) -> Result<Channel, String> {
         pontoon_tls::channel(self.endpoint(), self.tls()).await.map_err(|error| format!("{error:?}"))
     }
 
     /// Returns a channel that connects on first use. `configure` sets its timeouts.
-    pub(crate) fn lazy_channel(&self, configure: impl FnOnce(Endpoint) -> Endpoint) -> Channel {
+    pub fn lazy_channel(&self, configure: impl FnOnce(Endpoint) -> Endpoint) -> Channel {
         pontoon_tls::lazy_channel(&configure(self.endpoint()), self.tls())
     }
 
     /// Returns a channel whose requests carry the host name `host`.
-    pub(crate) fn channel_as(&self, host: &str) -> Channel {
+    pub fn channel_as(&self, host: &str) -> Channel {
         self.lazy_channel(|endpoint| {
             endpoint.origin(format!("http://{host}:2379").parse().expect("an origin"))
         })
     }
 
-    pub(crate) async fn kv(&self) -> KvClient<Channel> {
+    /// Connects to the KV service.
+    pub async fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel().await)
     }
 
     /// Opens a connection for a client that speaks HTTP/2 itself.
-    pub(crate) async fn dial(&self) -> std::io::Result<pontoon_tls::Stream> {
+    pub async fn dial(&self) -> std::io::Result<pontoon_tls::Stream> {
         pontoon_tls::dial(&self.address, self.tls().as_ref()).await
     }
 
     /// Fetches a path over HTTP/2, and returns the status and the body.
-    pub(crate) fn page(&self, path: &str) -> Result<(u16, String), String> {
+    pub fn page(&self, path: &str) -> Result<(u16, String), String> {
         block_on(async || {
             let fetched = tokio::time::timeout(PATIENCE, self.fetch(path)).await;
             fetched.map_err(|_| "no response".to_owned())?.map_err(|error| format!("{error:#}"))
@@ -109,7 +112,7 @@ impl Remote {
     }
 
     /// Returns an `etcdctl` command for this store. Its timeouts allow for a loaded machine.
-    pub(crate) fn etcdctl(&self) -> Command {
+    pub fn etcdctl(&self) -> Command {
         let mut command = Command::new("etcdctl");
         command.env("ETCDCTL_API", "3").arg(format!("--endpoints={}", self.address));
         for timeout in ["dial", "command", "keepalive"] {
@@ -122,7 +125,7 @@ impl Remote {
     }
 
     /// Returns the configuration of a `pontoon_client` that has these credentials and tries `addresses` in order.
-    pub(crate) fn client_config(&self, addresses: &[String]) -> pontoon_client::Config {
+    pub fn client_config(&self, addresses: &[String]) -> pontoon_client::Config {
         let scheme = if self.credentials.is_some() { "https" } else { "http" };
         let mut config = pontoon_client::Config::new(addresses.iter().map(|it| format!("{scheme}://{it}")));
         config.shuffle = false;
