@@ -4,20 +4,19 @@
 //! an open cluster gives its [reason](Open).
 
 mod background;
+mod data;
 mod open;
 mod profile;
 mod remote;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use pontoon_launcher::{Server, Signal, free_ports, initial_cluster};
+use pontoon_proto::etcdserverpb::StatusRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, RangeResponse, StatusRequest};
-use pontoon_proto::metadata::{ENTRY_ID, KEYSPACE, OUTCOME};
 use pontoon_proto::v1::IdentityRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
 use rustix::io::retry_on_intr;
@@ -25,16 +24,16 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use serde_json::Value;
 use tonic::transport::Channel;
 
-pub use self::background::Task;
 use self::background::block_on;
+use self::profile::Profile;
+use crate::cli::Cli;
+use crate::program::{built_program, program};
+use crate::wait::{PATIENCE, retry};
+
+pub use self::background::Task;
 pub use self::open::Open;
 pub use self::profile::KEEP_HISTORY;
-use self::profile::Profile;
 pub use self::remote::Remote;
-use crate::program::{built_program, program};
-
-/// The timeout of every wait, generous enough for a loaded machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The stores, and the directory that holds their data and logs.
 #[derive(Debug)]
@@ -197,15 +196,11 @@ impl Cluster {
     pub fn run_until(&self, i: usize, args: &[&str], is_done: impl Fn(Option<&Value>) -> bool) -> Value {
         let start = Instant::now();
         loop {
-            let mut command = self.command();
-            command.args(args).args(["--output=json", "--timeout=30s", "--endpoints", &self.endpoint(i)]);
-            let output = command.output().expect("the binary runs");
-            let document =
-                serde_json::from_slice::<Value>(&output.stdout).ok().filter(|_| output.status.success());
+            let (code, out, error) = self.cli(i).try_run(&[args, &["--output=json"]].concat());
+            let document = serde_json::from_str::<Value>(&out).ok().filter(|_| code == Some(0));
             if is_done(document.as_ref()) {
                 return document.unwrap_or_default();
             }
-            let [out, error] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
             assert!(start.elapsed() < PATIENCE, "{args:?}: {out}{error}");
             std::thread::sleep(Duration::from_millis(200));
         }
@@ -456,6 +451,24 @@ impl Cluster {
         command
     }
 
+    /// Returns a runner of commands at store `i`, with the admin's credentials and those of the backup's bucket.
+    pub fn cli(&self, i: usize) -> Cli {
+        self.offline_cli().with_endpoints(&self.endpoint(i)).with_timeout("30s")
+    }
+
+    /// Like [`Self::cli`], with several stores as endpoints.
+    pub fn cli_among(&self, stores: &[usize]) -> Cli {
+        let endpoints: Vec<_> = stores.iter().map(|i| self.endpoint(*i)).collect();
+        self.cli(0).with_endpoints(&endpoints.join(","))
+    }
+
+    /// Like [`Self::cli`], without endpoints and timeout.
+    pub fn offline_cli(&self) -> Cli {
+        let mut command = self.command();
+        command.envs(self.environment.iter().copied().filter(|(name, _)| name.starts_with("AWS_")));
+        Cli::default().with_environment(command.get_envs().filter_map(|(name, value)| Some((name, value?))))
+    }
+
     /// Connects to store `i` as the admin.
     pub async fn channel(&self, i: usize) -> Channel {
         self.admin(i).channel().await
@@ -464,59 +477,6 @@ impl Cluster {
     /// Connects to the KV service of store `i` as the admin.
     pub async fn kv(&self, i: usize) -> KvClient<Channel> {
         self.admin(i).kv().await
-    }
-
-    /// Puts a key, and retries until the write is acknowledged. Under the production profile the attempts share an
-    /// idempotency key, so that a timeout adds no revision. An open cluster gets none, to keep it on the fast path.
-    pub async fn put(&self, i: usize, key: &str, value: &str) {
-        static NEXT: AtomicU64 = AtomicU64::new(1);
-        let new_id = || NEXT.fetch_add(1, Ordering::Relaxed);
-        let (kv, id) = (self.tenant(i).kv().await, AtomicU64::new(new_id()));
-        retry("put", || async {
-            let (key, value) = (key.to_owned().into(), value.to_owned().into());
-            let mut request = tonic::Request::new(PutRequest { key, value, ..PutRequest::default() });
-            if self.profile.is_ok() {
-                let id = format!("{:032x}", id.load(Ordering::Relaxed));
-                request.metadata_mut().insert(ENTRY_ID, id.parse().expect("ASCII"));
-            }
-            kv.clone().put(request).await.map_err(|status| {
-                // A refusal is final for its idempotency key.
-                if status.metadata().get(OUTCOME).is_some_and(|outcome| outcome == "refused") {
-                    id.store(new_id(), Ordering::Relaxed);
-                }
-                status.to_string()
-            })
-        })
-        .await;
-    }
-
-    /// Reads a prefix; linearizable unless `serializable`.
-    pub async fn range(&self, i: usize, prefix: &str, serializable: bool) -> RangeResponse {
-        let kv = self.tenant(i).kv().await;
-        let mut range_end = prefix.as_bytes().to_vec();
-        *range_end.last_mut().expect("a prefix") += 1;
-        let request = RangeRequest {
-            key: prefix.to_owned().into(),
-            range_end: range_end.into(),
-            serializable,
-            ..RangeRequest::default()
-        };
-        retry("range", || {
-            let (mut kv, request) = (kv.clone(), request.clone());
-            async move { kv.range(request).await.map(tonic::Response::into_inner).map_err(|e| e.to_string()) }
-        })
-        .await
-    }
-
-    /// Waits until store `i` has applied all acknowledged writes of a keyspace. Hashes, snapshots and watches do not wait
-    /// for that.
-    pub async fn catch_up(&self, i: usize, keyspace: &str) {
-        let kv = self.kv(i).await;
-        retry("a linearizable read", || async {
-            let range = RangeRequest { key: "\0".into(), ..RangeRequest::default() };
-            kv.clone().range(addressed(range, keyspace)).await.map_err(|status| status.to_string())
-        })
-        .await;
     }
 
     /// Returns the id of store `i`.
@@ -561,39 +521,6 @@ impl Cluster {
         }
         panic!("no leader; the log of the first store:\n{}", self.log(among[0]));
     }
-
-    /// Waits until all stores have the same hash at the same revision, and returns it.
-    pub async fn equal_hashes(&self) -> (i64, u32) {
-        self.equal_hashes_of(&(0..self.stores.len()).collect::<Vec<_>>()).await
-    }
-
-    /// Like [`Self::equal_hashes`], but for the given stores.
-    pub async fn equal_hashes_of(&self, stores: &[usize]) -> (i64, u32) {
-        let start = Instant::now();
-        loop {
-            // A linearizable read brings each store up to date before its hash is taken.
-            let mut revision = 0;
-            for &i in stores {
-                let header = self.range(i, "\0", false).await.header.expect("a header");
-                revision = revision.max(header.revision);
-            }
-            let mut hashes = Vec::new();
-            for &i in stores {
-                let mut client = MaintenanceClient::new(self.channel(i).await);
-                let request = addressed(HashKvRequest { revision }, self.keyspace());
-                hashes.push(
-                    client.hash_kv(request).await.map(|r| r.into_inner().hash).map_err(|e| e.to_string()),
-                );
-            }
-            if let Ok(first) = &hashes[0]
-                && hashes.iter().all(|h| h.as_ref() == Ok(first))
-            {
-                return (revision, *first);
-            }
-            assert!(start.elapsed() < PATIENCE, "hashes at revision {revision}: {hashes:?}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    }
 }
 
 impl Drop for Cluster {
@@ -605,27 +532,6 @@ impl Drop for Cluster {
             }
             for store in &self.stores {
                 eprintln!("--- {}", store.log_tail(30));
-            }
-        }
-    }
-}
-
-/// A request for the named keyspace.
-pub fn addressed<T>(message: T, keyspace: &str) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert(KEYSPACE, keyspace.parse().expect("ASCII"));
-    request
-}
-
-/// Retries an operation until it succeeds or `PATIENCE` has elapsed.
-pub async fn retry<T, F: Future<Output = Result<T, String>>>(what: &str, attempt: impl Fn() -> F) -> T {
-    let start = Instant::now();
-    loop {
-        match attempt().await {
-            Ok(value) => return value,
-            Err(error) => {
-                assert!(start.elapsed() < PATIENCE, "{what}: {error}");
-                tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }

@@ -2,14 +2,41 @@
 //!
 //! A helper panics if its operation fails, unless it returns a `Result` or an exit code.
 
+mod admin;
+mod background;
+mod cli;
 mod cluster;
+mod codec;
+mod etcd;
+pub mod etcdctl;
+mod failpoints;
 mod files;
+mod http1;
+mod keys;
+mod load;
+mod metrics;
 mod program;
+mod random;
+mod requests;
+mod stage;
+mod wait;
 
 pub use pontoon_launcher::{Process, Signal, free_ports};
 
-pub use self::cluster::{
-    Cluster, Elsewhere, KEEP_HISTORY, Open, PATIENCE, Remote, Task, addressed, retry, signal_named,
-};
-pub use self::files::repository;
+pub use self::admin::{in_touch, json, pontoon, pontoon_at, problem, states, until_repaired, voters};
+pub use self::background::{Background, three_ports};
+pub use self::cli::{Cli, text};
+pub use self::cluster::{Cluster, Elsewhere, KEEP_HISTORY, Open, Remote, Task, signal_named};
+pub use self::codec::{DynamicCodec, method_path};
+pub use self::etcd::Etcd;
+pub use self::failpoints::{ALLOWED, arm, died, failure_test};
+pub use self::files::{files, golden_directory, repository};
+pub use self::http1::{Answer, Connection, page};
+pub use self::keys::{KeyClient, hash, latest_hash, put_numbered};
+pub use self::load::{Load, all_there, on_every_store};
+pub use self::metrics::metric;
 pub use self::program::program;
+pub use self::random::{Random, noise};
+pub use self::requests::{addressed, get_request, once, put_request, with_token};
+pub use self::stage::{Stage, catalogued, shipped};
+pub use self::wait::{PATIENCE, retry, until};

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use pontoon_harness::program;
+use pontoon_harness::{program, repository};
 
 /// Runs the binary without any environment variable of this process that could configure it.
 fn pontoon(args: &[&str], env: &[(&str, &str)]) -> Output {
@@ -56,7 +56,7 @@ fn help_and_version_succeed() {
 fn the_command_reference_is_current() {
     let output = pontoon(&["reference"], &[]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/src/commands.md");
+    let path = repository().join("docs/src/commands.md");
     if std::env::var_os("REWRITE").is_some_and(|value| !value.is_empty()) {
         std::fs::write(&path, &output.stdout).expect("the page is writable");
     }

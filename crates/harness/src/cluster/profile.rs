@@ -21,7 +21,8 @@ use pontoon_tls::Certificate;
 use pontoon_tls::testing::Authority;
 
 use super::remote::{Credentials, Remote};
-use super::{addressed, retry};
+use crate::requests::addressed;
+use crate::wait::retry;
 
 /// The flag for a test that reads old revisions, or counts on their size. The profile's retention is so short that
 /// compactions run during a test.

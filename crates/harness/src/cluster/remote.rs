@@ -8,7 +8,7 @@ use pontoon_tls::{Certificate, ClientTls};
 use tonic::transport::{self, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use super::background::block_on;
-use super::{PATIENCE, retry};
+use crate::wait::{PATIENCE, retry};
 
 /// A client certificate, and the CA that verifies the stores.
 #[derive(Clone, Debug)]

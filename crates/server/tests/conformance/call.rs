@@ -3,16 +3,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use pontoon_harness::PATIENCE;
+use pontoon_harness::{DynamicCodec, PATIENCE, method_path};
 use pontoon_proto::DESCRIPTORS;
-use prost::Message as _;
 use prost_reflect::text_format::FormatOptions;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, ReflectMessage as _, Value,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 
@@ -60,7 +58,8 @@ impl Caller {
         let request = parse(&method.input(), text)?;
         let mut grpc = tonic::client::Grpc::new(self.channel.clone());
         grpc.ready().await.map_err(|e| e.to_string())?;
-        let call = grpc.unary(self.request(request, case)?, path(&method), DynamicCodec(method.output()));
+        let call =
+            grpc.unary(self.request(request, case)?, method_path(&method), DynamicCodec(method.output()));
         let answer = tokio::time::timeout(PATIENCE, call).await.map_err(|_| "no answer".to_owned())?;
         Ok(match answer {
             Ok(answer) => {
@@ -85,7 +84,7 @@ impl Caller {
             let mut grpc = tonic::client::Grpc::new(self.channel.clone());
             grpc.ready().await.map_err(|e| e.to_string())?;
             let request = self.request(ReceiverStream::new(rx), case)?;
-            let call = grpc.streaming(request, path(method), DynamicCodec(method.output()));
+            let call = grpc.streaming(request, method_path(method), DynamicCodec(method.output()));
             // etcd sends the response headers only after it has received the first request.
             for text in &case.requests {
                 requests.try_send(parse(&method.input(), text)?).map_err(|e| e.to_string())?;
@@ -144,11 +143,6 @@ impl Caller {
         }
         Ok(request)
     }
-}
-
-pub(crate) fn path(method: &MethodDescriptor) -> http::uri::PathAndQuery {
-    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    path.parse().expect("names have no strange characters")
 }
 
 fn parse(descriptor: &MessageDescriptor, text: &str) -> Result<DynamicMessage, String> {
@@ -222,41 +216,4 @@ fn show_streamed(mut message: DynamicMessage, hidden: &[String]) -> Vec<String> 
 
 fn show_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
-}
-
-#[derive(Clone)]
-pub(crate) struct DynamicCodec(pub(crate) MessageDescriptor);
-
-impl Codec for DynamicCodec {
-    type Encode = DynamicMessage;
-    type Decode = DynamicMessage;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        self.clone()
-    }
-
-    fn decoder(&mut self) -> Self {
-        self.clone()
-    }
-}
-
-impl Encoder for DynamicCodec {
-    type Item = DynamicMessage;
-    type Error = Status;
-
-    fn encode(&mut self, message: DynamicMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.encode(buffer).map_err(|e| Status::internal(e.to_string()))
-    }
-}
-
-impl Decoder for DynamicCodec {
-    type Item = DynamicMessage;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<DynamicMessage>, Status> {
-        let message = DynamicMessage::decode(self.0.clone(), buffer);
-        message.map(Some).map_err(|e| Status::internal(e.to_string()))
-    }
 }

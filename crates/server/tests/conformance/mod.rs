@@ -12,19 +12,14 @@
 //! be one that would not change etcd's state.
 
 mod call;
-pub(crate) mod etcd;
 mod script;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, program};
+use pontoon_harness::{Cluster, Etcd, Open};
 
 use call::Caller;
-use etcd::Etcd;
 use script::Script;
-
-pub(crate) use call::{DynamicCodec, path};
 
 /// Selects the server under test, and whether its responses are compared or recorded.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,12 +57,7 @@ fn scripts() -> Vec<PathBuf> {
 
 /// Creates a keyspace, and waits until it has a leader, because a script may begin by asking for its status.
 async fn create_keyspace(store: &Cluster, name: &str) {
-    let endpoint = format!("127.0.0.1:{}", store.stores[0].client);
-    let created = Command::new(program())
-        .args(["--endpoints", &endpoint, "--timeout=60s", "keyspace", "create", name])
-        .output()
-        .expect("the binary runs");
-    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    store.cli(0).with_timeout("60s").run(&["keyspace", "create", name]);
     store.catch_up(0, name).await;
 }
 
@@ -77,7 +67,7 @@ async fn play(path: &Path, port: u16, keyspace: Option<&str>, mode: Mode) -> (us
     let mut script = Script::parse(&text).unwrap_or_else(|why| panic!("{}: {why}", path.display()));
     let mut caller = Caller::connect(port, keyspace).await;
     let asks_etcd = matches!(mode, Mode::CheckEtcd | Mode::Record);
-    let is_older = asks_etcd && etcd::is_older();
+    let is_older = asks_etcd && Etcd::is_older();
     let (mut compared, mut wrong) = (0, Vec::new());
     for case in script.cases() {
         // Do not send a request marked `differs` to etcd. Its behaviour on such a request is undefined, and

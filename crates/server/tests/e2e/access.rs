@@ -9,20 +9,17 @@
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use pontoon_harness::{Cluster, Open, PATIENCE, program};
+use pontoon_harness::{Cluster, DynamicCodec, Open, PATIENCE, method_path};
 use pontoon_proto::DESCRIPTORS;
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, Value};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
-
-use crate::conformance::{DynamicCodec, path};
 
 mod credentials;
 
@@ -76,19 +73,13 @@ impl World {
     /// Runs a command with the admin's certificate, and returns the last line of its output.
     fn pontoon(&self, args: &[&str]) -> String {
         let file = |name: &str| self.directory.path().join(name);
-        let output = Command::new(program())
-            .args(["--endpoints", &self.cluster.endpoint(0), "--timeout", "20s"])
-            .arg("--cacert")
-            .arg(&self.ca)
-            .arg("--cert")
-            .arg(file("boss.pem"))
-            .arg("--key")
-            .arg(file("boss.key"))
-            .args(args)
-            .output()
-            .expect("the binary runs");
-        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().to_owned()
+        let files = [("cacert", self.ca.clone()), ("cert", file("boss.pem")), ("key", file("boss.key"))];
+        let cli = self
+            .cluster
+            .cli(0)
+            .with_timeout("20s")
+            .with_flags(files.map(|(flag, file)| format!("--{flag}={}", file.display())));
+        cli.run(args).lines().last().unwrap_or_default().to_owned()
     }
 
     async fn caller(&self, title: &'static str, own: Certificate, token: Option<&str>) -> Caller {
@@ -141,17 +132,17 @@ async fn passes(caller: &Caller, method: &MethodDescriptor) -> bool {
         if method.is_client_streaming() {
             let mut request = Request::new(tokio_stream::once(message));
             metadata(request.metadata_mut());
-            grpc.streaming(request, path(method), codec).await.map(drop)
+            grpc.streaming(request, method_path(method), codec).await.map(drop)
         } else {
             let mut request = Request::new(message);
             metadata(request.metadata_mut());
-            grpc.server_streaming(request, path(method), codec).await.map(drop)
+            grpc.server_streaming(request, method_path(method), codec).await.map(drop)
         }
     };
     match tokio::time::timeout(PATIENCE, answered).await {
         Ok(Err(status)) => !is_refusal(&status),
         Ok(Ok(())) => true,
-        Err(_) => panic!("{} gets no response to {}", caller.title, path(method)),
+        Err(_) => panic!("{} gets no response to {}", caller.title, method_path(method)),
     }
 }
 
@@ -218,7 +209,7 @@ async fn every_call_by_every_kind_of_caller() {
     let rows = methods.iter().map(|method| async move {
         let found = join_all(callers.iter().map(|caller| passes(caller, method))).await;
         let marks: Vec<_> = found.iter().map(|passes| if *passes { "x" } else { "." }).collect();
-        format!("{} {}\n", marks.join(" "), path(method))
+        format!("{} {}\n", marks.join(" "), method_path(method))
     });
     let rows: Vec<_> = futures_util::stream::iter(rows).buffered(AT_A_TIME).collect().await;
     table.extend(rows);

@@ -1,9 +1,7 @@
 //! Commands give the same result at each of five stores, two of which have no replica of the keyspace.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, pontoon_at, retry};
 use serde_json::{Value, json};
-
-use crate::keyspaces::pontoon_at;
 
 const STORES: std::ops::Range<usize> = 0..5;
 

@@ -1,123 +1,11 @@
 //! Backups in object storage, both one-off and continuous.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use pontoon_archive::{histories, survey};
-use pontoon_bucket::Bucket;
-use pontoon_bucket::testing::Server;
-use pontoon_harness::{Cluster, Open, PATIENCE, program};
+use pontoon_harness::{Cluster, PATIENCE, Stage, addressed, catalogued, hash, put_numbered, shipped};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
-use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::etcdserverpb::{
-    DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
-};
-use serde_json::Value;
-use tonic::Request;
-
-/// The object storage of a test, and the settings that commands need to reach it.
-pub(crate) struct Stage {
-    pub(crate) server: Server,
-    /// Declared last, so that it is dropped last.
-    _directory: tempfile::TempDir,
-}
-
-impl Stage {
-    pub(crate) fn new() -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
-        Self { server: Server::built_in(directory.path()), _directory: directory }
-    }
-
-    pub(crate) fn bucket(&self, prefix: &str) -> Bucket {
-        let environment = self.server.environment();
-        let variable =
-            |name: &str| environment.iter().find(|(known, _)| *known == name).map(|(_, v)| (*v).to_owned());
-        Bucket::open(&self.server.url(prefix).parse().expect("a place"), None, &variable).expect("opens")
-    }
-
-    /// Returns the newest revision to which the backups in the bucket can restore a group.
-    pub(crate) async fn restorable(&self, group: u64) -> Option<i64> {
-        let mut newest = None;
-        for prefix in std::fs::read_dir(self.server.objects()).ok()?.flatten() {
-            let bucket = self.bucket(prefix.file_name().to_str()?);
-            for history in histories(&bucket).await.unwrap_or_default() {
-                let found = survey(&bucket.below(&history.name), group).await.ok()?;
-                newest = newest.max(found.ranges.last().map(|range| range.last.revision));
-            }
-        }
-        newest
-    }
-
-    /// Prepares a cluster of `stores` stores without starting it.
-    pub(crate) fn cluster(&self, stores: usize, flags: &[&str]) -> Cluster {
-        let mut cluster = Cluster::new_open(Open::OwnBackup, stores, flags);
-        cluster.environment.extend(self.server.environment());
-        cluster
-    }
-
-    pub(crate) fn run(&self, cluster: &Cluster, args: &[&str]) -> (Option<i32>, Value, String) {
-        let output = Command::new(program())
-            .args(args)
-            .args(["--output", "json", "--timeout", "20s", "--endpoints", &cluster.endpoint(0)])
-            .envs(self.server.environment())
-            .output()
-            .expect("runs");
-        let document = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        (output.status.code(), document, String::from_utf8_lossy(&output.stderr).into_owned())
-    }
-
-    pub(crate) fn done(&self, cluster: &Cluster, args: &[&str]) -> Value {
-        let (code, document, error) = self.run(cluster, args);
-        assert_eq!(code, Some(0), "{args:?}: {error}");
-        document
-    }
-}
-
-pub(crate) fn of<T>(keyspace: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
-    request
-}
-
-pub(crate) async fn put(cluster: &Cluster, keyspace: &str, n: usize, lease: i64) -> i64 {
-    let mut kv = KvClient::new(cluster.channel(0).await);
-    let key = format!("k{}", n % 17);
-    let put = PutRequest { key: key.into(), value: vec![b'x'; 10 * n].into(), lease, ..Default::default() };
-    kv.put(of(keyspace, put)).await.expect("writes").into_inner().header.expect("a header").revision
-}
-
-/// Returns etcd's hash of a keyspace at `revision`, or at the latest revision if that is 0.
-pub(crate) async fn hash(cluster: &Cluster, keyspace: &str, revision: i64) -> u32 {
-    let mut client = MaintenanceClient::new(cluster.channel(0).await);
-    client.hash_kv(of(keyspace, HashKvRequest { revision })).await.expect("a hash").into_inner().hash
-}
-
-/// Waits until a keyspace is in the bucket up to a revision, or a log up to an index.
-pub(crate) async fn shipped(stage: &Stage, cluster: &Cluster, (kind, name): (&str, &str), revision: i64) {
-    let begun = Instant::now();
-    let described = stage.done(cluster, &[kind, "describe", name]);
-    let id = u64::from_str_radix(described["id"].as_str().expect("an id"), 16).expect("hexadecimal");
-    while stage.restorable(id).await < Some(revision) {
-        assert!(begun.elapsed() < PATIENCE, "revision {revision} of {name} does not come");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Waits until the backup's manifest (catalogue) lists a keyspace or a log. The store uploads the cluster's
-/// metadata to the manifest every second.
-pub(crate) async fn catalogued(stage: &Stage, name: &str) {
-    let begun = Instant::now();
-    loop {
-        let objects = stage.server.objects();
-        let found = Command::new("grep").args(["-rlF", name]).arg(objects).output().expect("runs").stdout;
-        if String::from_utf8_lossy(&found).lines().any(|line| line.contains("/catalogue/")) {
-            return;
-        }
-        assert!(begun.elapsed() < PATIENCE, "{name} does not come");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
+use pontoon_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
@@ -127,8 +15,8 @@ async fn a_cluster_is_saved_to_a_bucket_and_comes_back() {
     stage.done(&cluster, &["keyspace", "create", "tenant"]);
     stage.done(&cluster, &["log", "create", "orders"]);
     for n in 0..40 {
-        put(&cluster, "default", n, 0).await;
-        put(&cluster, "tenant", n, 0).await;
+        put_numbered(&cluster, "default", n, 0).await;
+        put_numbered(&cluster, "tenant", n, 0).await;
         if n % 8 == 0 {
             stage.done(&cluster, &["log", "append", "orders", &format!("order {n}")]);
         }
@@ -175,11 +63,11 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
     stage.done(&cluster, &["log", "create", "orders"]);
     let mut leases = LeaseClient::new(cluster.channel(0).await);
     for id in [5, 6] {
-        leases.lease_grant(of("tenant", LeaseGrantRequest { ttl: 6000, id })).await.expect("granted");
+        leases.lease_grant(addressed(LeaseGrantRequest { ttl: 6000, id }, "tenant")).await.expect("granted");
     }
     let (mut revision, mut middle) = (0, (0, 0));
     for n in 0..120 {
-        revision = put(&cluster, "tenant", n, if n % 5 == 0 { 5 } else { 0 }).await;
+        revision = put_numbered(&cluster, "tenant", n, if n % 5 == 0 { 5 } else { 0 }).await;
         if n % 30 == 0 {
             stage.done(&cluster, &["log", "append", "orders", &format!("order {n}")]);
         }
@@ -197,7 +85,7 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
                 let delete =
                     DeleteRangeRequest { key: "k3".into(), range_end: "k5".into(), ..Default::default() };
                 KvClient::new(cluster.channel(0).await)
-                    .delete_range(of("tenant", delete))
+                    .delete_range(addressed(delete, "tenant"))
                     .await
                     .expect("deletes");
             }
@@ -240,7 +128,7 @@ async fn a_cluster_that_has_lost_all_disks_comes_back_from_the_bucket_alone() {
     assert_eq!(entries["entries"].as_array().map(Vec::len), Some(4));
     let mut leases = LeaseClient::new(new.channel(0).await);
     let left = LeaseTimeToLiveRequest { id: 5, keys: true };
-    let left = leases.lease_time_to_live(of("tenant", left)).await.expect("answers").into_inner();
+    let left = leases.lease_time_to_live(addressed(left, "tenant")).await.expect("answers").into_inner();
     assert!(left.ttl > 5000 && left.granted_ttl == 6000 && !left.keys.is_empty(), "{left:?}");
 
     // Any revision can be restored alongside the existing keyspaces.

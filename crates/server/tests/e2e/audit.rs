@@ -1,17 +1,12 @@
 //! The audit log records each change with its caller, the store that served it, and its outcome.
 
-use std::process::{Command, Output};
+use std::process::Output;
 
-use pontoon_harness::{Cluster, Open, program, retry};
+use pontoon_harness::{Cluster, Open, retry};
 use serde_json::Value;
 
 fn pontoon(cluster: &Cluster, i: usize, token: &str, args: &[&str]) -> Output {
-    Command::new(program())
-        .args(["--endpoints", &cluster.endpoint(i), "--timeout", "20s"])
-        .args(args)
-        .env("PONTOON_TOKEN", token)
-        .output()
-        .expect("the binary runs")
+    cluster.cli(i).with_timeout("20s").with_token(token).output(args)
 }
 
 fn shown(output: &Output) -> String {

@@ -2,16 +2,13 @@
 
 use std::process::{Command, Stdio};
 
-use pontoon_harness::{Cluster, Open, addressed, retry};
+use pontoon_harness::{Cluster, Open, addressed, etcdctl, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, RangeRequest,
 };
 use tonic::{Code, Request};
-
-use crate::etcdctl;
-use crate::keyspaces::{pontoon, pontoon_at};
 
 fn run(endpoint: &str, args: &[&str]) -> (bool, String) {
     let output = Command::new("etcdctl")

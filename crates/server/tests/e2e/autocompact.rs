@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cluster, pontoon, retry};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{HashKvRequest, RangeRequest};
 use tonic::Request;
-
-use crate::keyspaces::pontoon;
 
 async fn compact_revision(cluster: &Cluster, store: usize, keyspace: &str) -> i64 {
     let client = MaintenanceClient::new(cluster.channel(store).await);

@@ -1,8 +1,6 @@
 //! Backs up a cluster to a directory, and restores it into another cluster.
 
-use std::process::Command;
-
-use pontoon_harness::{Cluster, Open, program};
+use pontoon_harness::{Cluster, Open, addressed, files};
 use pontoon_node::DriverStep;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -11,40 +9,17 @@ use pontoon_proto::etcdserverpb::{
     PutRequest,
 };
 use serde_json::Value;
-use tonic::Request;
 
 use crate::drivers::{Play, points};
-use crate::restore_points::files;
 
 const USER: &str = "root:secret";
 
 fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, Value, String) {
-    let output = Command::new(program())
-        .args(args)
-        .args(["--output", "json", "--timeout", "20s", "--endpoints", &cluster.endpoint(0)])
-        .output()
-        .expect("runs");
-    let document = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    (output.status.code(), document, String::from_utf8_lossy(&output.stderr).into_owned())
+    cluster.cli(0).with_timeout("20s").try_json(args)
 }
 
 fn done(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, document, error) = run(cluster, args);
-    assert_eq!(code, Some(0), "{args:?}: {error}");
-    document
-}
-
-fn of<T>(keyspace: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
-    request
-}
-
-async fn put(cluster: &Cluster, keyspace: &str, n: usize) {
-    let mut kv = KvClient::new(cluster.channel(0).await);
-    let key = format!("k{}", n % 7);
-    let put = PutRequest { key: key.into(), value: vec![b'x'; 100 * n].into(), ..Default::default() };
-    kv.put(of(keyspace, put)).await.expect("writes");
+    cluster.cli(0).with_timeout("20s").done(args)
 }
 
 /// Enables authentication in a keyspace.
@@ -52,11 +27,11 @@ pub(crate) async fn guard(cluster: &Cluster, keyspace: &str) {
     let mut auth = AuthClient::new(cluster.channel(0).await);
     let (name, password) = USER.split_once(':').expect("both");
     let user = AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
-    auth.user_add(of(keyspace, user)).await.expect("added");
-    auth.role_add(of(keyspace, AuthRoleAddRequest { name: name.into() })).await.expect("added");
+    auth.user_add(addressed(user, keyspace)).await.expect("added");
+    auth.role_add(addressed(AuthRoleAddRequest { name: name.into() }, keyspace)).await.expect("added");
     let grant = AuthUserGrantRoleRequest { user: name.into(), role: name.into() };
-    auth.user_grant_role(of(keyspace, grant)).await.expect("granted");
-    auth.auth_enable(of(keyspace, AuthEnableRequest {})).await.expect("enabled");
+    auth.user_grant_role(addressed(grant, keyspace)).await.expect("granted");
+    auth.auth_enable(addressed(AuthEnableRequest {}, keyspace)).await.expect("enabled");
 }
 
 fn entries(cluster: &Cluster, log: &str) -> Vec<(Value, Value)> {
@@ -79,13 +54,21 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     done(&cluster, &["log", "create", "orders", "--replicas", "1"]);
     done(&cluster, &["log", "create", "quiet"]);
     for n in 0..30 {
-        put(&cluster, "default", n).await;
-        put(&cluster, "tenant", n).await;
-        put(&cluster, "zz-guarded", n).await;
+        cluster
+            .keys(0, "default")
+            .try_put(&format!("k{}", n % 7), vec![b'x'; 100 * n])
+            .await
+            .expect("writes");
+        cluster.keys(0, "tenant").try_put(&format!("k{}", n % 7), vec![b'x'; 100 * n]).await.expect("writes");
+        cluster
+            .keys(0, "zz-guarded")
+            .try_put(&format!("k{}", n % 7), vec![b'x'; 100 * n])
+            .await
+            .expect("writes");
         done(&cluster, &["log", "append", "orders", &format!("order {n}")]);
     }
     let compact = CompactionRequest { revision: 15, physical: true };
-    KvClient::new(cluster.channel(1).await).compact(of("tenant", compact)).await.expect("compacts");
+    KvClient::new(cluster.channel(1).await).compact(addressed(compact, "tenant")).await.expect("compacts");
     guard(&cluster, "zz-guarded").await;
 
     // The backup command crashes repeatedly. Its partial output is not a valid backup, but is kept.
@@ -150,12 +133,12 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     assert_eq!((entries(&other, "orders"), revision(&other, "tenant")), expected);
     assert_eq!(entries(&other, "orders").len(), 30);
     // Repeating the restore changes nothing, even after new writes, because it compares hashes at the saved revisions.
-    put(&other, "tenant", 1).await;
+    other.keys(0, "tenant").try_put("k1", [b'x'; 100]).await.expect("writes");
     let again = done(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert_eq!(again["kept"], 5, "{again}");
     // Users were restored too, so a login is required.
     let mut kv = KvClient::new(other.channel(0).await);
-    let status = kv.put(of("zz-guarded", PutRequest { key: "k".into(), ..Default::default() })).await;
+    let status = kv.put(addressed(PutRequest { key: "k".into(), ..Default::default() }, "zz-guarded")).await;
     assert!(status.expect_err("no user").message().contains("user name is empty"));
 
     // If the target cluster's copy of a log or keyspace conflicts with the backup, the restore reports that and
@@ -166,7 +149,7 @@ async fn backup_and_restore_survive_a_crash_at_each_step() {
     let tenant = done(&other, &["keyspace", "describe", "tenant"]);
     done(&other, &["keyspace", "delete", "tenant", "--id", tenant["id"].as_str().expect("an id")]);
     done(&other, &["keyspace", "create", "tenant"]);
-    put(&other, "tenant", 1).await;
+    other.keys(0, "tenant").try_put("k1", [b'x'; 100]).await.expect("writes");
     let (code, _, error) = run(&other, &["restore", shown, "--user", USER, "--bump-revision=0"]);
     assert!(
         code == Some(1) && error.contains("keyspace tenant") && error.contains("exists already"),

@@ -8,20 +8,19 @@ pub(crate) mod raw;
 
 use std::io::{Read as _, Write as _};
 
-use pontoon_harness::{Cluster, Open, PATIENCE, addressed, retry};
+use pontoon_harness::{
+    Cluster, Connection, Open, PATIENCE, addressed, json, pontoon, pontoon_at, put_request, retry,
+};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest, WatchRequest,
 };
 use tonic::transport::Channel;
 
 use self::cap::MemoryCap;
 use self::raw::{RawClient, STREAM_WINDOW_BYTES, message};
-use crate::gateway::http::Connection;
-use crate::keyspaces::{pontoon, pontoon_at};
-use crate::placement::json;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -35,10 +34,6 @@ const POOL_CAP_MIB: u64 = 384;
 /// their buffers grow by doubling, and the allocator keeps the old ones for a while.
 const WEBSOCKET_CAP_MIB: u64 = 512;
 
-fn put_request(bytes: usize) -> PutRequest {
-    PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..PutRequest::default() }
-}
-
 fn watch_request() -> WatchRequest {
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
@@ -48,7 +43,8 @@ fn watch_request() -> WatchRequest {
 async fn assert_served(channel: Channel, keyspace: &str, bytes: usize) {
     retry("a put of the second client", || async {
         let mut kv = KvClient::new(channel.clone());
-        let put = tokio::time::timeout(PATIENCE, kv.put(addressed(put_request(bytes), keyspace)));
+        let put =
+            tokio::time::timeout(PATIENCE, kv.put(addressed(put_request("k", vec![7; bytes]), keyspace)));
         match put.await.expect("the second client is blocked") {
             Err(status) if status.code() == tonic::Code::ResourceExhausted => panic!("rejected: {status}"),
             result => result.map(drop).map_err(|status| status.to_string()),
@@ -106,7 +102,8 @@ async fn requests_without_bodies_leave_slots_for_others_and_time_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn complete_puts_without_end_stream_hold_bounded_memory() {
     let cluster = single_store().await;
-    let (cap, put) = (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), message(&put_request(LARGE_VALUE_BYTES)));
+    let (cap, put) =
+        (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), message(&put_request("k", vec![7; LARGE_VALUE_BYTES])));
     let mut clients: Vec<_> = (0..4).map(|_| RawClient::connect(&cluster.endpoint(0))).collect();
     for client in &mut clients {
         for _ in 0..100 {
@@ -157,7 +154,7 @@ async fn unread_streams_do_not_block_their_connection() {
         client.send(stream, &renewals);
     }
     let put = client.open(PUT, "other");
-    client.send(put, &message(&put_request(LARGE_VALUE_BYTES)));
+    client.send(put, &message(&put_request("k", vec![7; LARGE_VALUE_BYTES])));
     client.end(put);
     while !client.responded.contains(&put) {
         client.read();

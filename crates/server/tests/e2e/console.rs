@@ -2,14 +2,11 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, free_ports, program, retry};
+use pontoon_harness::{Cluster, Open, addressed, free_ports, retry};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{PutRequest, SnapshotRequest};
-use pontoon_proto::metadata::KEYSPACE;
 use serde_json::Value;
-use tonic::Request;
 
 /// Enough puts to exceed what a store sends to a client that does not read.
 const PUTS: usize = 40;
@@ -43,20 +40,7 @@ pub(crate) fn send(port: u16, target: &str, token: &str, headers: &str, body: &s
 }
 
 pub(crate) fn pontoon(cluster: &Cluster, token: &str, args: &[&str]) -> String {
-    let output = Command::new(program())
-        .args(["--endpoints", &cluster.endpoint(0), "--timeout", "20s"])
-        .args(args)
-        .env("PONTOON_TOKEN", token)
-        .output()
-        .expect("the binary runs");
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
-
-pub(crate) fn addressed<T>(message: T, keyspace: &str) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert(KEYSPACE, keyspace.parse().expect("ASCII"));
-    request
+    cluster.cli(0).with_timeout("20s").with_token(token).run(args)
 }
 
 #[tokio::test(flavor = "multi_thread")]

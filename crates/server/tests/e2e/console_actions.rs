@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use pontoon_archive::{RewindOptions, Session, Until, rewind};
-use pontoon_harness::{Cluster, Open, free_ports, program, retry};
+use pontoon_harness::{Cli, Cluster, Open, Stage, addressed, free_ports, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, PutRequest,
@@ -14,8 +14,7 @@ use pontoon_tls::{Certificate, ClientTls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::archive::Stage;
-use crate::console::{addressed, ask, cluster, pontoon, send};
+use crate::console::{ask, cluster, pontoon, send};
 
 const OWN_PAGE: &str = "x-pontoon-console: 1\r\n";
 
@@ -298,11 +297,7 @@ fn the_metrics_listener_accepts_no_changes_that_the_admin_listener_would_not() {
         1,
         &["--metrics-listen", &metrics, "--listen-admin", &admin, "--cluster-name", "prod-eu"],
     );
-    let added = std::process::Command::new(program())
-        .args(["operator", "add", "ann", "--role=admin", "--timeout=30s", "--endpoints", &admin])
-        .output()
-        .expect("the binary runs");
-    let token = String::from_utf8_lossy(&added.stdout).lines().last().expect("a token").to_owned();
+    let token = Cli::at(&admin).with_timeout("30s").add_admin().token;
     let session = expect(200, ask(ports[0], "session", &token));
     assert_eq!((&session["read_only"], &session["store"]["cluster_name"]), (&json!(true), &json!("prod-eu")));
     let refused = expect(403, post(ports[0], "keyspace/create", &token, &create));

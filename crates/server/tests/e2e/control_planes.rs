@@ -1,18 +1,15 @@
 //! Runs the commands of the Kubernetes guide as written, and then tries one control plane's credentials on another and on the cluster.
 
-use std::path::Path;
 use std::process::{Command, Output};
 
-use pontoon_harness::{free_ports, program};
+use pontoon_harness::{Background, free_ports, program, repository, text, three_ports};
 use pontoon_proto::peer::v1::JoinRequest;
 use pontoon_proto::peer::v1::membership_client::MembershipClient;
 use pontoon_tls::{Certificate, ClientTls};
 use tonic::transport::Endpoint;
 
-use crate::security::init::{Process, three_ports};
-
 fn page() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/src/kubernetes.md");
+    let path = repository().join("docs/src/kubernetes.md");
     std::fs::read_to_string(path).expect("the page")
 }
 
@@ -20,10 +17,6 @@ fn page() -> String {
 fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     let begins = format!("```{language}\n");
     page.split(&begins).skip(1).map(|rest| rest.split("```").next().unwrap_or_default()).collect()
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 fn done(command: &mut Command) -> Output {
@@ -76,9 +69,9 @@ async fn the_page_on_kubernetes_gives_a_control_plane_its_etcd() {
     run(&(0..3).fold(init.to_owned(), local));
     let mut stores = ["n1", "n2", "n3"].map(|name| {
         let serve = serve.replace("/etc/pontoon", &at(&format!("pontoon-cluster/stores/{name}")));
-        Process::start(&serve.split_whitespace().skip(1).collect::<Vec<_>>())
+        Background::start(&serve.split_whitespace().skip(1).collect::<Vec<_>>())
     });
-    stores.iter_mut().for_each(Process::wait_ready);
+    stores.iter_mut().for_each(Background::wait_ready);
     run(&[log_in, credentials, &credentials.replace("control-a", "control-b")].join("\n"));
     let commands = shell.iter().map(|block| block.lines().count()).sum::<usize>();
     assert_eq!(commands, 5, "from empty machines to an API server");

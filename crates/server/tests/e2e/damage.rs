@@ -4,16 +4,15 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, retry};
+use pontoon_harness::{
+    Cluster, KEEP_HISTORY, addressed, noise, pontoon, pontoon_at, problem, retry, until_repaired,
+};
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use serde_json::Value;
-
-use crate::keyspaces::{pontoon, pontoon_at};
-use crate::space::noise;
 
 const NO_SCRUB: &str = "--scrub-interval=off";
 /// A value of this size has a page of its own.
@@ -29,21 +28,11 @@ fn name(keyspace: usize) -> String {
 }
 
 async fn put(cluster: &Cluster, store: usize, keyspace: usize, key: &str, value: String) {
-    let (kv, put) = (
-        cluster.kv(store).await,
-        PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() },
-    );
-    retry("put", || async {
-        kv.clone().put(addressed(put.clone(), &name(keyspace))).await.map_err(|e| e.to_string())
-    })
-    .await;
+    cluster.keys(store, &name(keyspace)).put(key, value).await;
 }
 
 async fn get(cluster: &Cluster, store: usize, keyspace: usize, key: &str) -> Result<Option<String>, String> {
-    let get = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-    let found =
-        cluster.kv(store).await.range(addressed(get, &name(keyspace))).await.map_err(|e| e.to_string())?;
-    Ok(found.into_inner().kvs.pop().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
+    cluster.keys(store, &name(keyspace)).try_get(key).await.map_err(|e| e.to_string())
 }
 
 /// Writes `swapped` in the first keyspace if `key` has the value `expected`, and returns whether it has.
@@ -125,12 +114,6 @@ async fn flip_stopped(cluster: &mut Cluster, stores: usize, victims: impl Fn(usi
     cluster.restart_all();
 }
 
-pub(crate) fn problem(cluster: &Cluster, name: &str) -> Option<Value> {
-    let (_, out, _) = pontoon(cluster, &["status", "--problems", "--output", "json"]);
-    let status: Value = serde_json::from_str(&out).ok()?;
-    status["problems"].as_array()?.iter().find(|problem| problem["name"] == name).cloned()
-}
-
 async fn until_problem(cluster: &Cluster, name: &str, severity: &str) -> Value {
     retry(name, || async {
         problem(cluster, name).filter(|it| it["severity"] == severity).ok_or_else(|| cluster.log(0))
@@ -141,13 +124,6 @@ async fn until_problem(cluster: &Cluster, name: &str, severity: &str) -> Value {
 async fn until_logged(cluster: &Cluster, store: usize, text: &str) {
     retry(text, || async {
         Some(()).filter(|()| cluster.log(store).contains(text)).ok_or_else(|| cluster.log(store))
-    })
-    .await;
-}
-
-pub(crate) async fn until_repaired(cluster: &Cluster) {
-    retry("the repair", || async {
-        problem(cluster, "data-damaged").map_or(Ok(()), |it| Err(it.to_string()))
     })
     .await;
 }

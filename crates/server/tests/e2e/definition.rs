@@ -55,11 +55,10 @@ impl Scene {
 
     /// Returns a command's standard output, or its standard error if it fails.
     fn run(&self, line: &str) -> Result<String, String> {
-        let mut command = self.cluster.command();
-        command.args(line.split_whitespace()).args(["--endpoints", &self.endpoint, "--timeout=30s"]);
-        let output = command.env("PONTOON_TOKEN", &self.token).output().expect("runs");
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        let args: Vec<_> = line.split_whitespace().collect();
+        let (code, out, error) =
+            self.cluster.cli(0).with_endpoints(&self.endpoint).with_token(&self.token).try_run(&args);
+        if code == Some(0) { Ok(out) } else { Err(error) }
     }
 
     fn json(&self, line: &str) -> Value {

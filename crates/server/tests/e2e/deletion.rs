@@ -1,34 +1,15 @@
 //! Deleting and undeleting keyspaces from the command line, interactively and from scripts.
 
-use pontoon_harness::{Cluster, PATIENCE, addressed, retry};
+use pontoon_harness::{Cluster, PATIENCE, addressed, json, pontoon, pontoon_at, retry, until};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
-use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use pontoon_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use serde_json::Value;
-
-use crate::keyspaces::{pontoon, pontoon_at};
-use crate::members::until;
-
-fn done(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {err}");
-    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
-}
 
 fn refused(cluster: &Cluster, args: &[&str], expected: i32) -> String {
     let (code, out, err) = pontoon(cluster, args);
     assert_eq!(code, Some(expected), "{args:?}: {out}{err}");
     err
-}
-
-async fn put(cluster: &Cluster, keyspace: &str, key: &str) {
-    let kv = cluster.kv(0).await;
-    let put = PutRequest { key: key.to_owned().into(), value: "v".into(), ..PutRequest::default() };
-    retry("a put", || {
-        let (mut kv, put) = (kv.clone(), put.clone());
-        async move { kv.put(addressed(put, keyspace)).await.map_err(|e| e.to_string()) }
-    })
-    .await;
 }
 
 async fn has(cluster: &Cluster, i: usize, keyspace: &str, key: &str) -> Result<bool, tonic::Status> {
@@ -38,15 +19,15 @@ async fn has(cluster: &Cluster, i: usize, keyspace: &str, key: &str) -> Result<b
 }
 
 fn deleted(cluster: &Cluster) -> Vec<Value> {
-    done(cluster, &["keyspace", "list", "--deleted"])["deleted"].as_array().cloned().expect("a list")
+    json(cluster, &["keyspace", "list", "--deleted"])["deleted"].as_array().cloned().expect("a list")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_keyspace_serves_no_client_and_is_undeleted_unchanged() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
-    done(&cluster, &["keyspace", "create", "prod"]);
-    put(&cluster, "prod", "k").await;
+    json(&cluster, &["keyspace", "create", "prod"]);
+    cluster.keys(0, "prod").put("k", "v").await;
 
     // Without a terminal, a deletion needs explicit confirmation.
     let error = refused(&cluster, &["keyspace", "delete", "prod"], 2);
@@ -65,7 +46,7 @@ async fn a_deleted_keyspace_serves_no_client_and_is_undeleted_unchanged() {
     let mut events = watch.watch(addressed(requests, "prod")).await.expect("watches").into_inner();
     assert!(events.message().await.expect("goes on").is_some_and(|event| event.created));
 
-    let answer = done(&cluster, &["keyspace", "delete", "prod", "prod"]);
+    let answer = json(&cluster, &["keyspace", "delete", "prod", "prod"]);
     assert!(answer["deleted"] == true && answer["until"].is_string(), "{answer}");
     let ended = async { while let Ok(Some(_)) = events.message().await {} };
     tokio::time::timeout(PATIENCE, ended).await.expect("the watch ends");
@@ -88,11 +69,11 @@ async fn a_deleted_keyspace_serves_no_client_and_is_undeleted_unchanged() {
     assert!(!list.contains("prod"), "{list}");
 
     // The name can be reused, and two deleted keyspaces can share it.
-    done(&cluster, &["keyspace", "create", "prod"]);
+    json(&cluster, &["keyspace", "create", "prod"]);
     assert!(!has(&cluster, 2, "prod", "k").await.expect("it serves"), "it is a new one");
     let error = refused(&cluster, &["keyspace", "undelete", "prod"], 1);
     assert!(error.contains("under another name"), "{error}");
-    done(&cluster, &["keyspace", "delete", "prod", "--yes", "--grace", "2h"]);
+    json(&cluster, &["keyspace", "delete", "prod", "--yes", "--grace", "2h"]);
     let both = deleted(&cluster);
     assert_eq!(both.len(), 2, "{both:?}");
     let error = refused(&cluster, &["keyspace", "undelete", "prod"], 1);
@@ -105,20 +86,20 @@ async fn a_deleted_keyspace_serves_no_client_and_is_undeleted_unchanged() {
     cluster.restart_all();
     cluster.leader(&[0, 1, 2]).await;
     let id = answer["id"].as_str().expect("an id");
-    done(&cluster, &["keyspace", "undelete", "prod", "--id", id, "--as", "back"]);
+    json(&cluster, &["keyspace", "undelete", "prod", "--id", id, "--as", "back"]);
     assert!(has(&cluster, 0, "back", "k").await.expect("it serves"));
-    put(&cluster, "back", "more").await;
-    done(&cluster, &["keyspace", "undelete", "prod"]);
+    cluster.keys(0, "back").put("more", "v").await;
+    json(&cluster, &["keyspace", "undelete", "prod"]);
     assert!(!has(&cluster, 1, "prod", "k").await.expect("it serves"));
     assert_eq!(deleted(&cluster), [Value::Null; 0]);
 
     // After the grace period the keyspace is purged, together with its data.
-    done(&cluster, &["keyspace", "delete", "prod", "prod", "--grace", "1s"]);
+    json(&cluster, &["keyspace", "delete", "prod", "prod", "--grace", "1s"]);
     until("its time is over", || deleted(&cluster).is_empty()).await;
     let error = refused(&cluster, &["keyspace", "undelete", "prod"], 1);
     assert!(error.contains("--deleted"), "{error}");
-    done(&cluster, &["keyspace", "delete", "back", "back"]);
-    done(&cluster, &["keyspace", "delete", "back", "--id", id, "--grace", "0"]);
+    json(&cluster, &["keyspace", "delete", "back", "back"]);
+    json(&cluster, &["keyspace", "delete", "back", "--id", id, "--grace", "0"]);
     assert_eq!(deleted(&cluster), [Value::Null; 0], "somebody needs the room");
     for i in 0..3 {
         until("nothing is left", || {

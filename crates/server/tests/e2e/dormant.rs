@@ -1,29 +1,16 @@
 //! Dormant keyspaces, which are not loaded at startup, and all events that must load them.
 
-use pontoon_harness::{Cluster, addressed, retry};
+use pontoon_harness::{Cluster, addressed, json, metric, noise, pontoon_at, retry};
 use pontoon_node::meta::AUDIT_NAME;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest};
+use pontoon_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, StatusRequest};
 use serde_json::Value;
-
-use crate::healing::metric;
-use crate::keyspaces::pontoon_at;
-use crate::placement::{json, put};
-use crate::space::noise;
 
 const KEYSPACES: usize = 12;
 /// The registry, `default` and the audit log.
 const SYSTEM_GROUPS: usize = 3;
 const ALL: [usize; 3] = [0, 1, 2];
-
-async fn get(cluster: &Cluster, i: usize, keyspace: &str, serializable: bool) -> Option<String> {
-    let range = RangeRequest { key: "k".into(), serializable, ..RangeRequest::default() };
-    let found = retry("get", || async {
-        cluster.kv(i).await.range(addressed(range.clone(), keyspace)).await.map_err(|e| e.to_string())
-    });
-    found.await.into_inner().kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
-}
 
 /// Starts a cluster with keyspaces `t0` and up. Each has a key with the keyspace's name as its value, on all stores.
 async fn filled() -> Cluster {
@@ -32,7 +19,7 @@ async fn filled() -> Cluster {
     let names: Vec<_> = (0..KEYSPACES).map(|n| format!("t{n}")).collect();
     for name in &names {
         json(&cluster, &["keyspace", "create", name]);
-        put(&cluster, 0, name, name).await;
+        cluster.keys(0, name).put("k", name).await;
     }
     for name in &names {
         until_idle(&cluster, &ALL, name).await;
@@ -103,7 +90,7 @@ async fn a_dormant_keyspace_is_opened_only_on_demand() {
     const LARGE_BYTES: usize = 200_000;
     let mut cluster = filled().await;
     // `t11` stays dormant. It outweighs the audit log, whose size changes with each operator access.
-    put(&cluster, 0, "t11", &noise(LARGE_BYTES)).await;
+    cluster.keys(0, "t11").put("k", &noise(LARGE_BYTES)).await;
     until_idle(&cluster, &ALL, "t11").await;
     kill(&mut cluster, &ALL).await;
     cluster.restart_all();
@@ -116,8 +103,8 @@ async fn a_dormant_keyspace_is_opened_only_on_demand() {
     let bytes = metric(&cluster, 0, "pontoon_keyspace_bytes").expect("the metric") as usize;
     assert_eq!(bytes / LARGE_BYTES, 1, "{bytes} bytes: a dormant keyspace counts once");
 
-    assert_eq!(get(&cluster, 0, "t0", false).await.as_deref(), Some("t0"));
-    assert_eq!(get(&cluster, 1, "t1", true).await.as_deref(), Some("t1"));
+    assert_eq!(cluster.keys(0, "t0").get("k").await.as_deref(), Some("t0"));
+    assert_eq!(cluster.keys(1, "t1").serializable().get("k").await.as_deref(), Some("t1"));
     assert_eq!(json(&cluster, &["keyspace", "describe", "t2"])["revision"], 2);
     retry("a leader", || async {
         let mut client = MaintenanceClient::new(cluster.channel(2).await);
@@ -130,8 +117,8 @@ async fn a_dormant_keyspace_is_opened_only_on_demand() {
     json(&cluster, &["keyspace", "delete", "t4", "--yes", "--grace", "0"]);
     until_dormant(&cluster, &ALL, KEYSPACES - 5).await;
     cluster.kill(2);
-    put(&cluster, 1, "t5", "by two").await;
-    assert_eq!(get(&cluster, 0, "t5", false).await.as_deref(), Some("by two"));
+    cluster.keys(1, "t5").put("k", "by two").await;
+    assert_eq!(cluster.keys(0, "t5").get("k").await.as_deref(), Some("by two"));
     cluster.kill(1);
     // With two of three stores down, no group has a leader.
     until_metric(&cluster, &[0], "pontoon_groups_without_leader", KEYSPACES - 1 + SYSTEM_GROUPS).await;
@@ -165,7 +152,7 @@ async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant()
         (0..2).for_each(|i| cluster.wait_ready(i));
     };
     start_two(&mut cluster);
-    put(&cluster, 0, "t0", "missed").await;
+    cluster.keys(0, "t0").put("k", "missed").await;
     until_idle(&cluster, &[0, 1], "t0").await;
     kill(&mut cluster, &[0, 1]).await;
     start_two(&mut cluster);
@@ -173,7 +160,7 @@ async fn a_replica_that_has_missed_something_catches_up_though_all_are_dormant()
     cluster.restart(2);
     until_dormant(&cluster, &ALL, KEYSPACES - 1).await;
     retry("it has the write", || async {
-        let value = get(&cluster, 2, "t0", true).await;
+        let value = cluster.keys(2, "t0").serializable().get("k").await;
         (value.as_deref() == Some("missed")).then_some(()).ok_or_else(|| format!("{value:?}"))
     })
     .await;
@@ -188,16 +175,16 @@ async fn a_store_is_ready_only_when_its_dormant_replicas_have_caught_up() {
     kill(&mut cluster, &[2]).await;
     let missed = "x".repeat(1 << 20);
     for _ in 0..8 {
-        put(&cluster, 0, "t0", &missed).await;
+        cluster.keys(0, "t0").put("k", &missed).await;
     }
-    put(&cluster, 0, "t0", "last").await;
+    cluster.keys(0, "t0").put("k", "last").await;
     cluster.spawn(2);
     retry("readiness", || async {
         cluster.admin(2).page("/readyz").and_then(|(code, body)| if code == 200 { Ok(()) } else { Err(body) })
     })
     .await;
     (0..2).for_each(|i| cluster.kill(i));
-    let value = get(&cluster, 2, "t0", true).await.expect("the key");
+    let value = cluster.keys(2, "t0").serializable().get("k").await.expect("the key");
     assert!(value == "last", "a stale value of {} bytes", value.len());
 }
 
@@ -214,6 +201,6 @@ async fn dormant_keyspaces_move_when_a_store_is_replaced() {
     json(&cluster, &["kick", "n3"]);
     until_metric(&cluster, &[3], "pontoon_groups", KEYSPACES + SYSTEM_GROUPS).await;
     for name in (0..KEYSPACES).map(|n| format!("t{n}")) {
-        assert_eq!(get(&cluster, 3, &name, false).await, Some(name));
+        assert_eq!(cluster.keys(3, &name).get("k").await, Some(name));
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, program, retry};
+use pontoon_harness::{ALLOWED, Cli, Cluster, KEEP_HISTORY, PATIENCE, pontoon, retry};
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::{CrashPoint, DriverStep};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -16,9 +16,7 @@ use pontoon_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, Member
 use pontoon_testing::variant;
 use serde_json::Value;
 
-use crate::failures::ALLOWED;
-use crate::keyspaces;
-use crate::saved::kill_a_restore;
+use crate::backups::killed_restore::kill_a_restore;
 
 /// A scenario that executes some of the steps at which a process can be crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,17 +183,8 @@ impl Stage {
     }
 
     fn try_with(&self, endpoints: &str, args: &[&str]) -> Result<Value, String> {
-        let output = self
-            .cluster
-            .command()
-            .args(args)
-            .args(["--output", "json", "--endpoints", endpoints])
-            .output()
-            .expect("runs");
-        if !output.status.success() {
-            return Err(String::from_utf8_lossy(&output.stderr).into_owned());
-        }
-        Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
+        let (code, document, error) = self.cluster.offline_cli().with_endpoints(endpoints).try_json(args);
+        if code == Some(0) { Ok(document) } else { Err(error) }
     }
 
     /// Whether the registry shows no replica moves in progress, and exactly these stores as members.
@@ -284,10 +273,7 @@ fn rows<'a>(value: &'a Value, field: &str) -> &'a [Value] {
 
 /// Asserts that a stopped store has logs and states only for `groups`.
 fn nothing_left(dir: &Path, groups: &[u64]) {
-    let output = Command::new(program())
-        .args(["inspect", "--output", "json", &dir.display().to_string()])
-        .output()
-        .expect("runs");
+    let output = Cli::default().output(&["inspect", "--output", "json", &dir.display().to_string()]);
     let inspected: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     let logs: Vec<_> = rows(&inspected, "groups").iter().filter_map(|g| g["group_id"].as_u64()).collect();
     assert_eq!(logs, groups, "{}: {inspected}", dir.display());
@@ -543,8 +529,7 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
     let mut cluster = Cluster::new(4, &["--election-timeout", "500ms"]).in_separate_zones().started();
     for n in 0..4 {
         let name = format!("k{n}");
-        let (code, out, err) =
-            keyspaces::pontoon(&cluster, &["keyspace", "create", &name, "--replicas", "3"]);
+        let (code, out, err) = pontoon(&cluster, &["keyspace", "create", &name, "--replicas", "3"]);
         assert_eq!(code, Some(0), "{out}{err}");
     }
     cluster.put(0, "w/a", "1").await;
@@ -559,15 +544,7 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
     }
     let recover = |args: &[&str]| {
         let dirs = survivors.each_ref().map(|dir| dir.display().to_string());
-        let output = Command::new(program())
-            .arg("recover")
-            .args(args)
-            .args(dirs)
-            .args(["--output", "json"])
-            .output()
-            .expect("runs");
-        let document: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        (output.status.code(), document, String::from_utf8_lossy(&output.stderr).into_owned())
+        Cli::default().try_json(&[&["recover"], args, &dirs.each_ref().map(String::as_str)].concat())
     };
     let words = || recover(&["plan"]).1["confirm"].as_str().map(str::to_owned);
     for point in sampled_points(Play::Recover) {
@@ -596,7 +573,7 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
             // again.
             let name = format!("k{n}");
             retry("it serves", || async {
-                let (code, out, err) = keyspaces::pontoon(&cluster, &["take-leadership", &name]);
+                let (code, out, err) = pontoon(&cluster, &["take-leadership", &name]);
                 let there =
                     code == Some(0) || err.contains("is not on this store") || err.contains("no replica");
                 if there { Ok(()) } else { Err(format!("{point}: {name}: {out}{err}")) }
@@ -604,7 +581,7 @@ async fn a_recovery_that_dies_at_each_step_is_done_by_the_next_one() {
             .await;
         }
         retry("the lost are gone", || async {
-            let (_, out, err) = keyspaces::pontoon(&cluster, &["store", "list", "--output", "json"]);
+            let (_, out, err) = pontoon(&cluster, &["store", "list", "--output", "json"]);
             let list: Value = serde_json::from_str(&out).unwrap_or_default();
             if rows(&list, "stores").len() == 2 { Ok(()) } else { Err(format!("{point}: {out}{err}")) }
         })
@@ -629,17 +606,17 @@ async fn a_restore_that_dies_at_each_step_is_done_by_the_next_one() {
     }
     let file = cluster.beside("saved");
     let file = file.to_str().expect("a printable path");
-    let (code, out, err) = keyspaces::pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
+    let (code, out, err) = pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
     assert_eq!(code, Some(0), "{out}{err}");
     let dies_at = |name: &str, point: CrashPoint| {
         let point = point.to_string();
         let args = ["keyspace", "restore", name, "--from", file, "--failure-test", &point];
-        let (code, out, err) = keyspaces::pontoon(&cluster, &args);
+        let (code, out, err) = pontoon(&cluster, &args);
         assert!(code.is_none() && err.contains("dies here"), "{point}: {code:?} {out}{err}");
     };
-    let again = |name: &str| keyspaces::pontoon(&cluster, &["keyspace", "restore", name, "--from", file]);
+    let again = |name: &str| pontoon(&cluster, &["keyspace", "restore", name, "--from", file]);
     let whole = |name: &str| {
-        let (_, out, err) = keyspaces::pontoon(&cluster, &["keyspace", "describe", name]);
+        let (_, out, err) = pontoon(&cluster, &["keyspace", "describe", name]);
         assert!(out.lines().any(|l| l.starts_with("revision") && l.ends_with(" 101")), "{name}: {out}{err}");
         assert!(!out.contains("restore"), "{out}");
     };

@@ -2,12 +2,11 @@
 
 use std::process::{Command, Stdio};
 
-use pontoon_harness::{Cluster, Process, free_ports, program, retry};
+use pontoon_harness::{
+    Cluster, Process, Stage, addressed, catalogued, free_ports, hash, page, program, retry, shipped,
+};
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-
-use crate::archive::{Stage, catalogued, hash, of, shipped};
-use crate::health::page;
 
 fn serve(directory: &tempfile::TempDir, flags: &str) -> Command {
     let mut command = Command::new(program());
@@ -188,7 +187,8 @@ async fn the_largest_value_is_restored_from_a_continuous_backup_into_a_store_wit
     // The first put is in the full backup, so that the second one is uploaded as an incremental change.
     for bytes in [1, (15 << 20) - 20] {
         let put = PutRequest { key: "large".into(), value: vec![7; bytes].into(), ..PutRequest::default() };
-        let header = cluster.kv(0).await.put(of("tenant", put)).await.expect("puts").into_inner().header;
+        let header =
+            cluster.kv(0).await.put(addressed(put, "tenant")).await.expect("puts").into_inner().header;
         shipped(&stage, &cluster, ("keyspace", "tenant"), header.expect("a header").revision).await;
     }
     catalogued(&stage, "tenant").await;

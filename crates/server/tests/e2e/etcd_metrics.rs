@@ -1,13 +1,9 @@
 //! Metrics under etcd's names: those of a store, and those that a keyspace serves to its own clients.
 
-use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_harness::{Cluster, Open, program, retry};
+use pontoon_harness::{Cluster, Connection, Open, page, retry};
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
-
-use crate::gateway::http::Connection;
-use crate::health::page;
 
 /// Returns the sum of the series whose lines begin with `name` and contain all `labels`.
 fn sum(page: &str, name: &str, labels: &[&str]) -> f64 {
@@ -71,11 +67,8 @@ async fn a_store_counts_calls_by_method_and_code_on_every_path() {
 async fn only_its_tenant_reads_the_metrics_of_a_closed_keyspace_through_any_store() {
     let cluster = Cluster::start_open(Open::Plaintext, 2, &["--keyspace-metrics"]);
     let run = |token: &str, args: &str| {
-        let mut command = Command::new(program());
-        command.args(["--endpoints", &cluster.endpoint(0), "--timeout", "30s"]).args(args.split(' '));
-        let output = command.env("PONTOON_TOKEN", token).output().expect("the binary runs");
-        assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().to_owned()
+        let out = cluster.cli(0).with_token(token).run(&args.split(' ').collect::<Vec<_>>());
+        out.lines().last().unwrap_or_default().to_owned()
     };
     let admin = run("", "operator add ann --role=admin");
     run(&admin, "keyspace create --closed --replicas=1 --storage=4MiB tenant-a");

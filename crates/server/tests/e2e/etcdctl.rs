@@ -7,34 +7,14 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use pontoon_harness::etcdctl::{attempt, available};
 use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, retry};
-
-/// Whether `etcdctl` is installed. Reports the test as skipped if not.
-pub(crate) fn available() -> bool {
-    pontoon_testing::require_command(&["etcdctl", "version"], "etcdctl (Debian package etcd-client)")
-}
 
 /// Runs etcdctl and returns its standard output; panics with both outputs if it fails.
 fn run(store: &Remote, args: &[&str], input: Option<&str>) -> String {
     let (ok, stdout, stderr) = attempt(store, args, input);
     assert!(ok, "etcdctl {args:?} against {} failed\n{stdout}\n{stderr}", store.address);
     stdout
-}
-
-/// Runs etcdctl, and returns whether it succeeded, its standard output and its standard error.
-pub(crate) fn attempt(store: &Remote, args: &[&str], input: Option<&str>) -> (bool, String, String) {
-    let mut child = store
-        .etcdctl()
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("etcdctl runs");
-    child.stdin.take().expect("piped").write_all(input.unwrap_or_default().as_bytes()).expect("writes");
-    let output = child.wait_with_output().expect("ends");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.success(), text(&output.stdout), text(&output.stderr))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -212,7 +192,7 @@ async fn less_common_etcdctl_commands_work() {
     assert!(version.contains("\"etcdserver\":\"3.6.14"), "{version}");
     // The health check has a timeout of its own, which a busy store may miss.
     retry("health", || async {
-        let (_, body) = crate::health::page(&at.address, "/health")?;
+        let (_, body) = pontoon_harness::page(&at.address, "/health")?;
         if body.contains("\"health\":\"true\"") { Ok(()) } else { Err(body) }
     })
     .await;

@@ -5,11 +5,8 @@ use serde_json::Value;
 
 /// Runs a command against the first store, which is killed last.
 fn pontoon(cluster: &Cluster, args: &[&str]) -> (i32, String) {
-    let endpoint = cluster.endpoint(0);
-    let output =
-        cluster.command().args(args).args(["--endpoints", &endpoint]).output().expect("the binary runs");
-    let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    (output.status.code().expect("no signal"), text.concat())
+    let (code, out, error) = cluster.cli(0).with_default_timeout().try_run(args);
+    (code.expect("no signal"), out + &error)
 }
 
 /// Repeats a command until it exits with `code` and its output starts with `begin`.

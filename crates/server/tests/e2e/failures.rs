@@ -4,36 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{ALLOWED, Cluster, Load, arm, died, failure_test, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
-
-use crate::crash::Load;
-
-pub(crate) const ALLOWED: &[&str] = &["--enable-failure-injection"];
-
-fn failure_test(cluster: &Cluster, i: usize, test: &str) -> (Option<i32>, String) {
-    let output = cluster
-        .command()
-        .args(["failure-test", test, "--timeout=30s", "--endpoints", &cluster.endpoint(i)])
-        .output()
-        .expect("runs");
-    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
-}
-
-pub(crate) fn arm(cluster: &Cluster, i: usize, test: &str) {
-    let (code, error) = failure_test(cluster, i, test);
-    assert_eq!(code, Some(0), "{test} on store {i}: {error}");
-}
-
-/// Waits for a store to die at an armed crash point, and restarts it.
-pub(crate) fn died(cluster: &mut Cluster, i: usize, test: &str) {
-    let code = cluster.wait_exit(i);
-    let log = cluster.log(i);
-    assert_eq!(code, None, "{test}: it was killed by a signal; its log:\n{log}");
-    let says = |l: &str| l.contains(test) && l.contains("dies here");
-    assert!(log.lines().any(says), "{test}: its log:\n{log}");
-    cluster.restart(i);
-}
 
 /// Every store shows every acknowledged write at its revision, or a later write of the same key.
 async fn verify(cluster: &Cluster, acknowledged: &BTreeMap<String, i64>) {

@@ -1,27 +1,12 @@
 //! Fair queueing among the keyspaces of a real store.
 
-use pontoon_harness::{Cluster, Open, addressed, retry};
+use pontoon_harness::{Cluster, Open, addressed, json, metric, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::GetWaitsRequest;
 use pontoon_proto::v1::turns_client::TurnsClient;
-use serde_json::Value;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
-
-use crate::keyspaces::pontoon;
-
-fn json(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {err}");
-    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
-}
-
-fn metric(cluster: &Cluster, name: &str) -> Result<f64, String> {
-    let (_, text) = cluster.admin(0).page("/metrics")?;
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    value.ok_or_else(|| format!("no metric {name}"))
-}
 
 /// Starts closed-loop writers. Dropping the set cancels their requests.
 fn writers(channel: &Channel, keyspace: &'static str, count: usize) -> JoinSet<()> {
@@ -53,11 +38,11 @@ async fn a_flood_queues_visibly_and_leaves_nothing_behind(cluster: Cluster, flag
     })
     .await;
     let p99 = |keyspace| {
-        metric(&cluster, &format!("pontoon_keyspace_queue_wait_p99_seconds{{keyspace=\"{keyspace}\"}}"))
+        metric(&cluster, 0, &format!("pontoon_keyspace_queue_wait_p99_seconds{{keyspace=\"{keyspace}\"}}"))
     };
     assert!(p99("busy").expect("the busy keyspace waits") > 0.0);
-    assert!(p99("default").is_err(), "the light keyspace never waits");
-    assert!(metric(&cluster, "pontoon_fair_queue_wait_seconds_count").expect("a histogram") > 0.0);
+    assert!(p99("default").is_none(), "the light keyspace never waits");
+    assert!(metric(&cluster, 0, "pontoon_fair_queue_wait_seconds_count").expect("a histogram") > 0.0);
     let top = json(&cluster, &["top", "--interval", "100ms"]);
     let groups = top["groups"].as_array().expect("groups");
     let waiting: Vec<_> =
@@ -68,8 +53,8 @@ async fn a_flood_queues_visibly_and_leaves_nothing_behind(cluster: Cluster, flag
 
     drop((busy, quiet));
     retry("cancelled requests leave the queue and the window", || async {
-        let waiting = metric(&cluster, "pontoon_fair_queue_waiting_requests")?;
-        let used = metric(&cluster, "pontoon_fair_queue_window_used")?;
+        let waiting = metric(&cluster, 0, "pontoon_fair_queue_waiting_requests").ok_or("no such metric")?;
+        let used = metric(&cluster, 0, "pontoon_fair_queue_window_used").ok_or("no such metric")?;
         if waiting + used == 0.0 { Ok(()) } else { Err(format!("{waiting} wait, {used} used")) }
     })
     .await;
@@ -100,5 +85,5 @@ async fn an_older_store_that_polls_for_waits_gets_no_reason_to_throttle() {
 #[test]
 fn the_flag_turns_fair_queueing_off() {
     let cluster = Cluster::start(1, &["--fair-queueing", "off"]);
-    assert_eq!(metric(&cluster, "pontoon_fair_queue_window"), Ok(0.0));
+    assert_eq!(metric(&cluster, 0, "pontoon_fair_queue_window"), Some(0.0));
 }

@@ -4,10 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{Cluster, Load, Open, all_there, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
-
-use crate::crash::{Load, all_there};
 
 fn copy(from: &Path, to: &Path) {
     let done = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp runs");
@@ -43,12 +41,8 @@ async fn has_more(cluster: &Cluster, i: usize) {
 }
 
 fn status(cluster: &Cluster, asked: usize) -> serde_json::Value {
-    let output = cluster
-        .command()
-        .args(["status", "--output", "json", "--endpoints", &cluster.endpoint(asked)])
-        .output()
-        .expect("runs");
-    serde_json::from_slice(&output.stdout).expect("JSON")
+    let (_, out, _) = cluster.cli(asked).with_default_timeout().try_run(&["status", "--output=json"]);
+    serde_json::from_str(&out).expect("JSON")
 }
 
 fn row(cluster: &Cluster, status: &serde_json::Value, store: usize) -> serde_json::Value {

@@ -1,11 +1,9 @@
 //! Flow control and the bounds of send queues, as operators and clients see them.
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cluster, json, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 use tonic::{Code, Request};
-
-use crate::keyspaces::{pontoon, pontoon_at};
 
 fn put(key: &str, class: &str) -> Request<PutRequest> {
     let (key, value) = (key.to_owned().into(), vec![7; 1000].into());
@@ -16,9 +14,7 @@ fn put(key: &str, class: &str) -> Request<PutRequest> {
 }
 
 fn status(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[&["status", "--output", "json"], args].concat());
-    assert_eq!(code, Some(0), "{err}");
-    serde_json::from_str(&out).expect("one JSON document")
+    json(cluster, &[&["status"], args].concat())
 }
 
 /// Whether all flow-control tokens have been returned to the store that reported `status`.

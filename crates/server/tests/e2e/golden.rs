@@ -5,9 +5,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, program, retry};
+use pontoon_harness::{Cli, Cluster, Open, golden_directory, retry};
 use pontoon_node::meta::{Registry, RegistryMachine};
 use serde_json::Value;
 
@@ -39,7 +38,7 @@ fn complete(golden: &Path, data: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registry_of_version_2_opens_with_all_its_data() {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-2");
+    let golden = golden_directory("registry-2");
     let mut cluster = Cluster::new_open(Open::Golden, 1, &[]);
     let data = cluster.data_dir(0).to_owned();
     copy(&golden.join("data"), &data);
@@ -60,9 +59,8 @@ async fn a_registry_of_version_2_opens_with_all_its_data() {
         } else {
             fs::read_to_string(golden.join(format!("{who}.token"))).expect("a token")
         };
-        let mut command = Command::new(program());
-        command.args(["--endpoints", &at, "--timeout", "20s", "--output", "json"]).args(args);
-        let output = command.env("PONTOON_TOKEN", token.trim()).output().expect("the binary runs");
+        let cli = Cli::at(&at).with_timeout("20s").with_token(token.trim());
+        let output = cli.output(&[args, &["--output=json"]].concat());
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         if output.status.success() {
             Ok(serde_json::from_slice::<Value>(&output.stdout).expect("JSON"))

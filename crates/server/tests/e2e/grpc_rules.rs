@@ -7,18 +7,13 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
-use pontoon_harness::{Cluster, Open, PATIENCE, addressed};
+use pontoon_harness::{Cluster, Connection, Open, PATIENCE, addressed, json, put_request};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
-use pontoon_proto::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-};
+use pontoon_proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest};
 use prost::Message;
 use tonic::{Code, Status};
-
-use crate::gateway::http::Connection;
-use crate::placement::{json, put};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -38,10 +33,6 @@ fn gzipped(message: &impl Message) -> Vec<u8> {
         Command::new("gzip").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("gzip runs");
     gzip.stdin.take().expect("piped").write_all(&message.encode_to_vec()).expect("writes");
     framed(1, &gzip.wait_with_output().expect("gzip ends").stdout)
-}
-
-fn put_of(bytes: usize) -> PutRequest {
-    PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..PutRequest::default() }
 }
 
 fn watch_of(key: &'static str) -> WatchRequest {
@@ -105,7 +96,7 @@ async fn with_forwarding() -> Cluster {
     cluster.leader(&[0, 1]).await;
     json(&cluster, &["keyspace", "create", "--replicas=1", "one"]);
     for store in 0..2 {
-        put(&cluster, store, "one", "ready").await;
+        cluster.keys(store, "one").put("k", "ready").await;
     }
     cluster
 }
@@ -116,14 +107,16 @@ async fn gzip_and_stream_deadlines_work_directly_and_forwarded() {
     let one = ("pontoon-keyspace", "one");
     for store in 0..2 {
         let bytes = 100_000 + store;
-        let reply = call(&cluster, store, PUT, &[one, GZIP], gzipped(&put_of(bytes))).await;
+        let reply =
+            call(&cluster, store, PUT, &[one, GZIP], gzipped(&put_request("k", vec![b'v'; bytes]))).await;
         assert_eq!(reply.status.code(), Code::Ok, "{reply:?}");
         let get = addressed(RangeRequest { key: "k".into(), ..RangeRequest::default() }, "one");
         let found = cluster.kv(store).await.range(get).await.expect("reads").into_inner();
-        assert_eq!(found.kvs[0].value, put_of(bytes).value);
+        assert_eq!(found.kvs[0].value, put_request("k", vec![b'v'; bytes]).value);
 
         // Message size limits apply to the uncompressed size.
-        let reply = call(&cluster, store, PUT, &[one, GZIP], gzipped(&put_of(3 << 20))).await;
+        let reply =
+            call(&cluster, store, PUT, &[one, GZIP], gzipped(&put_request("k", vec![b'v'; 3 << 20]))).await;
         assert!(reply.status.message().contains("larger than max"), "{reply:?}");
 
         let requests = [gzipped(&watch_of("a")), plain(&watch_of("b")), gzipped(&watch_of("c"))].concat();
@@ -136,7 +129,7 @@ async fn gzip_and_stream_deadlines_work_directly_and_forwarded() {
 async fn malformed_calls_are_refused_without_effect_or_error_log() {
     let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
     cluster.put(0, "other", "v").await;
-    let good = || plain(&put_of(1));
+    let good = || plain(&put_request("k", vec![b'v'; 1]));
     let cases: [(_, &[_], _, _, _); 15] = [
         (PUT, &[(":method", "GET")], good(), 405, Code::Internal),
         (PUT, &[(":method", "PUT")], good(), 405, Code::Internal),
@@ -145,8 +138,8 @@ async fn malformed_calls_are_refused_without_effect_or_error_log() {
         (PUT, &[("grpc-timeout", "soon")], good(), 400, Code::Internal),
         (PUT, &[("grpc-encoding", "snappy")], good(), 200, Code::Unimplemented),
         (PUT, &[GZIP], framed(1, b"this is not gzip, at any length"), 200, Code::InvalidArgument),
-        (PUT, &[GZIP], gzipped(&put_of(1))[..12].to_vec(), 200, Code::InvalidArgument),
-        (PUT, &[], gzipped(&put_of(1)), 200, Code::Internal),
+        (PUT, &[GZIP], gzipped(&put_request("k", vec![b'v'; 1]))[..12].to_vec(), 200, Code::InvalidArgument),
+        (PUT, &[], gzipped(&put_request("k", vec![b'v'; 1])), 200, Code::Internal),
         (PUT, &[], framed(7, b""), 200, Code::Internal),
         (PUT, &[], framed(0, &[255]), 200, Code::Internal),
         (PUT, &[], good()[..7].to_vec(), 200, Code::Internal),
@@ -194,9 +187,12 @@ async fn an_unparsable_authority_means_the_default_keyspace() {
             field(":authority", authority),
             field("content-type", "application/grpc"),
         ];
-        let request =
-            [frame(4, 0, 0, &[]), frame(1, 4, 1, &fields.concat()), frame(0, 1, 1, &plain(&put_of(n)))]
-                .concat();
+        let request = [
+            frame(4, 0, 0, &[]),
+            frame(1, 4, 1, &fields.concat()),
+            frame(0, 1, 1, &plain(&put_request("k", vec![b'v'; n]))),
+        ]
+        .concat();
         let mut socket = TcpStream::connect(cluster.endpoint(0)).expect("connects");
         socket.set_read_timeout(Some(PATIENCE)).expect("a socket");
         socket.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &request].concat()).expect("writes");
@@ -213,7 +209,9 @@ async fn an_unparsable_authority_means_the_default_keyspace() {
 /// Builds `count` nested transactions, with one put in the innermost.
 fn chain(count: usize) -> TxnRequest {
     let around = |op| TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() };
-    (1..count).fold(around(Op::RequestPut(put_of(1))), |inner, _| around(Op::RequestTxn(inner)))
+    (1..count).fold(around(Op::RequestPut(put_request("k", vec![b'v'; 1]))), |inner, _| {
+        around(Op::RequestTxn(inner))
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]

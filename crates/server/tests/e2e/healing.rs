@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, metric, retry};
 use pontoon_kv::{Command as KvCommand, Engine, EngineOptions};
 use pontoon_node::state_machine::{Committed, StateMachine as _};
 use pontoon_proto::etcdserverpb::PutRequest;
@@ -12,18 +12,7 @@ use pontoon_raft_core::types::{EntryId, GroupId};
 const DEFAULT: GroupId = GroupId(1);
 
 fn troubles(cluster: &Cluster, store: usize) -> String {
-    let status = cluster
-        .command()
-        .args(["status", "--output", "json", "--endpoints", &cluster.endpoint(store)])
-        .output()
-        .expect("the binary runs");
-    let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap_or_default();
-    status["troubles"].to_string()
-}
-
-pub(crate) fn metric(cluster: &Cluster, store: usize, name: &str) -> Option<f64> {
-    let (_, metrics) = cluster.admin(store).page("/metrics").ok()?;
-    metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+    cluster.cli(store).with_default_timeout().try_json(&["status"]).1["troubles"].to_string()
 }
 
 /// A failed engine must not leave the store's keyspaces stalled while `/livez` returns 200.
@@ -56,7 +45,7 @@ async fn a_store_whose_engine_has_failed_restarts_until_it_works() {
     cluster.put(leader, "meanwhile", "value").await;
 
     retry("the store is back", || async {
-        let restarts = metric(&cluster, failing, "pontoon_restarts_total ");
+        let restarts = metric(&cluster, failing, "pontoon_restarts_total");
         if restarts >= Some(1.0) { Ok(()) } else { Err(format!("{restarts:?}")) }
     })
     .await;
@@ -138,7 +127,7 @@ async fn a_replica_that_differs_from_the_others_is_found_and_gets_their_state() 
         assert_eq!(cluster.range(store, "a", false).await.kvs[0].value, "right 4");
     }
     retry("nothing to report any more", || async {
-        let differ: Vec<_> = (0..3).map(|i| metric(&cluster, i, "pontoon_replicas_differ ")).collect();
+        let differ: Vec<_> = (0..3).map(|i| metric(&cluster, i, "pontoon_replicas_differ")).collect();
         if differ == [Some(0.0); 3] { Ok(()) } else { Err(format!("{differ:?}")) }
     })
     .await;

@@ -1,27 +1,7 @@
 //! etcd-compatible `/health`, `/livez` and `/readyz` on the client port.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open, retry};
+use pontoon_harness::{Cluster, Connection, KEEP_HISTORY, Open, page, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
-
-use crate::gateway::http::Connection;
-
-/// Fetches a path over plain HTTP, and returns the status and the body.
-pub(crate) fn page(endpoint: &str, path: &str) -> Result<(u16, String), String> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
-    let mut answer = String::new();
-    let mut exchange = || -> std::io::Result<()> {
-        let mut stream = TcpStream::connect(endpoint)?;
-        stream.write_all(request.as_bytes())?;
-        stream.read_to_string(&mut answer).map(drop)
-    };
-    exchange().map_err(|error| error.to_string())?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("no answer")?;
-    let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or("no status")?;
-    Ok((status, body.to_owned()))
-}
 
 fn health(cluster: &Cluster, store: usize, query: &str) -> (u16, serde_json::Value) {
     let (status, body) = cluster.admin(store).page(&format!("/health{query}")).expect("answers");

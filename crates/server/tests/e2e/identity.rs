@@ -1,10 +1,7 @@
 //! One cluster stays one cluster: a wiped founder does not found it again, and a stale store learns its new members.
 
-use pontoon_harness::Cluster;
+use pontoon_harness::{Cluster, pontoon_at, until};
 use serde_json::Value;
-
-use crate::keyspaces::pontoon_at;
-use crate::members::until;
 
 /// Adds the next store through store `via`.
 fn join(cluster: &mut Cluster, via: usize) {
@@ -64,12 +61,9 @@ async fn a_wiped_sole_founder_stops_waits_or_joins() {
     cluster.extra_mut().extend([peers, "--initial-cluster-state=auto".to_owned()]);
     cluster.spawn(0);
     until("it waits", || cluster.log(0).contains("waiting until all of --peers")).await;
-    let run = |args: &[&str]| {
-        let mut command = cluster.command();
-        command.args(args).args(["--endpoints", &cluster.endpoint(0)]).output().expect("runs")
-    };
+    let run = |args: &[&str]| cluster.cli(0).output(args);
     assert!(!run(&["put", "k", "second", "--timeout=2s"]).status.success());
-    let status = String::from_utf8(run(&["status", "--timeout=30s"]).stdout).expect("UTF-8");
+    let status = String::from_utf8(run(&["status"]).stdout).expect("UTF-8");
     assert!(status.starts_with("2 groups have no leader"), "{status}");
 
     // It replaces its predecessor when the others return.

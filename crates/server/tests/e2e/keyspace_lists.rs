@@ -1,9 +1,7 @@
 //! The bulk commands with `--from`, and the command-line conveniences that need a running store.
 
-use pontoon_harness::{Cluster, Open};
+use pontoon_harness::{Cluster, Open, pontoon};
 use serde_json::{Value, json};
-
-use crate::keyspaces::pontoon;
 
 /// Runs `pontoon keyspace ARGS -o json`. Returns the exit code and the document.
 fn keyspace(cluster: &Cluster, args: &[&str]) -> (i32, Value) {

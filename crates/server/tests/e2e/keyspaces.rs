@@ -2,28 +2,12 @@
 
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, Open, addressed, retry};
+use pontoon_harness::{Cluster, Open, addressed, pontoon, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
 use pontoon_proto::v1::CreateKeyspaceRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
-
-pub(crate) fn pontoon(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
-    pontoon_at(cluster, 0, args)
-}
-
-/// Runs a command against one store, and returns its exit code, standard output and standard error.
-pub(crate) fn pontoon_at(cluster: &Cluster, i: usize, args: &[&str]) -> (Option<i32>, String, String) {
-    let output = cluster
-        .command()
-        .args(args)
-        .args(["--endpoints", &cluster.endpoint(i), "--timeout", "30s"])
-        .output()
-        .expect("runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keyspaces_are_named_by_host_by_metadata_and_kept_apart() {

@@ -1,12 +1,8 @@
 //! `--lease-reads`: a recently confirmed leader serves reads without a quorum round trip, but only if all stores honour the
 //! lease.
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cluster, in_touch, json, metric, retry, until};
 use pontoon_proto::etcdserverpb::RangeRequest;
-
-use crate::healing::metric;
-use crate::members::{in_touch, until};
-use crate::placement::json;
 
 const ALL: [usize; 3] = [0, 1, 2];
 const READS: u32 = 100;

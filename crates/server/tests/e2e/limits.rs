@@ -1,6 +1,6 @@
 //! Per-keyspace limits: a tenant over its limit gets errors, and other tenants are not affected.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, json, pontoon, put_request, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -8,7 +8,7 @@ use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use serde_json::{Value, json};
@@ -16,18 +16,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::Channel;
-
-use crate::keyspaces::pontoon;
-
-fn done(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {err}");
-    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}: {out}"))
-}
-
-fn put(key: &str, bytes: usize) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: vec![b'x'; bytes].into(), ..PutRequest::default() }
-}
 
 fn range(limit: i64) -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() }
@@ -61,15 +49,15 @@ async fn watch(channel: Channel, keyspace: &str) -> (Open, WatchResponse) {
 async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
-    done(&cluster, &["keyspace", "create", "a", "--list", "64KiB", "--watches", "1", "--leases", "1"]);
-    let described = done(&cluster, &["keyspace", "describe", "a"]);
+    json(&cluster, &["keyspace", "create", "a", "--list", "64KiB", "--watches", "1", "--leases", "1"]);
+    let described = json(&cluster, &["keyspace", "describe", "a"]);
     assert_eq!(described["limits"]["list_bytes"], 64 << 10, "{described}");
     assert_eq!(described["limits"]["storage_bytes"], Value::Null, "{described}");
     heard(&cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="leases"} 1"#).await;
 
     let mut kv = cluster.kv(0).await;
     for key in ["k1", "k2", "k3"] {
-        kv.put(addressed(put(key, 30_000), "a")).await.expect("there is room");
+        kv.put(addressed(put_request(key, vec![b'x'; 30_000]), "a")).await.expect("there is room");
     }
     let refused = kv.range(addressed(range(0), "a")).await.expect_err("90,000 bytes");
     assert_eq!(refused.code(), Code::ResourceExhausted);
@@ -84,7 +72,8 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     assert!(sizes.iter().sum::<usize>() == 3 && !sizes.contains(&3), "{sizes:?}");
     // The limit also covers reads in a write transaction. A rejected request changes nothing.
     let op = |request| RequestOp { request: Some(request) };
-    let success = vec![op(Op::RequestPut(put("other", 1))), op(Op::RequestRange(range(0)))];
+    let success =
+        vec![op(Op::RequestPut(put_request("other", vec![b'x'; 1]))), op(Op::RequestRange(range(0)))];
     let txn = TxnRequest { success, ..TxnRequest::default() };
     let refused = kv.txn(addressed(txn, "a")).await.expect_err("90,000 bytes");
     assert!(refused.message().contains("the limit of this keyspace"), "{refused}");
@@ -120,7 +109,7 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     .await;
 
     // At one request per second, some of these concurrent requests are rejected, however slow the machine is.
-    done(&cluster, &["keyspace", "limit", "a", "--requests", "1/s", "--requests-burst", "2"]);
+    json(&cluster, &["keyspace", "limit", "a", "--requests", "1/s", "--requests-burst", "2"]);
     heard(&cluster, 0, r#"of="requests_per_second"} 1"#).await;
     let flood = |keyspace: &'static str| {
         let asked: Vec<_> = (0..200)
@@ -143,10 +132,10 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     assert!(refusals.iter().all(|refused| refused.code() == Code::ResourceExhausted), "{refusals:?}");
     assert!(refused.message().contains("1 requests a second"), "{refused}");
     assert!(!refused.details().is_empty(), "google.rpc.RetryInfo");
-    let described = done(&cluster, &["keyspace", "describe", "a"]);
+    let described = json(&cluster, &["keyspace", "describe", "a"]);
     assert!(described["use"]["refused"].as_u64() >= Some(refusals.len() as u64), "{described}");
 
-    let answer = done(&cluster, &["keyspace", "limit", "a", "--requests", "none", "--storage", "2MiB"]);
+    let answer = json(&cluster, &["keyspace", "limit", "a", "--requests", "none", "--storage", "2MiB"]);
     let limits = json!({
         "storage_bytes": 2 << 20, "requests_per_second": null, "requests_burst": null, "bytes_per_second": null,
         "bytes_burst": null, "list_bytes": 64 << 10, "watches": 1, "leases": 1, "connections": null, "class": "standard",
@@ -159,7 +148,7 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     let full = retry("it is full", || {
         let mut kv = kv.clone();
         async move {
-            match kv.put(addressed(put("k", 300_000), "a")).await {
+            match kv.put(addressed(put_request("k", vec![b'x'; 300_000]), "a")).await {
                 Err(status) if status.code() == Code::ResourceExhausted => Ok(status),
                 other => Err(format!("{other:?}")),
             }
@@ -167,14 +156,14 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     })
     .await;
     assert!(full.message().contains("database space exceeded"), "{full}");
-    kv.put(addressed(put("k", 300_000), "default")).await.expect("others have room");
+    kv.put(addressed(put_request("k", vec![b'x'; 300_000]), "default")).await.expect("others have room");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_and_traffic_have_limits() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
-    done(&cluster, &["keyspace", "create", "a", "--connections", "1"]);
+    json(&cluster, &["keyspace", "create", "a", "--connections", "1"]);
     heard(&cluster, 0, r#"of="connections"} 1"#).await;
     let mut first = cluster.kv(0).await;
     first.range(addressed(range(0), "a")).await.expect("the first");
@@ -190,14 +179,14 @@ async fn connections_and_traffic_have_limits() {
     })
     .await;
 
-    done(&cluster, &["keyspace", "limit", "a", "--connections", "none", "--traffic", "1KiB/s"]);
+    json(&cluster, &["keyspace", "limit", "a", "--connections", "none", "--traffic", "1KiB/s"]);
     cluster.kill(0);
     cluster.restart(0);
     cluster.leader(&[0, 1, 2]).await;
     heard(&cluster, 0, r#"of="bytes_per_second"} 1024"#).await;
     let mut kv = cluster.kv(0).await;
     // This put overdraws the byte rate limit by so much that it takes a quarter of an hour to recover.
-    kv.put(addressed(put("k", 1 << 20), "a")).await.expect("the first may be large");
+    kv.put(addressed(put_request("k", vec![b'x'; 1 << 20]), "a")).await.expect("the first may be large");
     let refused = kv.range(addressed(range(1), "a")).await.expect_err("it is not paid off");
     assert!(refused.message().contains("1024 bytes a second"), "{refused}");
     let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "a", "--traffic", "ten/s"]);

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, Remote};
+use pontoon_harness::{ALLOWED, Cluster, KEEP_HISTORY, PATIENCE, Remote, arm};
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -28,8 +28,6 @@ use pontoon_proto::v3lockpb::lock_client::LockClient;
 use pontoon_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::Status;
 use tonic::transport::Channel;
-
-use crate::failures::{ALLOWED, arm};
 
 const TTL: Duration = Duration::from_secs(3);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);

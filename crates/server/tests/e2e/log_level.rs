@@ -1,8 +1,6 @@
 //! The log level is changed while a store runs.
 
-use pontoon_harness::{Cluster, retry};
-
-use crate::keyspaces::pontoon;
+use pontoon_harness::{Cluster, pontoon, retry};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_filter_changes_at_run_time_and_lines_name_groups_and_entries() {

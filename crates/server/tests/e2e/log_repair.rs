@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use pontoon_harness::Cluster;
+use pontoon_harness::{Cluster, until_repaired};
 
 /// Flips a bit in the first occurrence of `text` in the journal.
 fn flip_in_journal(data: &Path, text: &str) {
@@ -91,7 +91,7 @@ async fn a_single_store_with_a_zeroed_block_of_its_journal_keeps_its_keys() {
     cluster.restart(0);
     cluster.put(0, "k/after", "written").await;
     assert_eq!(cluster.range(0, "k/", false).await.kvs.len(), 41);
-    crate::damage::until_repaired(&cluster).await;
+    until_repaired(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

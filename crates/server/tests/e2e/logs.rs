@@ -6,20 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cli, Cluster, json, pontoon, retry};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{AppendLogRequest, ReadLogRequest};
 use serde_json::Value;
 use tonic::Code;
-
-use crate::keyspaces::pontoon;
-
-/// Runs a command and returns its JSON output.
-fn json(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {out}{err}");
-    serde_json::from_str(&out).unwrap_or_else(|e| panic!("{args:?}: {e}: {out}"))
-}
 
 fn entries(cluster: &Cluster, name: &str) -> Vec<(u64, String, String)> {
     let read = json(cluster, &["log", "read", name]);
@@ -167,7 +158,8 @@ async fn a_chain_of_appends_survives_the_leader_killed_and_has_each_entry_once()
     };
     progress(50).await;
     for _ in 0..3 {
-        let (_, out, err) = pontoon_on(&cluster, &["status", "--group", "chain", "--output", "json"]);
+        let (_, out, err) =
+            at_any_store(&cluster).try_run(&["status", "--group", "chain", "--output", "json"]);
         let status: Value = serde_json::from_str(&out).unwrap_or_else(|e| panic!("{e}: {out}{err}"));
         let leader = status["leader"].as_str().expect("a leader").to_owned();
         let leader = (0..3).find(|i| sid(&cluster, *i) == leader).expect("a store of this cluster");
@@ -198,18 +190,13 @@ async fn a_chain_of_appends_survives_the_leader_killed_and_has_each_entry_once()
     cluster.kill_and_check();
 }
 
-/// Runs a command against any store that responds.
-fn pontoon_on(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
-    let endpoints: Vec<_> = (0..cluster.stores.len()).map(|i| cluster.endpoint(i)).collect();
-    let output =
-        cluster.command().args(args).args(["--endpoints", &endpoints.join(",")]).output().expect("runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
+/// Returns a runner of commands at any store that responds.
+fn at_any_store(cluster: &Cluster) -> Cli {
+    cluster.cli_among(&Vec::from_iter(0..cluster.stores.len())).with_default_timeout()
 }
 
 fn sid(cluster: &Cluster, i: usize) -> String {
-    let output = cluster.command().args(["sid", "--endpoints", &cluster.endpoint(i)]).output().expect("runs");
-    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+    cluster.cli(i).with_default_timeout().try_run(&["sid"]).1.trim().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,7 +236,8 @@ async fn a_log_on_one_store_is_served_by_all_and_comes_to_a_store_that_joins_by_
         assert_eq!(page.entries.len(), 1, "store {i}");
     }
     cluster.kill(0);
-    let (code, out, err) = pontoon_on(&cluster, &["log", "append", "small", "after", "--timeout", "30s"]);
+    let (code, out, err) =
+        at_any_store(&cluster).try_run(&["log", "append", "small", "after", "--timeout", "30s"]);
     assert_eq!(code, Some(0), "{out}{err}");
     cluster.kill_and_check();
 }

@@ -4,22 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, Open, PATIENCE, Remote, retry};
+use pontoon_harness::{Cluster, Open, PATIENCE, Remote, in_touch, pontoon, put_request, retry, until};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MemberListRequest, MemberRemoveRequest,
-    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status, Streaming};
-
-use crate::keyspaces::pontoon;
-use crate::members::{in_touch, until};
 
 async fn ready(store: &Remote) {
     let start = Instant::now();
@@ -40,10 +37,6 @@ async fn watch(cluster: &Cluster, i: usize, key: &str) -> Result<Streaming<Watch
     Ok(answers)
 }
 
-fn put(key: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: "v".into(), ..PutRequest::default() }
-}
-
 /// A store must not report that it is ready while it still returns `no leader`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ready_store_serves_and_earlier_clients_wait() {
@@ -55,10 +48,10 @@ async fn a_ready_store_serves_and_earlier_clients_wait() {
         // The client port opens long before the store takes part in its groups, so this client connects
         // early.
         let mut early = cluster.tenant(i).kv().await;
-        let early = tokio::spawn(async move { early.put(put("early")).await });
+        let early = tokio::spawn(async move { early.put(put_request("early", "v")).await });
         ready(&cluster.admin(i)).await;
         let mut kv = cluster.tenant(i).kv().await;
-        kv.put(put("late")).await.expect("it said that it is ready");
+        kv.put(put_request("late", "v")).await.expect("it said that it is ready");
         let range = RangeRequest { key: "late".into(), ..RangeRequest::default() };
         assert_eq!(kv.range(range).await.expect("it said that it is ready").into_inner().count, 1);
         watch(&cluster, i, "late").await.expect("it said that it is ready");
@@ -83,7 +76,7 @@ async fn a_keyspace_that_is_asked_for_is_opened_before_others() {
     for (i, n) in [(0, KEYSPACES - 1), (1, KEYSPACES / 2), (2, KEYSPACES - 100)] {
         let (kv, name) = (cluster.kv(i).await, format!("t{n}"));
         retry("a write to one of many", || {
-            let (mut kv, mut request) = (kv.clone(), Request::new(put("k")));
+            let (mut kv, mut request) = (kv.clone(), Request::new(put_request("k", "v")));
             request.metadata_mut().insert("pontoon-keyspace", name.parse().expect("ASCII"));
             async move {
                 kv.put(request).await.map_err(|status| {
@@ -245,11 +238,11 @@ async fn asymmetric_partition(towards_follower: bool) {
     let follower = (leader + 1) % 3;
     let mut kv = cluster.tenant(follower).kv().await;
     let mut watched = watch(&cluster, follower, "k").await.expect("a watch");
-    kv.put(put("before")).await.expect("all is well");
+    kv.put(put_request("before", "v")).await.expect("all is well");
     let (from, to) = if towards_follower { (leader, follower) } else { (follower, leader) };
     lose(from, to, true);
     let began = Instant::now();
-    kv.put(put("k")).await.expect("by way of the third store");
+    kv.put(put_request("k", "v")).await.expect("by way of the third store");
     let range = RangeRequest { key: "k".into(), ..RangeRequest::default() };
     assert_eq!(kv.range(range).await.expect("by way of the third store").into_inner().count, 1);
     let event = tokio::time::timeout(PATIENCE, watched.message()).await.expect("in time");

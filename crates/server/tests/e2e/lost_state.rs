@@ -5,11 +5,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, noise, pontoon, retry, until_repaired};
 use pontoon_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use tonic::Request;
-
-use crate::keyspaces::pontoon;
 
 /// Enough values to trigger log compaction, so that the store needs a snapshot.
 const VALUES: usize = 40;
@@ -22,7 +20,7 @@ async fn fill(cluster: &Cluster, round: usize) {
 
 async fn put(cluster: &Cluster, round: usize, values: usize) {
     // Incompressible, so that the values make up most of each segment.
-    let value = crate::space::noise(1 << 20);
+    let value = noise(1 << 20);
     for n in 0..values {
         cluster.put(0, &format!("large/{round}/{}", n % 4), &value).await;
     }
@@ -191,7 +189,7 @@ async fn scrub_and_stop(cluster: &mut Cluster) {
         stores.is_some_and(|all| all.iter().all(|it| it["scrub"].is_object()))
     });
     cluster.equal_hashes().await;
-    crate::damage::until_repaired(cluster).await;
+    until_repaired(cluster).await;
     cluster.verify_backup(0, &[cluster.keyspace()]);
     (0..3).for_each(|store| cluster.signal(store, "TERM"));
     (0..3).for_each(|store| assert_eq!(cluster.wait_exit(store), Some(0)));

@@ -3,12 +3,9 @@
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 
-use pontoon_harness::{Cluster, PATIENCE, Process, addressed, free_ports, program, retry};
+use pontoon_harness::{Cluster, PATIENCE, Process, addressed, free_ports, json, pontoon, program, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
-
-use crate::keyspaces::pontoon;
-use crate::placement::{json, put};
 
 fn create(cluster: &Cluster, count: usize) -> Vec<String> {
     let (names, file): (Vec<_>, _) = ((0..count).map(|n| format!("t{n}")).collect(), cluster.beside("names"));
@@ -38,7 +35,7 @@ async fn the_next_store_may_stop_once_a_wiped_store_is_ready() {
     until_ok(&cluster, 1, "/readyz").await;
     cluster.kill(0);
     for name in &names {
-        put(&cluster, 2, name, "without n1").await;
+        cluster.keys(2, name).put("k", "without n1").await;
     }
     let (_, metrics) = cluster.admin(1).page("/metrics").expect("responds");
     assert!(metrics.contains("\npontoon_restarts_total 0\n"), "a replacement is not a fatal error");
@@ -57,10 +54,10 @@ async fn stores_stay_ready_without_a_registry_quorum_while_keyspaces_have_theirs
     };
     let survivor = keyspaces.iter().rfind(survives).expect("a keyspace on n1 and n2");
     let survivor = survivor["name"].as_str().expect("a name");
-    put(&cluster, 0, survivor, "before").await;
+    cluster.keys(0, survivor).put("k", "before").await;
     cluster.kill(2);
     cluster.kill(3);
-    put(&cluster, 0, survivor, "after").await;
+    cluster.keys(0, survivor).put("k", "after").await;
     for (store, path) in [(0, "/readyz"), (1, "/readyz"), (0, "/readyz/serving")] {
         until_ok(&cluster, store, path).await;
     }

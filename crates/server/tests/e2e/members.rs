@@ -1,77 +1,25 @@
 //! Membership changes under write load: stores join, leave, are kicked and are replaced. No acknowledged write may be lost.
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, PATIENCE, Process, addressed, program};
+use pontoon_harness::{
+    Cli, Cluster, Load, Process, addressed, all_there, etcdctl, in_touch, states, until, voters,
+};
 use pontoon_proto::etcdserverpb::PutRequest;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::crash::{Load, all_there};
-
-fn pontoon(args: &[&str]) -> Output {
-    Command::new(program()).args(args).output().expect("runs")
-}
-
-fn run_at(cluster: &Cluster, asked: usize, args: &[&str]) -> Output {
-    let endpoint = cluster.endpoint(asked);
-    cluster.command().args(args).args(["--timeout=30s", "--endpoints", &endpoint]).output().expect("runs")
-}
-
-/// Runs a command that must succeed, against one store, and returns its JSON document.
-fn json(cluster: &Cluster, asked: usize, args: &[&str]) -> Value {
-    let output = run_at(cluster, asked, &[args, &["--output", "json"]].concat());
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{args:?}: {error}\n{}", cluster.log(asked));
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{args:?}: {e}"))
-}
-
 /// The error line of a command that must fail.
 fn refused(cluster: &Cluster, asked: usize, args: &[&str]) -> String {
-    let output = run_at(cluster, asked, args);
+    let output = cluster.cli(asked).output(args);
     assert!(!output.status.success(), "{args:?} works");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Returns the state of each store by name, as the store `asked` sees it.
-fn states(cluster: &Cluster, asked: usize) -> BTreeMap<String, String> {
-    let list = json(cluster, asked, &["store", "list"]);
-    let rows = list["stores"].as_array().expect("a list").iter();
-    rows.map(|s| (text(&s["name"]), text(&s["state"]))).collect()
-}
-
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
-}
-
-/// Returns the voters of a group, from the group's Raft configuration on the store `asked`.
-fn voters(cluster: &Cluster, asked: usize, group: &str) -> Vec<String> {
-    let status = json(cluster, asked, &["status", "--group", group]);
-    let servers = status["servers"].as_array().expect("a list").iter();
-    let mut names: Vec<_> = servers.filter(|s| s["role"] == "voter").map(|s| text(&s["name"])).collect();
-    names.sort();
-    names
-}
-
-/// Returns the number of stores that the store `asked` can reach, including itself.
-pub(crate) fn in_touch(cluster: &Cluster, asked: usize) -> usize {
-    let status = json(cluster, asked, &["status"]);
-    let connections = status["connections"].as_array().expect("a list").iter();
-    let answers = |c: &&Value| c["lane"] == "control" && c["direction"] == "out" && c["connected"] == true;
-    1 + connections.filter(answers).count()
-}
-
-/// Waits until `holds` returns true.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < PATIENCE, "waited too long until {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 fn names(n: std::ops::RangeInclusive<usize>) -> Vec<String> {
@@ -85,12 +33,12 @@ fn is_empty(dir: &Path) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_grows_from_one_to_five_while_it_is_written_to() {
     let mut cluster = Cluster::new(1, &["--election-timeout", "500ms"]).in_separate_zones().started();
-    json(&cluster, 0, &["keyspace", "create", "three"]);
+    cluster.cli(0).json(&["keyspace", "create", "three"]);
     let load = Load::start(&cluster, 2).await;
     load.progress(50).await;
     // Returns the term of the keyspace named `default`, and how long ago the first store won its election.
     let elected = |cluster: &Cluster| {
-        let status = json(cluster, 0, &["status", "--group", "default"]);
+        let status = cluster.cli(0).json(&["status", "--group", "default"]);
         (status["term"].clone(), status["last_election"]["won_ms_ago"].as_u64())
     };
     let before = elected(&cluster);
@@ -112,7 +60,7 @@ async fn a_cluster_grows_from_one_to_five_while_it_is_written_to() {
             assert!(now.1 >= expected && before.1.is_some(), "{before:?}, {passed} ms later {now:?}");
         }
     }
-    let three = json(&cluster, 0, &["keyspace", "describe", "three"]);
+    let three = cluster.cli(0).json(&["keyspace", "describe", "three"]);
     assert_eq!(three["replicas"].as_array().map(Vec::len), Some(3), "{three}");
     let acknowledged = load.end().await;
     all_there(&cluster, &[0, 1, 2, 3, 4], &acknowledged).await;
@@ -154,10 +102,10 @@ async fn writes_do_not_fail_while_replicas_move() {
     const KEYSPACES: usize = 12;
     let mut cluster = Cluster::new(3, &[]).in_separate_zones().started();
     for n in 0..KEYSPACES {
-        json(&cluster, 0, &["keyspace", "create", &format!("k{n}")]);
+        cluster.cli(0).json(&["keyspace", "create", &format!("k{n}")]);
     }
     let rests =
-        |cluster: &Cluster| json(cluster, 1, &["moves"])["moves"].as_array().is_some_and(Vec::is_empty);
+        |cluster: &Cluster| cluster.cli(1).json(&["moves"])["moves"].as_array().is_some_and(Vec::is_empty);
     let stop = [CancellationToken::new(), CancellationToken::new()];
     let mut first = write_through(&cluster, &[0], KEYSPACES, &stop[0]).await;
     let mut others = write_through(&cluster, &[1, 2], KEYSPACES, &stop[1]).await;
@@ -165,7 +113,7 @@ async fn writes_do_not_fail_while_replicas_move() {
     cluster.spawn_joining(3, &[0]);
     cluster.wait_ready(3);
     until("the new store has its share", || {
-        let stores = json(&cluster, 1, &["store", "list"]);
+        let stores = cluster.cli(1).json(&["store", "list"]);
         let share = stores["stores"][3]["replicas"].as_u64().expect("a count");
         share >= 3 * KEYSPACES as u64 / 4 && rests(&cluster)
     })
@@ -174,7 +122,7 @@ async fn writes_do_not_fail_while_replicas_move() {
     while let Some(writer) = first.join_next().await {
         assert_eq!(writer.expect("no panic"), Ok(()));
     }
-    json(&cluster, 1, &["kick", "n1"]);
+    cluster.cli(1).json(&["kick", "n1"]);
     until("the first store is gone", || states(&cluster, 1).len() == 3 && rests(&cluster)).await;
     stop[1].cancel();
     while let Some(writer) = others.join_next().await {
@@ -188,8 +136,8 @@ async fn writes_do_not_fail_while_replicas_move() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_is_not_removed_while_its_store_writes_through_it() {
     let cluster = Cluster::new(4, &[]).in_separate_zones().started();
-    json(&cluster, 0, &["keyspace", "create", "k0"]);
-    json(&cluster, 0, &["keyspace", "create", "deleted", "--replicas=4"]);
+    cluster.cli(0).json(&["keyspace", "create", "k0"]);
+    cluster.cli(0).json(&["keyspace", "create", "deleted", "--replicas=4"]);
     let (all, before) = (names(1..=4), voters(&cluster, 0, "k0"));
     let [from, to] =
         [true, false].map(|has| all.iter().position(|it| before.contains(it) == has).expect("a store"));
@@ -208,7 +156,7 @@ async fn a_replica_is_not_removed_while_its_store_writes_through_it() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     stop.cancel();
     assert_eq!(writers.join_all().await, [Ok(()), Ok(()), Ok(())]);
-    let members = || json(&cluster, to, &["status", "--group", "k0"])["servers"].as_array().map(Vec::len);
+    let members = || cluster.cli(to).json(&["status", "--group", "k0"])["servers"].as_array().map(Vec::len);
     until("the old replica is removed", || members() == Some(3)).await;
 }
 
@@ -224,14 +172,18 @@ async fn the_leader_and_a_follower_leave_and_never_come_back() {
         // The leader leaves first, then a follower.
         let goes =
             if remaining == 3 { leader } else { there.into_iter().find(|i| *i != leader).expect("two") };
-        let left = json(&cluster, goes, &["leave"]);
+        let left = cluster.cli(goes).json(&["leave"]);
         assert_eq!(
             (text(&left["name"]), text(&left["state"])),
             (cluster.stores[goes].name.clone(), "left".to_owned())
         );
         assert_eq!(cluster.wait_exit(goes), Some(0), "{}", cluster.log(goes));
-        let inspected =
-            pontoon(&["inspect", "--output", "json", &cluster.data_dir(goes).display().to_string()]);
+        let inspected = Cli::default().output(&[
+            "inspect",
+            "--output",
+            "json",
+            &cluster.data_dir(goes).display().to_string(),
+        ]);
         let inspected: Value = serde_json::from_slice(&inspected.stdout).expect("JSON");
         assert_eq!(inspected["state"], "left");
         cluster.spawn(goes);
@@ -253,12 +205,12 @@ async fn the_leader_and_a_follower_leave_and_never_come_back() {
 async fn a_store_that_dies_while_a_replica_catches_up_on_it_can_be_kicked() {
     let mut cluster = Cluster::start(3, &["--enable-failure-injection"]);
     // With a single replica, the leader cannot change. A new leader would forget the pending catch-up.
-    json(&cluster, 0, &["keyspace", "create", "one", "--replicas", "1"]);
-    let one = json(&cluster, 0, &["keyspace", "describe", "one"])["replicas"][0].clone();
-    let holder = (0..3).find(|i| json(&cluster, *i, &["sid"])["store"] == one).expect("one of them");
+    cluster.cli(0).json(&["keyspace", "create", "one", "--replicas", "1"]);
+    let one = cluster.cli(0).json(&["keyspace", "describe", "one"])["replicas"][0].clone();
+    let holder = (0..3).find(|i| cluster.cli(*i).json(&["sid"])["store"] == one).expect("one of them");
     let target = (holder + 1) % 3;
     let name = cluster.stores[target].name.clone();
-    assert!(run_at(&cluster, target, &["failure-test", "stop-raft-rpc"]).status.success());
+    assert!(cluster.cli(target).output(&["failure-test", "stop-raft-rpc"]).status.success());
     until("the new replica is catching up", || {
         // The move cannot finish, so the command times out.
         let mut command = cluster.command();
@@ -266,23 +218,26 @@ async fn a_store_that_dies_while_a_replica_catches_up_on_it_can_be_kicked() {
         let mut moving = command.args(["--endpoints", &cluster.endpoint(holder)]).spawn().expect("runs");
         std::thread::sleep(Duration::from_secs(1));
         let _ = (moving.kill(), moving.wait());
-        json(&cluster, holder, &["status", "--group", "one"]).to_string().contains("catch-up")
+        cluster.cli(holder).json(&["status", "--group", "one"]).to_string().contains("catch-up")
     })
     .await;
     cluster.kill(target);
-    assert_eq!(json(&cluster, holder, &["kick", &name, "--wait", "60s"])["state"], "kicked");
-    assert_eq!(json(&cluster, holder, &["keyspace", "describe", "one"])["replicas"], Value::Array(vec![one]));
+    assert_eq!(cluster.cli(holder).json(&["kick", &name, "--wait", "60s"])["state"], "kicked");
+    assert_eq!(
+        cluster.cli(holder).json(&["keyspace", "describe", "one"])["replicas"],
+        Value::Array(vec![one])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_store_is_kicked_and_replaced_by_a_new_directory() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     // When its only store dies, this keyspace has no quorum, so its replica cannot be removed.
-    json(&cluster, 0, &["keyspace", "create", "one", "--replicas", "1"]);
-    let one = json(&cluster, 0, &["keyspace", "describe", "one"])["replicas"][0].clone();
+    cluster.cli(0).json(&["keyspace", "create", "one", "--replicas", "1"]);
+    let one = cluster.cli(0).json(&["keyspace", "describe", "one"])["replicas"][0].clone();
     let load = Load::start(&cluster, 2).await;
     load.progress(50).await;
-    let ids: Vec<_> = (0..3).map(|i| json(&cluster, i, &["sid"])["store"].clone()).collect();
+    let ids: Vec<_> = (0..3).map(|i| cluster.cli(i).json(&["sid"])["store"].clone()).collect();
     let victim = (0..3).find(|i| ids[*i] == one).expect("one of them");
     let others: Vec<_> = (0..3).filter(|i| *i != victim).collect();
     cluster.kill(victim);
@@ -292,16 +247,16 @@ async fn a_dead_store_is_kicked_and_replaced_by_a_new_directory() {
     // A new store with the same name and address waits until the dead one is removed, and logs the reason.
     cluster.spawn_joining(victim, &others);
     until("the joiner says what is in its way", || cluster.log(victim).contains("kick that store")).await;
-    let kicked = json(&cluster, others[0], &["kick", &name, "--detach"]);
+    let kicked = cluster.cli(others[0]).json(&["kick", &name, "--detach"]);
     assert_eq!(kicked["state"], "leaving");
     cluster.wait_ready(victim);
     // The store cannot be removed while it holds the keyspace without a quorum, until that keyspace is
     // deleted.
     let error = refused(&cluster, others[0], &["kick", &text(&ids[victim]), "--wait", "2s"]);
     assert!(error.contains("still has 1 replicas"), "{error}");
-    let id = text(&json(&cluster, others[0], &["keyspace", "describe", "one"])["id"]);
-    json(&cluster, others[0], &["keyspace", "delete", "one", "--id", &id]);
-    assert_eq!(json(&cluster, others[0], &["kick", &text(&ids[victim])])["state"], "kicked");
+    let id = text(&cluster.cli(others[0]).json(&["keyspace", "describe", "one"])["id"]);
+    cluster.cli(others[0]).json(&["keyspace", "delete", "one", "--id", &id]);
+    assert_eq!(cluster.cli(others[0]).json(&["kick", &text(&ids[victim])])["state"], "kicked");
     load.progress(50).await;
     until("all are members", || states(&cluster, others[1]).values().filter(|s| *s == "member").count() == 3)
         .await;
@@ -326,13 +281,13 @@ async fn a_store_that_runs_is_kicked_by_its_address_and_stops() {
     let error = refused(&cluster, others[0], &["kick", "nobody"]);
     assert!(error.contains("there is no store"), "{error}");
     let address = format!("127.0.0.1:{}", cluster.stores[victim].peer);
-    assert_eq!(json(&cluster, others[0], &["kick", &address])["state"], "kicked");
+    assert_eq!(cluster.cli(others[0]).json(&["kick", &address])["state"], "kicked");
     assert_eq!(cluster.wait_exit(victim), Some(2), "{}", cluster.log(victim));
     cluster.spawn(victim);
     assert_eq!(cluster.wait_exit(victim), Some(2), "it starts again");
     // Kicking the same store again has no further effect.
     let name = cluster.stores[victim].name.clone();
-    assert_eq!(json(&cluster, others[1], &["kick", &name])["state"], "kicked");
+    assert_eq!(cluster.cli(others[1]).json(&["kick", &name])["state"], "kicked");
     let acknowledged = load.end().await;
     all_there(&cluster, &others, &acknowledged).await;
 }
@@ -366,7 +321,7 @@ async fn a_joiner_that_is_killed_again_and_again_joins() {
 async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
     let mut cluster = Cluster::new(4, &["--election-timeout", "500ms"]).in_separate_zones().started();
     for i in 0..12 {
-        json(&cluster, 0, &["keyspace", "create", &format!("k{i}"), "--replicas", "3"]);
+        cluster.cli(0).json(&["keyspace", "create", &format!("k{i}"), "--replicas", "3"]);
     }
     let load = Load::start(&cluster, 2).await;
     load.progress(20).await;
@@ -374,14 +329,14 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
     cluster.spawn_joining(4, &[0]);
     cluster.wait_ready(4);
     // Store 3 must survive to finish its leave, so another store has to be the leader.
-    let ids = [0, 1, 2, 4].map(|i| (i, json(&cluster, i, &["sid"])["store"].clone()));
-    until("store 1 leads", || run_at(&cluster, 1, &["take-leadership", "meta"]).status.success()).await;
-    assert_eq!(json(&cluster, 3, &["leave", "--detach"])["state"], "leaving");
+    let ids = [0, 1, 2, 4].map(|i| (i, cluster.cli(i).json(&["sid"])["store"].clone()));
+    until("store 1 leads", || cluster.cli(1).output(&["take-leadership", "meta"]).status.success()).await;
+    assert_eq!(cluster.cli(3).json(&["leave", "--detach"])["state"], "leaving");
     let mut leader = None;
     until("replicas move under a leader that stays", || {
         let is_moving =
-            json(&cluster, 0, &["moves"])["moves"].as_array().is_some_and(|moves| !moves.is_empty());
-        let meta = json(&cluster, 0, &["status", "--group", "meta"]);
+            cluster.cli(0).json(&["moves"])["moves"].as_array().is_some_and(|moves| !moves.is_empty());
+        let meta = cluster.cli(0).json(&["status", "--group", "meta"]);
         leader = ids.iter().find(|(_, id)| *id == meta["leader"]).map(|(i, _)| *i);
         is_moving && leader.is_some()
     })
@@ -393,9 +348,9 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
     cluster.restart(leader);
     assert_eq!(cluster.wait_exit(3), Some(0), "{}", cluster.log(3));
     until("store 1 has applied the removal", || states(&cluster, 1).len() == 4).await;
-    until("nothing moves", || json(&cluster, 1, &["moves"])["moves"].as_array().is_some_and(Vec::is_empty))
+    until("nothing moves", || cluster.cli(1).json(&["moves"])["moves"].as_array().is_some_and(Vec::is_empty))
         .await;
-    let list = json(&cluster, 1, &["store", "list"]);
+    let list = cluster.cli(1).json(&["store", "list"]);
     let loads: Vec<_> = list["stores"]
         .as_array()
         .expect("a list")
@@ -404,7 +359,7 @@ async fn the_leader_of_the_meta_group_dies_in_the_midst_of_moves() {
         .collect();
     assert_eq!(loads.len(), 4);
     assert!(loads.iter().max().expect("four") - loads.iter().min().expect("four") <= 1, "{loads:?}");
-    let keyspaces = json(&cluster, 1, &["keyspace", "list"]);
+    let keyspaces = cluster.cli(1).json(&["keyspace", "list"]);
     for keyspace in keyspaces["keyspaces"].as_array().expect("a list") {
         let wanted = keyspace["replicas_wanted"].as_u64().map(|n| n.min(4) as usize);
         assert_eq!(keyspace["replicas"].as_array().map(Vec::len), wanted, "{keyspace}");
@@ -429,12 +384,12 @@ async fn leaving_the_cluster_with_some_servers_down() {
     cluster.put(0, "w/refused", "2").await;
     cluster.restart(3);
     until("one of them is back", || in_touch(&cluster, 2) == 4).await;
-    assert_eq!(json(&cluster, 2, &["leave"])["state"], "left");
+    assert_eq!(cluster.cli(2).json(&["leave"])["state"], "left");
     assert_eq!(cluster.wait_exit(2), Some(0), "{}", cluster.log(2));
-    assert_eq!(json(&cluster, 3, &["leave"])["state"], "left");
+    assert_eq!(cluster.cli(3).json(&["leave"])["state"], "left");
     assert_eq!(cluster.wait_exit(3), Some(0), "{}", cluster.log(3));
     // Two of the three remaining stores are up. The third can be kicked although it is down.
-    assert_eq!(json(&cluster, 0, &["kick", "n5"])["state"], "kicked");
+    assert_eq!(cluster.cli(0).json(&["kick", "n5"])["state"], "kicked");
     cluster.put(1, "w/after", "3").await;
     assert_eq!(cluster.range(1, "w/", false).await.kvs.len(), 3);
     cluster.spawn(4);
@@ -445,7 +400,7 @@ async fn leaving_the_cluster_with_some_servers_down() {
 async fn a_leave_resumes_after_a_restart_of_the_leaving_store() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "500ms"]);
     cluster.put(0, "w/a", "1").await;
-    assert_eq!(json(&cluster, 2, &["leave", "--detach"])["state"], "leaving");
+    assert_eq!(cluster.cli(2).json(&["leave", "--detach"])["state"], "leaving");
     // The removal of n3's replicas starts a second after the request, and by then n2 is down. Of the two voters
     // that would remain, only n1 is up, so the leave waits until n2 restarts.
     cluster.kill(1);
@@ -462,7 +417,7 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
     let mut cluster = Cluster::new(2, &["--election-timeout", "500ms"]);
     let dirs: Vec<_> = (0..2).map(|i| cluster.data_dir(i).display().to_string()).collect();
     let peers: Vec<_> = cluster.stores.iter().map(|s| format!("127.0.0.1:{}", s.peer)).collect();
-    let created = pontoon(&[
+    let created = Cli::default().output(&[
         "create-cluster",
         &dirs[0],
         "--name",
@@ -474,10 +429,11 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
     ]);
     let created: Value = serde_json::from_slice(&created.stdout).expect("JSON");
     let cid = text(&created["cluster"]);
-    let again = pontoon(&["create-cluster", &dirs[0], "--name", "n1", "--advertise-peer", &peers[0]]);
+    let again =
+        Cli::default().output(&["create-cluster", &dirs[0], "--name", "n1", "--advertise-peer", &peers[0]]);
     assert_eq!(again.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&again.stderr).contains("is not empty"));
-    let own = pontoon(&[
+    let own = Cli::default().output(&[
         "join-cluster",
         &dirs[1],
         "--name",
@@ -502,7 +458,7 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
             "--remote",
         ];
         // Pass several peer addresses in one flag. The first one is unreachable.
-        let done = pontoon(&[&args[..], &["127.0.0.1:1", &peers[0]]].concat());
+        let done = Cli::default().output(&[&args[..], &["127.0.0.1:1", &peers[0]]].concat());
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     };
     cluster.spawn_prepared(0);
@@ -514,7 +470,7 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
     assert!(cluster.log(1).contains(&format!("this is cluster {cid}")), "{}", cluster.log(1));
     std::fs::remove_dir_all(cluster.data_dir(1)).expect("removed");
     join(&cid);
-    let inspected = pontoon(&["inspect", "--output", "json", &dirs[1]]);
+    let inspected = Cli::default().output(&["inspect", "--output", "json", &dirs[1]]);
     let inspected: Value = serde_json::from_slice(&inspected.stdout).expect("JSON");
     assert_eq!(inspected["state"], "joining");
     assert_eq!(
@@ -529,8 +485,8 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
     let wished = inspected["store"].clone();
     cluster.spawn_prepared(1);
     cluster.wait_ready(1);
-    assert_eq!(text(&json(&cluster, 1, &["cid"])["cluster"]), cid);
-    assert_eq!(json(&cluster, 1, &["sid"])["store"], wished);
+    assert_eq!(text(&cluster.cli(1).json(&["cid"])["cluster"]), cid);
+    assert_eq!(cluster.cli(1).json(&["sid"])["store"], wished);
     until("both are members", || states(&cluster, 0).values().all(|s| s == "member")).await;
     until("default is on both", || voters(&cluster, 1, "default") == names(1..=2)).await;
 }
@@ -547,7 +503,7 @@ async fn a_store_that_comes_back_at_another_address_is_found() {
     assert_eq!(cluster.range(2, "w/", false).await.kvs.len(), 2);
     let address = format!("127.0.0.1:{}", cluster.stores[2].peer);
     until("the others know the new address", || {
-        let list = json(&cluster, 0, &["store", "list"]);
+        let list = cluster.cli(0).json(&["store", "list"]);
         list["stores"].as_array().expect("a list").iter().any(|s| s["address"] == address.as_str())
     })
     .await;
@@ -558,14 +514,14 @@ async fn a_store_that_comes_back_at_another_address_is_found() {
 
 /// Runs an etcdctl command that must succeed.
 fn etcdctl(cluster: &Cluster, asked: usize, args: &[&str]) -> String {
-    let (ok, stdout, stderr) = crate::etcdctl::attempt(&cluster.admin(asked), args, None);
+    let (ok, stdout, stderr) = etcdctl::attempt(&cluster.admin(asked), args, None);
     assert!(ok, "etcdctl {args:?} failed\n{stdout}\n{stderr}");
     stdout
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_adds_promotes_updates_and_removes_members() {
-    if !crate::etcdctl::available() {
+    if !etcdctl::available() {
         return;
     }
     let mut cluster = Cluster::new(3, &["--election-timeout", "500ms"]).in_separate_zones().started();
@@ -577,7 +533,7 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     let list = etcdctl(&cluster, 2, &["member", "list"]);
     let row = list.lines().find(|l| l.contains(&url)).expect("the place is kept").to_owned();
     assert!(row.contains(&id) && row.contains("unstarted") && row.ends_with("true"), "{list}");
-    let (ok, _, error) = crate::etcdctl::attempt(&cluster.admin(0), &["member", "promote", &id], None);
+    let (ok, _, error) = etcdctl::attempt(&cluster.admin(0), &["member", "promote", &id], None);
     assert!(!ok && error.contains("in sync with leader"), "{error}");
     // Change the address of a member that has not started yet, and change it back.
     etcdctl(&cluster, 0, &["member", "update", &id, "--peer-urls=https://127.0.0.1:1"]);
@@ -585,7 +541,7 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     cluster.spawn_existing(3);
     cluster.wait_ready(3);
     // Strip leading zeros from the store id, because etcdctl prints member ids without them.
-    assert_eq!(text(&json(&cluster, 3, &["sid"])["store"]).trim_start_matches('0'), id);
+    assert_eq!(text(&cluster.cli(3).json(&["sid"])["store"]).trim_start_matches('0'), id);
     assert_eq!(etcdctl(&cluster, 3, &["get", "w/a", "--print-value-only"]), "1\n", "a learner passes it on");
     assert_eq!(voters(&cluster, 0, "meta"), names(1..=3));
     etcdctl(&cluster, 1, &["member", "promote", &id]);
@@ -594,6 +550,6 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     etcdctl(&cluster, 0, &["member", "remove", &id]);
     assert_eq!(cluster.wait_exit(3), Some(2), "{}", cluster.log(3));
     assert_eq!(etcdctl(&cluster, 1, &["member", "list"]).lines().count(), 3);
-    let (ok, _, error) = crate::etcdctl::attempt(&cluster.admin(0), &["member", "remove", &id], None);
+    let (ok, _, error) = etcdctl::attempt(&cluster.admin(0), &["member", "remove", &id], None);
     assert!(!ok && error.to_lowercase().contains("not found"), "{error}");
 }

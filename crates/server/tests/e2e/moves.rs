@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use pontoon_etcd_file::EtcdFile;
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, etcdctl, latest_hash, pontoon, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
@@ -17,16 +17,6 @@ use pontoon_tls::testing::Authority;
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::etcdctl;
-use crate::keyspaces::pontoon;
-use crate::saved::hash;
-
-fn done(cluster: &Cluster, args: &[&str]) -> String {
-    let (code, out, err) = pontoon(cluster, args);
-    assert_eq!(code, Some(0), "{args:?}: {out}{err}");
-    out
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
@@ -37,11 +27,11 @@ async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
         let name = format!("from-{}", version.replace('.', "-"));
         let from = files.join(format!("etcd-{version}.snapshot"));
         let from = from.to_str().expect("a printable path");
-        let out = done(&cluster, &["keyspace", "restore", &name, "--from", from]);
+        let out = cluster.cli(0).run(&["keyspace", "restore", &name, "--from", from]);
         assert!(out.contains("revision 49") && out.contains(&hash.to_string()), "{out}");
         let to = cluster.beside(&name);
         let path = to.to_str().expect("a printable path");
-        let out = done(&cluster, &["keyspace", "save", &name, "--format", "etcd", "--to", path]);
+        let out = cluster.cli(0).run(&["keyspace", "save", &name, "--format", "etcd", "--to", path]);
         assert!(out.contains("revision 49") && out.contains(&hash.to_string()), "{out}");
         let (was, is) = (EtcdFile::open(Path::new(from)), EtcdFile::open(&to));
         let (was, is) = (was.expect("a snapshot"), is.expect("a snapshot"));
@@ -70,7 +60,7 @@ async fn files_of_etcd_come_in_and_go_out_with_the_same_hash() {
     let data = cluster.beside("data");
     etcdctl(&["snapshot", "restore", file, "--data-dir", data.to_str().expect("a printable path")]);
     let out =
-        done(&cluster, &["keyspace", "restore", "a-member", "--from", data.to_str().expect("printable")]);
+        cluster.cli(0).run(&["keyspace", "restore", "a-member", "--from", data.to_str().expect("printable")]);
     assert!(out.contains("revision 2"), "{out}");
 }
 
@@ -134,12 +124,18 @@ async fn a_running_etcd_is_followed_until_the_cut_over() {
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", "/dev/null"]);
     assert_eq!(code, Some(1), "{err}");
 
-    let out = done(
-        &cluster,
-        &["keyspace", "import", "copy", "--from", &from, "--cut-over", "--quiet-for=0s", "--watch-for=0s"],
-    );
+    let out = cluster.cli(0).run(&[
+        "keyspace",
+        "import",
+        "copy",
+        "--from",
+        &from,
+        "--cut-over",
+        "--quiet-for=0s",
+        "--watch-for=0s",
+    ]);
     assert!(out.contains("takes over at revision 58"), "{out}");
-    assert_eq!(hash(&cluster, 0, "copy").await, hash(&etcd, 0, "default").await);
+    assert_eq!(latest_hash(&cluster, 0, "copy").await, latest_hash(&etcd, 0, "default").await);
     let mut client = LeaseClient::new(cluster.channel(0).await);
     let mut request = Request::new(LeaseLeasesRequest {});
     request.metadata_mut().insert("pontoon-keyspace", "copy".parse().expect("ASCII"));
@@ -258,8 +254,8 @@ async fn an_etcd_is_kept_up_to_date() {
         let range =
             DeleteRangeRequest { key: "k".into(), range_end: "k18".into(), ..DeleteRangeRequest::default() };
         cluster.kv(0).await.delete_range(range).await.expect("deleted");
-        done(&cluster, &export);
-        assert_eq!(hash(&etcd, 0, "default").await, hash(&cluster, 0, "default").await);
+        cluster.cli(0).run(&export);
+        assert_eq!(latest_hash(&etcd, 0, "default").await, latest_hash(&cluster, 0, "default").await);
     }
     // If another client has written to the target etcd, the export fails.
     etcd.put(0, "k000", "mine").await;

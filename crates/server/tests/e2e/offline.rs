@@ -1,16 +1,16 @@
 //! `inspect` and `check-cluster` on the data directories of a cluster that ran under faults and was then stopped.
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
-use pontoon_harness::{Cluster, program};
+use pontoon_harness::{Cli, Cluster};
 use pontoon_raft_core::types::{GroupId, HardState, ReplicaId, StoreId, Term};
 use pontoon_storage::records::{Event, StoreRecords};
 use pontoon_storage::{Batch, GroupWrite, LogStore, Options};
 use serde_json::Value;
 
 fn pontoon(args: &[&str]) -> Output {
-    Command::new(program()).args(args).output().expect("the binary runs")
+    Cli::default().output(args)
 }
 
 fn text(path: &Path) -> &str {

@@ -3,25 +3,16 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Output;
 
-use pontoon_harness::{Cluster, Open, program};
+use pontoon_harness::{Cli, Cluster, Open, text};
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::{ListStoresRequest, StatusRequest};
 use tonic::Code;
 
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
-
 /// Runs a command against a store, with extra environment variables.
 fn pontoon(endpoint: &str, variables: &[(&str, &str)], args: &[&str]) -> Output {
-    Command::new(program())
-        .args(["--endpoints", endpoint, "--timeout", "20s"])
-        .args(args)
-        .envs(variables.iter().copied())
-        .output()
-        .expect("the binary runs")
+    Cli::at(endpoint).with_timeout("20s").with_environment(variables.iter().copied()).output(args)
 }
 
 fn done(output: &Output) -> String {

@@ -1,10 +1,10 @@
 //! Runs the commands of the troubleshooting pages as written, against running or stopped stores.
 
-use pontoon_harness::Cluster;
+use pontoon_harness::{Cluster, repository};
 
 /// The commands of a page: indented lines that begin with `pontoon`, without what follows a `#`.
 fn commands(page: &str) -> Vec<Vec<String>> {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/src").join(page);
+    let path = repository().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     text.lines()
         .filter_map(|line| line.strip_prefix("    pontoon "))
@@ -26,9 +26,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn run(cluster: &Cluster, args: &[String]) -> (Option<i32>, String, String) {
-    let output = cluster.command().args(args).output().expect("runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
+    cluster.offline_cli().try_run(&args.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// Runs a command of a page, after substituting the test's paths and addresses.

@@ -1,13 +1,8 @@
 //! Maintenance permits, and the finalization of upgrades.
 
-use std::path::Path;
-
-use pontoon_harness::{Cluster, free_ports, retry};
+use pontoon_harness::{Cluster, free_ports, golden_directory, json, pontoon, pontoon_at, retry};
 use pontoon_node::meta::{ClusterVersion, Registry, RegistryMachine};
 use serde_json::Value;
-
-use crate::keyspaces::{pontoon, pontoon_at};
-use crate::placement::{json, put};
 
 /// Asks store `at` for a permit. Returns the refusal.
 fn permit(cluster: &Cluster, at: usize, store: &str, holder: &str, flags: &[&str]) -> Result<(), String> {
@@ -51,7 +46,7 @@ async fn of_two_operators_only_one_may_stop_a_store_of_a_keyspace() {
     assert!(code == Some(1) && err.contains("maintenance permit"), "{err}");
 
     cluster.kill(hosts[1]);
-    put(&cluster, hosts[0], "t", "without one store").await;
+    cluster.keys(hosts[0], "t").put("k", "without one store").await;
     permit(&cluster, hosts[0], &b, "bob", &[]).expect_err("the first store is still down");
     cluster.spawn(hosts[1]);
     permit(&cluster, hosts[0], &b, "bob", WAIT).expect("the restart has ended the first permit");
@@ -129,7 +124,7 @@ async fn a_new_cluster_has_no_upgrade_to_roll_back() {
 /// finalized upgrade from 0.2.0, while a permit is held.
 #[test]
 fn a_registry_of_version_5_keeps_its_cluster_version_and_its_permit() {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-5");
+    let golden = golden_directory("registry-5");
     assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x05");
     let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();
     assert_eq!((registry.version(), registry.is_new()), (ClusterVersion::V0_3, false));

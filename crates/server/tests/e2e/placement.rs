@@ -2,25 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_harness::{Cluster, addressed, retry};
-use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
+use pontoon_harness::{Cluster, addressed, json, pontoon_at};
+use pontoon_proto::etcdserverpb::RangeRequest;
 use serde_json::Value;
-
-use crate::keyspaces::{pontoon, pontoon_at};
-
-pub(crate) fn json(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {err}");
-    serde_json::from_str(&out).expect("JSON")
-}
-
-pub(crate) async fn put(cluster: &Cluster, i: usize, keyspace: &str, value: &str) {
-    retry("put", || async {
-        let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };
-        cluster.kv(i).await.put(addressed(put, keyspace)).await.map_err(|e| e.to_string())
-    })
-    .await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn six_stores_share_keyspaces_of_three_replicas_and_one_moves_by_hand() {
@@ -45,7 +29,7 @@ async fn six_stores_share_keyspaces_of_three_replicas_and_one_moves_by_hand() {
     assert!(hosted.len() == 6 && hosted.values().all(|n| (19..=21).contains(n)), "{hosted:?}");
     // The keyspace is served through every store, whether or not that store has a replica.
     for i in 0..6 {
-        put(&cluster, i, &format!("t{i}"), "before").await;
+        cluster.keys(i, &format!("t{i}")).put("k", "before").await;
     }
 
     let replicas = |name: &str| {

@@ -1,6 +1,6 @@
 //! The keyspace quota: which requests it rejects, which keyspaces it affects, and how the alarm clears.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, pontoon, put_request, retry};
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -13,16 +13,10 @@ use pontoon_proto::etcdserverpb::{
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::keyspaces::pontoon;
-
 fn to_tenant<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("pontoon-keyspace", "tenant".parse().expect("ASCII"));
     request
-}
-
-fn put(key: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: vec![b'v'; 100_000].into(), ..PutRequest::default() }
 }
 
 fn assert_no_space<T: std::fmt::Debug>(answer: Result<T, Status>) {
@@ -36,7 +30,7 @@ fn assert_no_space<T: std::fmt::Debug>(answer: Result<T, Status>) {
 async fn fill(kv: &mut KvClient<Channel>) -> i64 {
     let mut revision = 0;
     for _ in 0..100 {
-        match kv.put(to_tenant(put("k"))).await {
+        match kv.put(to_tenant(put_request("k", vec![b'v'; 100_000]))).await {
             Ok(done) => revision = done.into_inner().header.expect("a header").revision,
             Err(full) => {
                 assert_no_space(Err::<(), _>(full));
@@ -102,7 +96,7 @@ async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
     retry("raised again", || async {
         // Retry the put until it raises the NOSPACE alarm again. A store that has not applied the alarm's
         // deactivation yet rejects the put because of the old alarm, and raises no new one.
-        assert_no_space(cluster.kv(0).await.put(to_tenant(put("k"))).await);
+        assert_no_space(cluster.kv(0).await.put(to_tenant(put_request("k", vec![b'v'; 100_000]))).await);
         match alarms(&cluster, 2, true).await {
             raised if raised == [nospace] => Ok(()),
             raised => Err(format!("{raised:?}")),
@@ -118,7 +112,7 @@ async fn only_a_full_keyspace_rejects_writes_until_space_is_freed() {
     kv.compact(to_tenant(CompactionRequest { revision: to, physical: true })).await.expect("compacts");
     retry("put after there is room", || {
         let mut kv = kv.clone();
-        async move { kv.put(to_tenant(put("k"))).await.map_err(|e| e.to_string()) }
+        async move { kv.put(to_tenant(put_request("k", vec![b'v'; 100_000]))).await.map_err(|e| e.to_string()) }
     })
     .await;
     for i in 0..3 {

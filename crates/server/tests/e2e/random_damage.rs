@@ -8,11 +8,8 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use pontoon_harness::Cluster;
+use pontoon_harness::{Cluster, noise, until_repaired};
 use serde_json::Value;
-
-use crate::damage::until_repaired;
-use crate::space::noise;
 
 const KEYS: usize = 120;
 

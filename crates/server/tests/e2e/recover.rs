@@ -1,22 +1,7 @@
 //! Two of three stores are permanently lost. The third is recovered, the old stores stay excluded, and the cluster grows again.
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cluster, Load, all_there, retry};
 use serde_json::Value;
-
-use crate::crash::{Load, all_there};
-
-/// Runs the binary, and returns its exit code, standard output and standard error.
-fn run(cluster: &Cluster, args: &[&str]) -> (Option<i32>, String, String) {
-    let output = cluster.command().args(args).output().expect("runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
-}
-
-fn json(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = run(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {out}{err}");
-    serde_json::from_str(&out).unwrap_or_else(|e| panic!("{args:?}: {e}: {out}"))
-}
 
 fn group<'a>(plan: &'a Value, name: &str) -> &'a Value {
     let groups = plan["groups"].as_array().expect("a list");
@@ -27,8 +12,15 @@ fn group<'a>(plan: &'a Value, name: &str) -> &'a Value {
 async fn voters(cluster: &Cluster, asked: usize, name: &str, wanted: usize) {
     retry("voters", || async {
         let endpoint = cluster.endpoint(asked);
-        let (code, out, err) =
-            run(cluster, &["status", "--group", name, "--output", "json", "--endpoints", &endpoint]);
+        let (code, out, err) = cluster.offline_cli().try_run(&[
+            "status",
+            "--group",
+            name,
+            "--output",
+            "json",
+            "--endpoints",
+            &endpoint,
+        ]);
         if code != Some(0) {
             return Err(err);
         }
@@ -45,14 +37,14 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let endpoint = cluster.endpoint(2);
-    json(&cluster, &["log", "create", "events", "--endpoints", &endpoint]);
+    cluster.offline_cli().json(&["log", "create", "events", "--endpoints", &endpoint]);
     let load = Load::start(&cluster, 4).await;
     load.progress(200).await;
     let acknowledged = load.end().await;
-    json(&cluster, &["log", "append", "events", "before", "--endpoints", &endpoint]);
+    cluster.offline_cli().json(&["log", "append", "events", "before", "--endpoints", &endpoint]);
     // A linearizable read ensures that the third store has all writes.
     all_there(&cluster, &[2], &acknowledged).await;
-    let read = json(&cluster, &["log", "read", "events", "--endpoints", &endpoint]);
+    let read = cluster.offline_cli().json(&["log", "read", "events", "--endpoints", &endpoint]);
     assert_eq!(read["entries"].as_array().map(Vec::len), Some(1));
     for i in 0..3 {
         cluster.kill(i);
@@ -64,7 +56,7 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     let dir = cluster.data_dir(2).display().to_string();
 
     // `recover plan` changes nothing, and `recover apply` follows the plan.
-    let plan = json(&cluster, &["recover", "plan", &dir]);
+    let plan = cluster.offline_cli().json(&["recover", "plan", &dir]);
     assert_eq!(plan["lost"], serde_json::json!(["n1", "n2"]));
     for name in ["meta", "default", "events"] {
         let group = group(&plan, name);
@@ -72,24 +64,32 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
         assert_eq!(group["voters"].as_array().map(Vec::len), Some(1));
     }
     let words = plan["confirm"].as_str().expect("words").to_owned();
-    assert_eq!(json(&cluster, &["recover", "plan", &dir])["confirm"], words.as_str());
-    let (code, _, err) = run(&cluster, &["recover", "apply", &dir, "--confirm", "give-up-2-00000000"]);
+    assert_eq!(cluster.offline_cli().json(&["recover", "plan", &dir])["confirm"], words.as_str());
+    let (code, _, err) =
+        cluster.offline_cli().try_run(&["recover", "apply", &dir, "--confirm", "give-up-2-00000000"]);
     assert!(code == Some(2) && err.contains("does not match this plan"), "{err}");
-    let (code, out, err) = run(&cluster, &["recover", "plan", &dir]);
+    let (code, out, err) = cluster.offline_cli().try_run(&["recover", "plan", &dir]);
     assert_eq!(code, Some(0), "{err}");
     assert!(out.contains("acknowledged writes after the last entry") && out.contains(&words), "{out}");
-    let (code, out, err) =
-        run(&cluster, &["recover", "apply", &dir, "--confirm", &words, "--note", "the rack burnt"]);
+    let (code, out, err) = cluster.offline_cli().try_run(&[
+        "recover",
+        "apply",
+        &dir,
+        "--confirm",
+        &words,
+        "--note",
+        "the rack burnt",
+    ]);
     assert_eq!(code, Some(0), "{out}{err}");
-    let again = json(&cluster, &["recover", "plan", &dir]);
+    let again = cluster.offline_cli().json(&["recover", "plan", &dir]);
     assert!(again["confirm"].is_null() && group(&again, "default")["fate"] == "intact", "{again}");
 
     cluster.spawn(2);
     cluster.wait_ready(2);
     all_there(&cluster, &[2], &acknowledged).await;
     cluster.put(2, "after", "1").await;
-    json(&cluster, &["log", "append", "events", "after", "--endpoints", &endpoint]);
-    let history = json(&cluster, &["recover", "history", "--endpoints", &endpoint]);
+    cluster.offline_cli().json(&["log", "append", "events", "after", "--endpoints", &endpoint]);
+    let history = cluster.offline_cli().json(&["recover", "history", "--endpoints", &endpoint]);
     let record = &history["recoveries"][0];
     assert_eq!((&record["note"], &record["lost"]), (&"the rack burnt".into(), &plan["lost"]));
     assert_eq!(record["groups"].as_array().map(Vec::len), Some(4));
@@ -121,7 +121,7 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
     for name in ["default", "events", "meta"] {
         voters(&cluster, cluster.leader(&[2, 3, 4]).await, name, 3).await;
     }
-    let list = json(&cluster, &["store", "list", "--endpoints", &endpoint]);
+    let list = cluster.offline_cli().json(&["store", "list", "--endpoints", &endpoint]);
     let names: Vec<_> = list["stores"].as_array().expect("a list").iter().map(|s| &s["name"]).collect();
     assert_eq!(names, ["n3", "n4", "n5"], "the old ones have their tombstones");
     cluster.kill(2);
@@ -131,10 +131,9 @@ async fn the_last_store_is_recovered_lost_stores_stay_out_and_new_ones_join() {
         cluster.kill(i);
     }
     let dirs: Vec<_> = [2, 3, 4].map(|i| cluster.data_dir(i).display().to_string()).into();
-    let (code, out, err) = run(
-        &cluster,
-        &[&["check-cluster"][..], &dirs.iter().map(String::as_str).collect::<Vec<_>>()].concat(),
-    );
+    let (code, out, err) = cluster
+        .offline_cli()
+        .try_run(&[&["check-cluster"][..], &dirs.iter().map(String::as_str).collect::<Vec<_>>()].concat());
     assert_eq!(code, Some(0), "{out}{err}");
 }
 
@@ -148,20 +147,21 @@ async fn a_quorum_that_survives_needs_nothing_and_two_of_four_lose_nothing() {
     }
     let acknowledged = load.end().await;
     let dirs: Vec<_> = (0..4).map(|i| cluster.data_dir(i).display().to_string()).collect();
-    let three = json(&cluster, &["recover", "plan", &dirs[0], &dirs[1], &dirs[2]]);
+    let three = cluster.offline_cli().json(&["recover", "plan", &dirs[0], &dirs[1], &dirs[2]]);
     assert!(three["confirm"].is_null() && group(&three, "default")["fate"] == "intact", "{three}");
-    let blind = json(&cluster, &["recover", "plan", &dirs[0], "--lost", "n3", "--lost", "n4"]);
+    let blind = cluster.offline_cli().json(&["recover", "plan", &dirs[0], "--lost", "n3", "--lost", "n4"]);
     assert!(blind["confirm"].is_null(), "{blind}");
     assert_eq!(group(&blind, "default")["missing"], serde_json::json!(["n2"]));
-    let (code, _, err) = run(&cluster, &["recover", "plan", &dirs[0], "--lost", "n1"]);
+    let (code, _, err) = cluster.offline_cli().try_run(&["recover", "plan", &dirs[0], "--lost", "n1"]);
     assert!(code == Some(2) && err.contains("given as one that survives"), "{err}");
 
     // The plan chooses the more up-to-date log, regardless of the order of the directories.
-    let two = json(&cluster, &["recover", "plan", &dirs[1], &dirs[0]]);
+    let two = cluster.offline_cli().json(&["recover", "plan", &dirs[1], &dirs[0]]);
     let default = group(&two, "default");
     assert_eq!((&default["fate"], &default["may_lose"]), (&"forced".into(), &false.into()), "{two}");
     let words = two["confirm"].as_str().expect("words");
-    let (code, out, err) = run(&cluster, &["recover", "apply", &dirs[1], &dirs[0], "--confirm", words]);
+    let (code, out, err) =
+        cluster.offline_cli().try_run(&["recover", "apply", &dirs[1], &dirs[0], "--confirm", words]);
     assert_eq!(code, Some(0), "{out}{err}");
     for i in 0..2 {
         cluster.spawn(i);
@@ -175,7 +175,7 @@ async fn a_quorum_that_survives_needs_nothing_and_two_of_four_lose_nothing() {
     for i in 0..2 {
         cluster.kill(i);
     }
-    let (code, out, err) = run(&cluster, &["check-cluster", &dirs[0], &dirs[1]]);
+    let (code, out, err) = cluster.offline_cli().try_run(&["check-cluster", &dirs[0], &dirs[1]]);
     assert_eq!(code, Some(0), "{out}{err}");
 }
 
@@ -184,9 +184,16 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     let mut cluster = Cluster::start(5, &[]);
     cluster.leader(&[0, 1, 2, 3, 4]).await;
     let at = |cluster: &Cluster, i: usize| cluster.endpoint(i);
-    let made =
-        json(&cluster, &["log", "create", "orders", "--replicas", "3", "--endpoints", &at(&cluster, 0)]);
-    let listed = json(&cluster, &["store", "list", "--endpoints", &at(&cluster, 0)]);
+    let made = cluster.offline_cli().json(&[
+        "log",
+        "create",
+        "orders",
+        "--replicas",
+        "3",
+        "--endpoints",
+        &at(&cluster, 0),
+    ]);
+    let listed = cluster.offline_cli().json(&["store", "list", "--endpoints", &at(&cluster, 0)]);
     let names: Vec<_> = made["replicas"]
         .as_array()
         .expect("a list")
@@ -202,8 +209,8 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     let [survivor, dead @ ..] = &hosts[..] else { panic!("{names:?}") };
     let (survivor, dead) = (*survivor, [dead[0], dead[1]]);
     let witness = (0..5).find(|i| !hosts.contains(i)).expect("two others");
-    json(&cluster, &["log", "append", "orders", "first", "--endpoints", &at(&cluster, survivor)]);
-    let read = json(&cluster, &["log", "read", "orders", "--endpoints", &at(&cluster, survivor)]);
+    cluster.offline_cli().json(&["log", "append", "orders", "first", "--endpoints", &at(&cluster, survivor)]);
+    let read = cluster.offline_cli().json(&["log", "read", "orders", "--endpoints", &at(&cluster, survivor)]);
     assert_eq!(read["entries"].as_array().map(Vec::len), Some(1));
     for i in dead {
         cluster.kill(i);
@@ -211,7 +218,7 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     for i in dead {
         let (name, asked) = (cluster.stores[i].name.clone(), at(&cluster, witness));
         retry("kick", || async {
-            match run(&cluster, &["kick", &name, "--detach", "--endpoints", &asked]) {
+            match cluster.offline_cli().try_run(&["kick", &name, "--detach", "--endpoints", &asked]) {
                 (Some(0), ..) => Ok(()),
                 (_, out, err) => Err(format!("{out}{err}")),
             }
@@ -223,23 +230,24 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
     let dir = cluster.data_dir(survivor).display().to_string();
     let gone = dead.map(|i| cluster.stores[i].name.clone());
     let args = [dir.as_str(), "--lost", &gone[0], "--lost", &gone[1], "--group", "orders"];
-    let plan = json(&cluster, &[&["recover", "plan"][..], &args].concat());
+    let plan = cluster.offline_cli().json(&[&["recover", "plan"][..], &args].concat());
     assert_eq!(plan["groups"].as_array().map(Vec::len), Some(1));
     assert_eq!(group(&plan, "orders")["fate"], "forced", "{plan}");
     let words = plan["confirm"].as_str().expect("words");
-    let (code, out, err) = run(&cluster, &[&["recover", "apply"][..], &args, &["--confirm", words]].concat());
+    let (code, out, err) =
+        cluster.offline_cli().try_run(&[&["recover", "apply"][..], &args, &["--confirm", words]].concat());
     assert_eq!(code, Some(0), "{out}{err}");
     cluster.restart(survivor);
 
     voters(&cluster, survivor, "orders", 3).await;
-    json(&cluster, &["log", "append", "orders", "second", "--endpoints", &at(&cluster, witness)]);
+    cluster.offline_cli().json(&["log", "append", "orders", "second", "--endpoints", &at(&cluster, witness)]);
     retry("the dead are gone", || async {
-        let listed = json(&cluster, &["store", "list", "--endpoints", &at(&cluster, witness)]);
+        let listed = cluster.offline_cli().json(&["store", "list", "--endpoints", &at(&cluster, witness)]);
         let names: Vec<_> = listed["stores"].as_array().expect("a list").iter().map(|s| &s["name"]).collect();
         if names.len() == 3 { Ok(()) } else { Err(listed.to_string()) }
     })
     .await;
-    let read = json(&cluster, &["log", "read", "orders", "--endpoints", &at(&cluster, witness)]);
+    let read = cluster.offline_cli().json(&["log", "read", "orders", "--endpoints", &at(&cluster, witness)]);
     assert_eq!(read["entries"].as_array().map(Vec::len), Some(2));
     let mut dirs = Vec::new();
     for i in (0..5).filter(|i| !dead.contains(i)) {
@@ -247,6 +255,6 @@ async fn one_group_that_lost_its_majority_is_recovered_in_a_cluster_that_did_not
         dirs.push(cluster.data_dir(i).display().to_string());
     }
     let dirs: Vec<_> = dirs.iter().map(String::as_str).collect();
-    let (code, out, err) = run(&cluster, &[&["check-cluster"][..], &dirs].concat());
+    let (code, out, err) = cluster.offline_cli().try_run(&[&["check-cluster"][..], &dirs].concat());
     assert_eq!(code, Some(0), "{out}{err}");
 }

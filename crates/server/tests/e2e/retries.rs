@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pontoon_client::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use pontoon_client::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 use pontoon_client::{Client, Keyspace};
-use pontoon_harness::Cluster;
+use pontoon_harness::{Cluster, once};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -63,23 +61,6 @@ impl Proxy {
         self.losing.store(false, Ordering::SeqCst);
         self.breaks.send_modify(|n| *n += 1);
     }
-}
-
-fn put(key: &str, value: &str) -> RequestOp {
-    let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-    RequestOp { request: Some(request_op::Request::RequestPut(put)) }
-}
-
-/// Writes `key` if it does not exist, and `key/again` if it does, which exposes a second execution.
-pub(crate) fn once(key: &str) -> TxnRequest {
-    let compare = Compare {
-        key: key.to_owned().into(),
-        target: CompareTarget::Version as i32,
-        target_union: Some(TargetUnion::Version(0)),
-        ..Default::default()
-    };
-    let (success, failure) = (vec![put(key, "first")], vec![put(&format!("{key}/again"), "second")]);
-    TxnRequest { compare: vec![compare], success, failure }
 }
 
 /// Sends a write while the proxy drops responses, waits until another store shows its effect, runs the test's

@@ -3,37 +3,17 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, Task, retry};
-use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, Task, etcdctl, latest_hash, pontoon, retry};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
-    HashKvRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::io::{AsyncReadExt as _, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::Request;
-
-use crate::etcdctl;
-use crate::keyspaces::pontoon;
-
-/// Hash and revision of a keyspace on a store, with all acknowledged writes.
-pub(crate) async fn hash(cluster: &Cluster, store: usize, keyspace: &str) -> (u32, i64) {
-    cluster.catch_up(store, keyspace).await;
-    let channel = cluster.channel(store).await;
-    retry("a hash", || {
-        let mut client = MaintenanceClient::new(channel.clone());
-        let mut request = Request::new(HashKvRequest { revision: 0 });
-        request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("ASCII"));
-        async move {
-            let hash = client.hash_kv(request).await.map_err(|e| e.to_string())?.into_inner();
-            Ok((hash.hash, hash.header.map_or(0, |h| h.revision)))
-        }
-    })
-    .await
-}
 
 async fn at_revision(cluster: &Cluster, keyspace: &str, revision: i64) -> Vec<(String, i64)> {
     cluster.catch_up(2, keyspace).await;
@@ -72,13 +52,13 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     let (code, out, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", file]);
     assert_eq!(code, Some(0), "{out}{err}");
     assert!(out.contains("copy") && out.contains("revision 61"), "{out}");
-    let saved = hash(&cluster, 0, "default").await;
+    let saved = latest_hash(&cluster, 0, "default").await;
     assert_eq!(saved.1, 61);
     // The restored copy is indistinguishable from the original, also after a restart of all stores.
     for _ in 0..2 {
         for i in 0..3 {
             retry("the same state on every store", || async {
-                let copy = hash(&cluster, i, "copy").await;
+                let copy = latest_hash(&cluster, i, "copy").await;
                 if copy == saved { Ok(()) } else { Err(format!("{copy:?}, expected {saved:?}")) }
             })
             .await;
@@ -121,7 +101,7 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     // A restore under the name of an existing keyspace fails, and leaves that keyspace unchanged.
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", file]);
     assert_eq!(code, Some(1), "{err}");
-    assert_eq!(hash(&cluster, 0, "copy").await, saved);
+    assert_eq!(latest_hash(&cluster, 0, "copy").await, saved);
 }
 
 /// Starts a proxy that passes only the first `bytes` that a client sends on a connection, and then stalls. Returns its address.
@@ -193,7 +173,7 @@ async fn a_restore_that_was_killed_is_run_again() {
     let file = file.to_str().expect("a printable path");
     let (code, out, err) = pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
     assert_eq!(code, Some(0), "{out}{err}");
-    let saved = hash(&cluster, 0, "default").await;
+    let saved = latest_hash(&cluster, 0, "default").await;
 
     let left = kill_a_restore(&cluster, "copy", file, |out| out.contains("chunks received"));
     assert!(left.contains("not finished") && left.contains("run `keyspace restore` again"), "{left}");
@@ -205,7 +185,7 @@ async fn a_restore_that_was_killed_is_run_again() {
     assert!(status.message().contains("run `pontoon keyspace restore` again"), "{}", status.message());
     let (code, out, err) = pontoon(&cluster, &["keyspace", "restore", "copy", "--from", file]);
     assert_eq!(code, Some(0), "{out}{err}");
-    assert_eq!(hash(&cluster, 2, "copy").await, saved);
+    assert_eq!(latest_hash(&cluster, 2, "copy").await, saved);
     let (_, out, _) = pontoon(&cluster, &["keyspace", "describe", "copy"]);
     assert!(!out.contains("restore"), "{out}");
 
@@ -214,10 +194,10 @@ async fn a_restore_that_was_killed_is_run_again() {
     assert_eq!(code, Some(0), "{out}{err}");
     let (code, out, err) = pontoon(&cluster, &["keyspace", "restore", "empty", "--from", file]);
     assert_eq!(code, Some(0), "{out}{err}");
-    assert_eq!(hash(&cluster, 1, "empty").await, saved);
+    assert_eq!(latest_hash(&cluster, 1, "empty").await, saved);
     let (code, _, err) = pontoon(&cluster, &["keyspace", "restore", "empty", "--from", file]);
     assert!(code == Some(1) && err.contains("exists already"), "{err}");
-    assert_eq!(hash(&cluster, 1, "empty").await, saved);
+    assert_eq!(latest_hash(&cluster, 1, "empty").await, saved);
 
     // A second restore does not disturb one that is still making progress.
     let mut first = cluster
@@ -245,7 +225,7 @@ async fn a_restore_that_was_killed_is_run_again() {
     let (code, out, err) = pontoon(&cluster, &["keyspace", "restore", "both", "--from", file]);
     assert_eq!(code, Some(1), "{out}{err}");
     assert!(first.wait().expect("ends").success());
-    assert_eq!(hash(&cluster, 0, "both").await, saved);
+    assert_eq!(latest_hash(&cluster, 0, "both").await, saved);
 }
 
 /// Returns the next response of a watch that resumes after `revision`.
@@ -282,7 +262,7 @@ async fn a_watcher_ahead_of_a_restored_copy_gets_a_compaction_error() {
     for n in 0..20 {
         cluster.put(0, "k", &format!("lost {n}")).await;
     }
-    let seen = hash(&cluster, 0, "default").await.1;
+    let seen = latest_hash(&cluster, 0, "default").await.1;
     assert_eq!(seen, 22);
 
     let aged = ["keyspace", "restore", "aged", "--from", file, "--bump-revision", "1000", "--mark-compacted"];

@@ -9,12 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, PATIENCE, Process, Signal, free_ports, program, retry};
+use pontoon_harness::{Cluster, PATIENCE, Process, Signal, free_ports, pontoon, program, retry};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
-
-use crate::keyspaces::pontoon;
 
 /// A single store whose process environment the test controls.
 struct Alone {
@@ -376,11 +374,11 @@ fn unprivileged(home: &Path, data: &Path) -> Alone {
         return Alone::start("", data, ports(), Stdio::null(), Stdio::null(), &[]);
     }
     std::fs::set_permissions(home, Permissions::from_mode(0o755)).expect("changed");
-    let program = home.join("pontoon");
-    std::fs::copy(program(), &program).expect("copied");
+    let copy = home.join("pontoon");
+    std::fs::copy(program(), &copy).expect("copied");
     std::fs::create_dir(data).expect("a directory");
     std::os::unix::fs::chown(data, Some(65_531), Some(65_531)).expect("given away");
-    let become_nobody = format!("exec {BECOME_NOBODY} {} \"$@\"", program.display());
+    let become_nobody = format!("exec {BECOME_NOBODY} {} \"$@\"", copy.display());
     Alone::start(&become_nobody, data, ports(), Stdio::null(), Stdio::null(), &[])
 }
 

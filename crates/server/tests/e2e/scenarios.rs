@@ -7,15 +7,11 @@
 use std::time::Duration;
 
 use pontoon_client::Client;
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{ALLOWED, Cluster, Load, Open, all_there, arm, died, once, pontoon_at, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use serde_json::Value;
 
-use crate::crash::{Load, all_there};
-use crate::failures::{ALLOWED, arm, died};
-use crate::keyspaces::pontoon_at;
-use crate::retries::once;
 use Who::{Follower2, Follower3, Leader};
 
 /// Identifies a store by its role at the start of a scenario.

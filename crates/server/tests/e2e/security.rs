@@ -1,20 +1,18 @@
 //! Credentials, joins and the audit log. `docs/src/threat-model.md` says which threat each test covers.
 
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, program, retry};
+use pontoon_harness::{Cli, Cluster, Open, repository};
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
-use serde_json::Value;
-use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 mod audit_log;
 mod blame;
 mod certificates;
 mod diagnosis;
-pub(crate) mod init;
+mod init;
 mod inspect;
 mod isolation;
 mod joins;
@@ -26,90 +24,6 @@ mod revocation;
 mod rotation;
 mod settings;
 mod shards;
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
-
-/// Runs `pontoon` commands at one store with one login.
-#[derive(Clone)]
-struct Cli {
-    flags: Vec<String>,
-    token: String,
-}
-
-impl Cli {
-    fn at(endpoint: &str) -> Self {
-        let flags = ["--endpoints", endpoint, "--timeout", "60s"].map(str::to_owned).into();
-        Self { flags, token: String::new() }
-    }
-
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(program());
-        command.args(&self.flags).args(args).env("PONTOON_TOKEN", &self.token);
-        command
-    }
-
-    fn output(&self, args: &[&str]) -> Output {
-        self.command(args).output().expect("the binary runs")
-    }
-
-    /// The standard output of a command that has to succeed.
-    fn run(&self, args: &[&str]) -> String {
-        let output = self.output(args);
-        assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
-        text(&output.stdout)
-    }
-
-    /// All output of a command that has to fail.
-    fn fail(&self, args: &[&str]) -> String {
-        let output = self.output(args);
-        assert!(!output.status.success(), "{args:?} succeeded: {}", text(&output.stdout));
-        text(&output.stderr) + &text(&output.stdout)
-    }
-
-    /// Runs a command that prints a token, and returns a client with that login.
-    fn login(&self, args: &[&str]) -> Self {
-        Self { token: self.run(args).lines().last().expect("a token").to_owned(), ..self.clone() }
-    }
-
-    fn add_admin(&self) -> Self {
-        self.login(&["operator", "add", "ann", "--role=admin"])
-    }
-
-    /// A request for a keyspace (`""`: none is named) with this login.
-    fn request<T>(&self, message: T, keyspace: &str) -> Request<T> {
-        let mut request = Request::new(message);
-        for (name, value) in [("pontoon-keyspace", keyspace), ("token", &self.token)] {
-            if !value.is_empty() {
-                request.metadata_mut().insert(name, value.parse().expect("ASCII"));
-            }
-        }
-        request
-    }
-
-    fn audit(&self) -> Vec<Value> {
-        let output = self.output(&["audit", "--output=json"]);
-        serde_json::from_slice(&output.stdout).unwrap_or_default()
-    }
-
-    /// Waits for an audit record of a call that has this outcome and this text in its request.
-    async fn record(&self, call: &str, about: &str, outcome: &str) -> Value {
-        let has = |record: &Value, field: &str, part: &str| {
-            record[field].as_str().is_some_and(|all| all.contains(part))
-        };
-        retry("an audit record", || async {
-            let all = self.audit();
-            let found = all
-                .iter()
-                .find(|r| has(r, "call", call) && has(r, "request", about) && r["outcome"] == outcome);
-            found
-                .cloned()
-                .ok_or_else(|| format!("no {call} about {about} with {outcome} among {}", all.len()))
-        })
-        .await
-    }
-}
 
 /// A CA and a store certificate that it has signed, in their own directory.
 struct Ca {
@@ -162,7 +76,7 @@ fn start_with_tls(clients: &Ca, peers: &Ca) -> Cluster {
 
 #[test]
 fn the_threat_model_names_tests_that_exist() {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = repository();
     let page = std::fs::read_to_string(root.join("docs/src/threat-model.md")).expect("the page");
     let named: Vec<_> =
         page.split('`').skip(1).step_by(2).filter(|code| code.matches('_').count() > 3).collect();

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, PATIENCE, addressed, program, retry};
+use pontoon_harness::{Cli, Cluster, Open, PATIENCE, addressed, json, page, program, retry};
 use pontoon_launcher::Server;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -15,13 +15,11 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::blocking::cap::MemoryCap;
 use crate::blocking::raw::{RawClient, message};
-use crate::health::page;
-use crate::placement::{json, put};
 
 async fn with_other_keyspace(cluster: Cluster) -> Cluster {
     cluster.leader(&[0]).await;
     json(&cluster, &["keyspace", "create", "other"]);
-    put(&cluster, 0, "other", "ready").await;
+    cluster.keys(0, "other").put("k", "ready").await;
     cluster
 }
 
@@ -113,10 +111,7 @@ impl SmallStore {
     }
 
     fn run(&self, args: &str) {
-        let mut command = Command::new(program());
-        command.args(["--timeout", "30s", "--endpoints", &self.address.to_string()]).args(args.split(' '));
-        let output = command.output().expect("runs");
-        assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
+        Cli::at(&self.address.to_string()).with_timeout("30s").run(&args.split(' ').collect::<Vec<_>>());
     }
 
     /// Reads a key over a new connection from the address 127.0.0.`host`. Returns whether that succeeded, and the connection.

@@ -7,29 +7,20 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_harness::{Cluster, KEEP_HISTORY, retry};
+use pontoon_harness::{
+    Cluster, KEEP_HISTORY, addressed, json, metric, noise, pontoon, pontoon_at, problem, retry,
+    until_repaired,
+};
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, DeleteRangeRequest, MoveLeaderRequest, PutRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, MoveLeaderRequest,
 };
 use serde_json::Value;
-use tonic::{Code, Request, Status};
+use tonic::Code;
 
-use crate::healing::metric;
-use crate::keyspaces::{pontoon, pontoon_at};
 use crate::zones::{create, tenants};
 
 const MIB: u64 = 1 << 20;
-
-/// Text that LZ4 cannot compress.
-pub(crate) fn noise(len: usize) -> String {
-    let mut state = 0x2545_f491_4f6c_dd1d_u64;
-    let next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        char::from(b'0' + (state >> 58) as u8)
-    };
-    std::iter::repeat_with(next).take(len).collect()
-}
 
 /// The size of a store's segment files.
 fn on_disk(cluster: &Cluster, store: usize) -> u64 {
@@ -45,30 +36,18 @@ async fn until_below(cluster: &Cluster, store: usize, bytes: u64) {
     .await;
 }
 
-fn run(cluster: &Cluster, args: &[&str]) -> Value {
-    let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
-    assert_eq!(code, Some(0), "{args:?}: {out}{err}");
-    serde_json::from_str(&out).expect("JSON")
-}
-
-fn to<T>(keyspace: &str, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("pontoon-keyspace", keyspace.parse().expect("a name"));
-    request
-}
-
-async fn put(cluster: &Cluster, keyspace: &str, key: String, value: &str) -> Result<(), Status> {
-    let put = PutRequest { key: key.into(), value: value.to_owned().into(), ..PutRequest::default() };
-    cluster.kv(0).await.put(to(keyspace, put)).await.map(drop)
-}
-
 /// Writes `count` values of 500 kB to `keys` keys of each keyspace in turn.
 async fn fill(cluster: &Cluster, keyspaces: &[&str], keys: usize, count: usize) {
     let value = noise(500_000);
     for n in 0..count {
         for keyspace in keyspaces {
             let attempt = || async {
-                put(cluster, keyspace, format!("k/{}", n % keys), &value).await.map_err(|e| e.to_string())
+                cluster
+                    .keys(0, keyspace)
+                    .try_put(&format!("k/{}", n % keys), &value)
+                    .await
+                    .map(drop)
+                    .map_err(|e| e.to_string())
             };
             retry("a put", attempt).await;
         }
@@ -102,16 +81,16 @@ async fn overwrites_under_automatic_compaction_do_not_grow_the_directory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sizes_match_the_files_and_deleted_data_leaves_the_disk() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
-    run(&cluster, &["keyspace", "create", "other"]);
+    json(&cluster, &["keyspace", "create", "other"]);
     // Interleave the writes, so that the keyspaces share every segment file.
     fill(&cluster, &["default", "other"], 20, 40).await;
     retry("a checkpoint", || async {
-        let (reported, used) = (metric(&cluster, 0, "pontoon_state_physical_bytes "), on_disk(&cluster, 0));
+        let (reported, used) = (metric(&cluster, 0, "pontoon_state_physical_bytes"), on_disk(&cluster, 0));
         let matches = reported.is_some_and(|bytes| (used..=used + 8 * MIB).contains(&(bytes as u64)));
         if matches && used > 40_000_000 { Ok(()) } else { Err(format!("{reported:?} and {used}")) }
     })
     .await;
-    let described = run(&cluster, &["keyspace", "describe", "other"]);
+    let described = json(&cluster, &["keyspace", "describe", "other"]);
     assert_eq!(described["keys"], 20);
     for field in ["logical_bytes", "physical_bytes", "db_size_bytes"] {
         assert!(
@@ -119,15 +98,15 @@ async fn sizes_match_the_files_and_deleted_data_leaves_the_disk() {
             "{field}: {described}"
         );
     }
-    let store = &run(&cluster, &["status"])["stores"][0];
+    let store = &json(&cluster, &["status"])["stores"][0];
     assert!(
         store["logical_bytes"].as_u64() > Some(40_000_000) && store["reclaimable_bytes"].is_u64(),
         "{store}"
     );
-    let used = metric(&cluster, 0, r#"pontoon_keyspace_quota_used_ratio{keyspace="other"} "#);
+    let used = metric(&cluster, 0, r#"pontoon_keyspace_quota_used_ratio{keyspace="other"}"#);
     assert!(used.is_some_and(|fraction| (0.009..0.01).contains(&fraction)), "{used:?}");
 
-    run(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
+    json(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
     until_below(&cluster, 0, 22_000_000).await;
     drain(&cluster, 0).await;
     MaintenanceClient::new(cluster.channel(0).await)
@@ -171,7 +150,7 @@ impl Drop for SmallDisk {
 
 async fn until_rejected(cluster: &Cluster) {
     retry("a rejection", || async {
-        match put(cluster, "default", "probe".into(), "v").await {
+        match cluster.keys(0, "default").try_put("probe", "v").await {
             Err(error) if error.code() == Code::ResourceExhausted && error.message().contains("no space") => {
                 Ok(())
             }
@@ -196,7 +175,7 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
         disks.push(disk);
     }
     cluster.restart_all();
-    run(&cluster, &["keyspace", "create", "other"]);
+    json(&cluster, &["keyspace", "create", "other"]);
     fill(&cluster, &["default", "other"], 100, 80).await;
     for store in 0..3 {
         MaintenanceClient::new(cluster.channel(store).await)
@@ -231,7 +210,7 @@ async fn deleting_and_compacting_recover_from_full_disks_without_a_restart() {
     disks.iter().for_each(|disk| disk.fill(16 * MIB));
     until_rejected(&cluster).await;
     disks.iter().for_each(|disk| disk.fill(0));
-    run(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
+    json(&cluster, &["keyspace", "delete", "other", "--grace", "0", "--yes"]);
     for (store, disk) in disks.iter().enumerate() {
         until_below(&cluster, store, MIB).await;
         disk.free();
@@ -258,8 +237,8 @@ async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
     disk.fill(48 * MIB);
     let full = format!("{:016x}", cluster.store_id(2).await);
     let check_leads = async |expected: bool| {
-        join_all(names.iter().map(|name| put(&cluster, name, "k".into(), "v"))).await;
-        let list = run(&cluster, &["keyspace", "list"]);
+        join_all(names.iter().map(|name| cluster.keys(0, name).try_put("k", "v"))).await;
+        let list = json(&cluster, &["keyspace", "list"]);
         let leads = tenants(&list).any(|keyspace| keyspace["leader"] == full);
         if leads == expected { Ok(()) } else { Err(list.to_string()) }
     };
@@ -283,14 +262,14 @@ async fn the_balancer_offers_no_leadership_to_a_store_with_a_full_disk() {
     let (target_id, mut errors) = (cluster.store_id(2).await, Vec::new());
     for store in 0..2 {
         let mut maintenance = MaintenanceClient::new(cluster.channel(store).await);
-        let moved = maintenance.move_leader(to(&names[0], MoveLeaderRequest { target_id })).await;
+        let moved = maintenance.move_leader(addressed(MoveLeaderRequest { target_id }, &names[0])).await;
         errors.push(moved.expect_err("the target cannot lead").message().to_owned());
     }
     errors.sort();
     assert_eq!(errors, ["etcdserver: bad leader transferee", "etcdserver: not leader"]);
     let before = ignored();
     for name in &names[1..9] {
-        assert_ne!(run(&cluster, &["transfer-leadership", name])["leader"], full);
+        assert_ne!(json(&cluster, &["transfer-leadership", name])["leader"], full);
     }
     assert!(ignored() > before, "the full store has the lowest id, so a leader tries it first");
     disk.free();
@@ -306,7 +285,7 @@ async fn a_repair_that_does_not_fit_waits_for_space_and_says_so() {
         return pontoon_testing::skip("root, to mount a tmpfs");
     };
     cluster.restart_all();
-    run(&cluster, &["keyspace", "create", "other"]);
+    json(&cluster, &["keyspace", "create", "other"]);
     // The log is not compacted at this size, so the store can rebuild the state alone.
     fill(&cluster, &["default"], 16, 16).await;
     cluster.signal(0, "TERM");
@@ -324,11 +303,11 @@ async fn a_repair_that_does_not_fit_waits_for_space_and_says_so() {
     cluster.restart_all();
     retry("the advice", || async {
         let advises = |problem: &Value| problem.to_string().contains("too full for the repair");
-        crate::damage::problem(&cluster, "data-damaged").filter(advises).ok_or_else(|| cluster.log(0))
+        problem(&cluster, "data-damaged").filter(advises).ok_or_else(|| cluster.log(0))
     })
     .await;
-    put(&cluster, "other", "k".into(), "v").await.expect("other keyspaces have space");
+    cluster.keys(0, "other").try_put("k", "v").await.expect("other keyspaces have space");
     assert!(!cluster.log(0).contains("setting a damaged state aside"));
     disk.free();
-    crate::damage::until_repaired(&cluster).await;
+    until_repaired(&cluster).await;
 }

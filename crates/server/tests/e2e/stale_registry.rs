@@ -1,18 +1,12 @@
 //! A store that reaches no quorum of the registry must not present its own copy as current.
 
-use pontoon_harness::Cluster;
+use pontoon_harness::{ALLOWED, Cluster, arm};
 use serde_json::Value;
-
-use crate::failures::{ALLOWED, arm};
 
 /// Runs a command with these stores as its endpoints. Returns whether it succeeded, its JSON output and its standard error.
 fn run(cluster: &Cluster, stores: &[usize], args: &[&str]) -> (bool, Value, String) {
-    let endpoints: Vec<_> = stores.iter().map(|i| cluster.endpoint(*i)).collect();
-    let mut command = cluster.command();
-    command.args(args).args(["--output=json", "--timeout=30s", "--endpoints", &endpoints.join(",")]);
-    let output = command.output().expect("runs");
-    let document = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    (output.status.success(), document, String::from_utf8_lossy(&output.stderr).into_owned())
+    let (code, document, error) = cluster.cli_among(stores).try_json(args);
+    (code == Some(0), document, error)
 }
 
 fn has_late(list: &Value) -> bool {

@@ -3,7 +3,7 @@
 
 use std::process::{Command, Output};
 
-use pontoon_harness::{Cluster, Open, PATIENCE, program, retry};
+use pontoon_harness::{Cluster, Connection, Open, PATIENCE, etcdctl, retry, with_token};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
@@ -12,19 +12,10 @@ use pontoon_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest,
     WatchResponse,
 };
-use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Status};
-
-use crate::etcdctl;
-use crate::gateway::http::Connection;
+use tonic::{Code, Status};
 
 fn output(cluster: &Cluster, token: &str, args: &[&str]) -> Output {
-    Command::new(program())
-        .args(["--endpoints", &cluster.endpoint(0), "--timeout", "20s"])
-        .args(args)
-        .env("PONTOON_TOKEN", token)
-        .output()
-        .expect("the binary runs")
+    cluster.cli(0).with_timeout("20s").with_token(token).output(args)
 }
 
 fn pontoon(cluster: &Cluster, token: &str, args: &[&str]) -> String {
@@ -33,26 +24,13 @@ fn pontoon(cluster: &Cluster, token: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().to_owned()
 }
 
-/// Builds a request with `token` for `keyspace`. An empty name selects no keyspace.
-fn with<T>(message: T, keyspace: &str, token: &str) -> Request<T> {
-    let mut request = Request::new(message);
-    let put = |metadata: &mut MetadataMap, name: &'static str, value: &str| {
-        if !value.is_empty() {
-            metadata.insert(name, value.parse().expect("ASCII"));
-        }
-    };
-    put(request.metadata_mut(), "pontoon-keyspace", keyspace);
-    put(request.metadata_mut(), "token", token);
-    request
-}
-
 /// Opens a watch on `k`, and waits until it is created.
 async fn watch(cluster: &Cluster, i: usize, keyspace: &str, token: &str) -> Watcher {
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = tokio_stream::StreamExt::chain(tokio_stream::iter([create]), tokio_stream::pending());
     let mut client = WatchClient::new(cluster.channel(i).await);
-    let mut events = client.watch(with(requests, keyspace, token)).await.expect("watches").into_inner();
+    let mut events = client.watch(with_token(requests, keyspace, token)).await.expect("watches").into_inner();
     assert!(events.message().await.expect("goes on").is_some_and(|event| event.created && !event.canceled));
     events
 }
@@ -106,33 +84,33 @@ async fn a_closed_keyspace_serves_only_its_own_tenant() {
         // Test both ways to select a keyspace: by an owner's login alone, and by naming it explicitly.
         retry("a put", || {
             let mut kv = kv.clone();
-            let (request, b) = (with(put("a"), "", &a), with(put("b"), "tenant-b", &b));
+            let (request, b) = (with_token(put("a"), "", &a), with_token(put("b"), "tenant-b", &b));
             async move {
                 kv.put(request).await.map_err(|e| e.to_string())?;
                 kv.put(b).await.map_err(|e| e.to_string())
             }
         })
         .await;
-        let own = kv.range(with(get(), "tenant-a", &a)).await.expect("its own").into_inner();
+        let own = kv.range(with_token(get(), "tenant-a", &a)).await.expect("its own").into_inner();
         assert_eq!(own.kvs[0].value.as_ref(), b"a");
-        let by_admin = kv.range(with(get(), "tenant-b", &admin)).await.expect("an admin").into_inner();
+        let by_admin = kv.range(with_token(get(), "tenant-b", &admin)).await.expect("an admin").into_inner();
         assert_eq!(by_admin.kvs[0].value.as_ref(), b"b");
         // To other callers the keyspace looks nonexistent.
-        let none = kv.range(with(get(), "tenant-z", "")).await.expect_err("there is none");
+        let none = kv.range(with_token(get(), "tenant-z", "")).await.expect_err("there is none");
         for token in ["", &b, "ptn_0000000000000001_00000000000000000000000000000000", "nonsense"] {
-            let hidden = kv.range(with(get(), "tenant-a", token)).await.expect_err("it is closed");
+            let hidden = kv.range(with_token(get(), "tenant-a", token)).await.expect_err("it is closed");
             assert_eq!(told(&hidden, "tenant-a"), told(&none, "tenant-z"), "{token}");
         }
         // A public keyspace stays accessible, with or without a token.
         for token in ["", &a] {
-            kv.put(with(put("open"), "default", token)).await.expect("it is open");
+            kv.put(with_token(put("open"), "default", token)).await.expect("it is open");
         }
         // Calls that only the leader can serve are forwarded to its store.
         let mut leases = LeaseClient::new(cluster.channel(i).await);
         let grant = LeaseGrantRequest { ttl: 600, id: 7 + i as i64 };
-        leases.lease_grant(with(grant, "", &a)).await.expect("a lease");
+        leases.lease_grant(with_token(grant, "", &a)).await.expect("a lease");
         let left = LeaseTimeToLiveRequest { id: 7 + i as i64, keys: true };
-        let left = leases.lease_time_to_live(with(left, "", &a)).await.expect("is told").into_inner();
+        let left = leases.lease_time_to_live(with_token(left, "", &a)).await.expect("is told").into_inner();
         assert_eq!(left.granted_ttl, 600);
         // The metrics page covers all tenants, so it needs a login.
         let page = |headers: &str| {
@@ -171,7 +149,7 @@ async fn a_closed_keyspace_serves_only_its_own_tenant() {
     run(&["keyspace", "open", "tenant-a"]);
     let cluster = &cluster;
     retry("a read of what is open", || {
-        let request = with(get(), "tenant-a", "");
+        let request = with_token(get(), "tenant-a", "");
         async move { cluster.kv(2).await.range(request).await.map_err(|e| e.to_string()) }
     })
     .await;
@@ -201,7 +179,7 @@ async fn streams_end_when_their_client_loses_access() {
     }
     // An authorized client's watch continues.
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-    KvClient::new(cluster.channel(0).await).put(with(put, "tenant-b", &admin)).await.expect("it may");
+    KvClient::new(cluster.channel(0).await).put(with_token(put, "tenant-b", &admin)).await.expect("it may");
     let mut kept = kept;
     let event = kept.message().await.expect("goes on").expect("an event");
     assert_eq!(event.events.len(), 1);
@@ -216,7 +194,7 @@ async fn a_store_that_was_down_rejects_unauthorized_clients() {
     let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
     let kv = cluster.kv(2).await;
     retry("a put while it is open", || {
-        let (mut kv, put) = (kv.clone(), with(put.clone(), "tenant-a", ""));
+        let (mut kv, put) = (kv.clone(), with_token(put.clone(), "tenant-a", ""));
         async move { kv.put(put).await.map_err(|e| e.to_string()) }
     })
     .await;
@@ -229,7 +207,7 @@ async fn a_store_that_was_down_rejects_unauthorized_clients() {
         async move {
             let channel = cluster.channel(2).await;
             let get = RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() };
-            match KvClient::new(channel).range(with(get, "tenant-a", "")).await {
+            match KvClient::new(channel).range(with_token(get, "tenant-a", "")).await {
                 Ok(answer) => panic!("a stranger was let in: {answer:?}"),
                 Err(status) if status.code() == Code::NotFound => Ok(status),
                 Err(status) => Err(status.to_string()),

@@ -1,18 +1,14 @@
 //! Changes of the election timeout, which are replicated through the Raft log.
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cluster, pontoon, retry};
 use serde_json::Value;
-
-use crate::keyspaces::pontoon;
 
 /// Returns the election timeout that store `i` uses for the keyspace named `default`.
 async fn timer(cluster: &Cluster, i: usize) -> u64 {
-    let endpoint = cluster.endpoint(i);
     let answer = retry("status", || async {
-        let args = ["status", "--group", "default", "--output", "json", "--endpoints", &endpoint];
-        let output = cluster.command().args(args).output();
-        let output = output.map_err(|e| e.to_string())?;
-        serde_json::from_slice::<Value>(&output.stdout).map_err(|e| e.to_string())
+        let (_, out, _) =
+            cluster.cli(i).with_default_timeout().try_run(&["status", "--group", "default", "--output=json"]);
+        serde_json::from_str::<Value>(&out).map_err(|e| e.to_string())
     })
     .await;
     answer["election_timer_ms"].as_u64().expect("a number")

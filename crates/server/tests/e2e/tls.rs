@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, Open, PATIENCE, program, retry};
+use pontoon_harness::{Cluster, Open, PATIENCE, etcdctl, program, retry, text};
 use pontoon_proto::authpb::UserAddOptions;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -17,7 +17,6 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::drivers::{Play, points};
-use crate::etcdctl;
 
 /// Certificates of one cluster, in files.
 struct Files {
@@ -78,17 +77,11 @@ fn pontoon(
     client: Option<&Certificate>,
     args: &[&str],
 ) -> Output {
-    let mut command = Command::new(program());
-    command.args(["--endpoints", &format!("127.0.0.1:{}", cluster.stores[i].client), "--timeout", "10s"]);
-    command.args(["--cacert", path(&files.ca)]);
+    let mut flags = vec!["--cacert", path(&files.ca)];
     if let Some(client) = client {
-        command.args(["--cert", path(&client.chain), "--key", path(&client.key)]);
+        flags.extend(["--cert", path(&client.chain), "--key", path(&client.key)]);
     }
-    command.args(args).output().expect("the binary runs")
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    cluster.cli(i).with_timeout("10s").output(&[&flags, args].concat())
 }
 
 /// Connects to a store by its address, but with `host` as the server name.

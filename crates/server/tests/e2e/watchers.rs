@@ -4,16 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, PATIENCE, Remote};
+use pontoon_harness::{ALLOWED, Cluster, KEEP_HISTORY, Load, PATIENCE, Remote, all_there, arm};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
-
-use crate::crash::{Load, all_there};
-use crate::failures::{ALLOWED, arm};
 
 /// An event that a watcher received. Watchers start at the first revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,18 +1,16 @@
 //! Zones, self-healing, drains, `keyspace set`, and the host names that select keyspaces.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open, free_ports, program, retry};
+use pontoon_harness::{
+    Cluster, KEEP_HISTORY, Open, free_ports, golden_directory, json, pontoon, pontoon_at, retry,
+};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{MemberListRequest, RangeRequest};
 use serde_json::{Value, json as object};
 use tonic::Code;
 use tonic::transport::Channel;
-
-use crate::keyspaces::{pontoon, pontoon_at};
-use crate::placement::{json, put};
 
 /// Starts a store for each letter of `zones`, which is its zone.
 fn in_zones(zones: &str, flags: &[&str]) -> Cluster {
@@ -77,7 +75,7 @@ async fn keyspaces_outlive_a_zone_and_a_lost_store_is_rebuilt_without_a_command(
     cluster.kill(4);
     cluster.kill(5);
     for name in &names {
-        put(&cluster, 0, name, "without zone c").await;
+        cluster.keys(0, name).put("k", "without zone c").await;
     }
     until("2 of 3", &cluster, &["keyspace", "list"], |list| tenants(list).all(|it| it["replicas_live"] == 2))
         .await;
@@ -115,7 +113,7 @@ async fn new_keyspaces_go_to_stores_that_are_up() {
         let created = json(&cluster, &["keyspace", "create", &format!("t{n}"), "--replicas", replicas]);
         let hosts: Vec<_> = items(&created["replicas"]).map(|id| of_store(&stores, id, "name")).collect();
         assert!(hosts.iter().all(|name| ["n1", "n2", "n3"].contains(&name.as_str())), "{hosts:?}");
-        put(&cluster, 0, &format!("t{n}"), "v").await;
+        cluster.keys(0, &format!("t{n}")).put("k", "v").await;
     }
 }
 
@@ -128,7 +126,7 @@ async fn a_store_is_drained_and_settings_move_replicas_and_leaders() {
     .await;
     let stores = json(&cluster, &["store", "list"]);
     for name in create(&cluster, 6) {
-        put(&cluster, 0, &name, "v").await;
+        cluster.keys(0, &name).put("k", "v").await;
     }
 
     let drained = json(&cluster, &["store", "drain", "n2"]);
@@ -183,7 +181,7 @@ async fn four_stores_in_three_zones_outlive_the_zone_that_has_two() {
     })
     .await;
     for name in ["default", "late"] {
-        put(&cluster, 3, name, "without zone a").await;
+        cluster.keys(3, name).put("k", "without zone a").await;
     }
     let (_, out, _) = pontoon_at(&cluster, 2, &["status", "--problems"]);
     assert!(out.contains("store-down") && !out.contains("no quorum: 2 of 4"), "{out}");
@@ -206,7 +204,7 @@ async fn a_keyspace_created_while_one_of_three_stores_is_down_gets_its_third_rep
     cluster.restart(2);
     until("3 of 3", &cluster, &["keyspace", "describe", "t0"], |found| found["replicas_live"] == 3).await;
     cluster.kill(1);
-    put(&cluster, 2, "t0", "v").await;
+    cluster.keys(2, "t0").put("k", "v").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -215,16 +213,8 @@ async fn the_audit_log_wants_as_many_replicas_as_there_are_stores() {
     let (_, out, _) = pontoon(&cluster, &["operator", "add", "ann", "--role=admin"]);
     let token = out.lines().last().expect("a token");
     let found = retry("the audit log", || async {
-        let mut describe = std::process::Command::new(program());
-        describe.args([
-            "keyspace",
-            "describe",
-            "pontoon-audit",
-            "--output=json",
-            "--endpoints",
-            &cluster.endpoint(0),
-        ]);
-        let output = describe.env("PONTOON_TOKEN", token).output().expect("runs");
+        let cli = cluster.cli(0).with_default_timeout().with_token(token);
+        let output = cli.output(&["keyspace", "describe", "pontoon-audit", "--output=json"]);
         let found = serde_json::from_slice::<Value>(&output.stdout).ok().filter(|_| output.status.success());
         found.ok_or_else(|| format!("{output:?}"))
     })
@@ -303,7 +293,7 @@ async fn aliases_and_retention_belong_to_a_keyspace_and_survive_a_backup() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY, "--advertise-client", "pontoon-0.pontoon-peers:2379"]);
     create(&cluster, 2);
     for name in ["default", "t0", "t1", "t0", "t1"] {
-        put(&cluster, 0, name, name).await;
+        cluster.keys(0, name).put("k", name).await;
     }
     for host in ["pontoon-0.pontoon-peers", "pontoon.ns.svc", "etcd.ns.svc"] {
         assert_eq!(read_at(&cluster, host).await.as_deref(), Ok("default"), "{host}");
@@ -345,7 +335,7 @@ async fn aliases_and_retention_belong_to_a_keyspace_and_survive_a_backup() {
 async fn an_alias_never_leads_a_client_to_another_tenant() {
     let cluster = Cluster::start_open(Open::FastPath, 1, &[]);
     for name in create(&cluster, 2) {
-        put(&cluster, 0, &name, &name).await;
+        cluster.keys(0, &name).put("k", &name).await;
     }
     json(&cluster, &["keyspace", "set", "t0", "--alias", "shop.db.example"]);
     let (code, _, err) = pontoon(&cluster, &["keyspace", "create", "shop"]);
@@ -367,7 +357,7 @@ async fn an_alias_never_leads_a_client_to_another_tenant() {
     assert!(refused.message().contains("no keyspace \"shop\""), "{refused}");
     json(&cluster, &["keyspace", "create", "shop"]);
     json(&cluster, &["keyspace", "undelete", "t1"]);
-    put(&cluster, 0, "shop", "shop").await;
+    cluster.keys(0, "shop").put("k", "shop").await;
     assert_eq!(read().await.expect("reads"), "shop");
 }
 
@@ -405,7 +395,7 @@ async fn member_lists_name_the_keyspace_at_each_store() {
 #[test]
 fn a_registry_of_version_3_opens_with_all_its_data() {
     use pontoon_node::meta::{Registry, RegistryMachine};
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-3");
+    let golden = golden_directory("registry-3");
     assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x03");
     let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();
     let site = registry.sites.stores.values().next().expect("a store");
@@ -424,7 +414,7 @@ fn a_registry_of_version_3_opens_with_all_its_data() {
 #[test]
 fn a_registry_of_the_fourth_version_keeps_its_demoted_voter() {
     use pontoon_node::meta::{Registry, RegistryMachine};
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-4");
+    let golden = golden_directory("registry-4");
     assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x04");
     let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();
     let meta = registry.meta.as_ref().expect("founded");

@@ -5,8 +5,6 @@
 //!
 //!     PONTOON_GATEWAY=record cargo test -p pontoon-server --test e2e gateway::answers   # records its responses
 
-#[allow(dead_code)]
-pub(crate) mod http;
 mod permissions;
 mod table;
 mod websocket;
@@ -14,11 +12,9 @@ mod websocket;
 use std::collections::HashMap;
 use std::path::Path;
 
-use pontoon_harness::{Cluster, Open, program};
+use pontoon_harness::{Answer, Cluster, Connection, Etcd, Open};
 use serde_json::Value;
 
-use crate::conformance::etcd::Etcd;
-use http::Connection;
 use table::{Case, Part};
 
 /// Logs in through the gateway, and returns the user's token.
@@ -190,28 +186,18 @@ async fn limits_and_deadlines_are_those_of_grpc() {
     assert_eq!((late.status, value(&late.body())["code"].clone()), (504, 4.into()));
 }
 
-fn pontoon(store: &Cluster, args: &[&str]) {
-    let endpoint = format!("127.0.0.1:{}", store.stores[0].client);
-    let done = std::process::Command::new(program())
-        .args(["--endpoints", &endpoint])
-        .args(args)
-        .output()
-        .expect("runs");
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_named_as_over_grpc() {
     let bound = pontoon_harness::free_ports(1)[0];
     let store =
         Cluster::start_open(Open::Plaintext, 1, &["--listen-client", &format!("127.0.0.1:{bound}=tenant")]);
     store.leader(&[0]).await;
-    pontoon(&store, &["keyspace", "create", "tenant"]);
+    store.cli(0).with_default_timeout().run(&["keyspace", "create", "tenant"]);
     let port = store.stores[0].client;
     let mut by_host = Connection::open(port).with_host("tenant.db.example:2379");
     assert_eq!(by_host.post("/v3/kv/put", PUT).status, 200);
     let mut plain = Connection::open(port);
-    let has = |answer: http::Answer| answer.body().contains(r#""count":"1""#);
+    let has = |answer: Answer| answer.body().contains(r#""count":"1""#);
     assert!(!has(plain.post("/v3/kv/range", GET)));
     assert!(has(plain.ask("POST", "/v3/kv/range", "Grpc-Metadata-Pontoon-Keyspace: tenant\r\n", GET)));
     assert!(has(plain.ask("POST", "/v3/kv/range", "Pontoon-Keyspace: tenant\r\n", GET)));

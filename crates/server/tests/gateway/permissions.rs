@@ -1,12 +1,10 @@
 //! The permissions of each API path while authentication is enabled. They match etcd 3.6.14, and 3.7 for `auth/status`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use pontoon_harness::{Cluster, Open};
+use pontoon_harness::{Cluster, Connection, Open, repository};
 use serde_json::Value;
 
-use super::http::Connection;
 use super::log_in;
 use Who::{Anybody, Owners, Root, Users};
 
@@ -80,7 +78,7 @@ const CALLS: &[(&str, &str, Who)] = &[
 
 /// The paths in the `.proto` files.
 fn paths() -> BTreeSet<String> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/proto/etcd");
+    let directory = repository().join("proto/proto/etcd");
     let files = ["etcdserverpb/rpc.proto", "v3lockpb/lock.proto", "v3electionpb/election.proto"];
     let text =
         files.map(|file| std::fs::read_to_string(directory.join(file)).expect("a proto file")).concat();

@@ -13,9 +13,8 @@
 //!
 //! The cluster id, member id and Raft term are omitted from all recorded response headers.
 
+use pontoon_harness::{Answer, Connection};
 use serde_json::{Map, Value};
-
-use super::http::{Answer, Connection};
 
 /// A request and its recorded response.
 #[derive(Debug, Default)]

@@ -2,10 +2,8 @@
 
 use std::io::{Read as _, Write as _};
 
-use pontoon_harness::{Cluster, Open};
+use pontoon_harness::{Cluster, Connection, Open};
 use serde_json::Value;
-
-use super::http::Connection;
 
 fn send(connection: &mut Connection, kind: u8, text: &str) {
     let mask = [1, 2, 3, 4];

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use pontoon_harness::PATIENCE;
+use pontoon_harness::{DynamicCodec, PATIENCE, method_path};
 use pontoon_proto::DESCRIPTORS;
 use pontoon_tls::testing::Authority;
 use pontoon_tls::{Certificate, ClientTls};
@@ -16,7 +16,6 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use super::{AT_A_TIME, Caller, World, is_refusal, passes, request};
-use crate::conformance::{DynamicCodec, path};
 
 /// The calls of the peer port, or those of the client port.
 fn methods(of_peers: bool) -> Vec<MethodDescriptor> {
@@ -108,7 +107,7 @@ async fn start(
         }
         task.abort();
     }
-    panic!("{}: the client does not send {}", caller.title, path(method));
+    panic!("{}: the client does not send {}", caller.title, method_path(method));
 }
 
 /// Spawns the task of [`start`]. The receiver completes once the call's headers are sent, or the call has failed.
@@ -137,7 +136,8 @@ fn spawn_call(
         let mut has_responded = false;
         let call = async {
             grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-            let mut responses = grpc.streaming(request, path(&method), DynamicCodec(method.output())).await?;
+            let mut responses =
+                grpc.streaming(request, method_path(&method), DynamicCodec(method.output())).await?;
             while responses.get_mut().message().await?.is_some() {
                 has_responded = true;
             }
@@ -166,7 +166,7 @@ async fn certificates_of_a_keyspace_make_the_calls_of_a_bound_one_and_none_on_th
     ];
     let callers = &certificates.each_ref().map(|(title, own)| world.lazy(title, own, None, false));
     let rows = futures_util::stream::iter(methods(false)).map(|method| async move {
-        (join_all(callers.iter().map(|caller| passes(caller, &method))).await, path(&method))
+        (join_all(callers.iter().map(|caller| passes(caller, &method))).await, method_path(&method))
     });
     for (found, call) in rows.buffered(AT_A_TIME).collect::<Vec<_>>().await {
         assert_eq!(found, [found[0]; 3], "{call}");
@@ -177,7 +177,7 @@ async fn certificates_of_a_keyspace_make_the_calls_of_a_bound_one_and_none_on_th
     for (title, own) in certificates.iter().chain([&admin, &store]) {
         let caller = world.lazy(title, own, None, true);
         for method in methods(true) {
-            let what = format!("{title}: {}", path(&method));
+            let what = format!("{title}: {}", method_path(&method));
             let (_, ended) =
                 outcome(start(&caller, &method, watch::channel(true).1, false).await, &what).await;
             assert_eq!(ended.as_ref().is_err_and(is_cut_off), *title != store.0, "{what}: {ended:?}");
@@ -214,7 +214,7 @@ async fn every_call_is_refused_once_its_credential_has_ended() {
     let (mut before_body, mut streams) = (Vec::new(), Vec::new());
     for caller in &callers {
         for method in &methods {
-            let what = format!("{}: {}", caller.title, path(method));
+            let what = format!("{}: {}", caller.title, method_path(method));
             // These two calls stream events indefinitely.
             if ["Watch", "TailLog"].contains(&method.name()) {
                 let open = start(caller, method, watch::channel(true).1, method.is_client_streaming()).await;
@@ -261,7 +261,7 @@ async fn every_call_is_refused_once_its_credential_has_ended() {
     }
     for caller in &callers {
         for method in &methods {
-            let what = format!("{}: {} before its headers", caller.title, path(method));
+            let what = format!("{}: {} before its headers", caller.title, method_path(method));
             let ended = outcome(start(caller, method, held.clone(), false).await, &what).await;
             note(what, ended);
         }

@@ -1,11 +1,9 @@
 //! Requests that are refused before they are read or decoded.
 
-use pontoon_harness::{Cluster, Open};
+use pontoon_harness::{Cluster, Connection, Open, pontoon};
 use pontoon_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use super::cap::MemoryCap;
-use crate::gateway::http::Connection;
-use crate::keyspaces::pontoon;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_of_a_million_empty_operations_is_refused_undecoded() {

@@ -2,7 +2,9 @@
 
 use std::io::Write as _;
 
-use pontoon_harness::{Cluster, PATIENCE, addressed, free_ports, retry};
+use pontoon_harness::{
+    Cluster, Connection, PATIENCE, addressed, free_ports, get_request, page, put_request, retry,
+};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -10,7 +12,7 @@ use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
-    LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest, WatchCreateRequest,
+    LeaseGrantRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
 use pontoon_proto::v3electionpb::election_client::ElectionClient;
@@ -23,11 +25,9 @@ use tonic::transport::Channel;
 use super::cap::MemoryCap;
 use super::raw::{RawClient, message};
 use super::{
-    LARGE_VALUE_BYTES, POOL_CAP_MIB, PUT, WATCH, assert_all_served, assert_served, put_request, single_store,
+    LARGE_VALUE_BYTES, POOL_CAP_MIB, PUT, WATCH, assert_all_served, assert_served, single_store,
     single_store_with, websocket,
 };
-use crate::gateway::http::Connection;
-use crate::health::page;
 
 /// With this flag, the store's three memory pools for responses total 45 MiB.
 const SMALL_POOLS: [&str; 2] = ["--answers-bytes-max", "16MiB"];
@@ -45,10 +45,6 @@ async fn await_metric(cluster: &Cluster, name: &str, at_least: u64) {
         if value >= at_least { Ok(()) } else { Err(format!("{value} of {at_least}")) }
     })
     .await;
-}
-
-fn get() -> RangeRequest {
-    RangeRequest { key: "k".into(), ..RangeRequest::default() }
 }
 
 /// Returns a request to watch all keys from revision 3, the first one after the setup writes of
@@ -122,14 +118,15 @@ async fn unread_large_responses_of_reads_and_writes_hold_bounded_memory() {
     for keyspace in ["default", "other"] {
         assert_served(cluster.channel(0).await, keyspace, LARGE_VALUE_BYTES).await;
     }
-    let put = PutRequest { key: "small".into(), ..put_request(1) };
-    let success =
-        [Op::RequestPut(put), Op::RequestRange(get())].map(|op| RequestOp { request: Some(op) }).into();
+    let put = put_request("small", [7]);
+    let success = [Op::RequestPut(put), Op::RequestRange(get_request("k"))]
+        .map(|op| RequestOp { request: Some(op) })
+        .into();
     let txn = TxnRequest { success, ..TxnRequest::default() };
     let (cap, mut client) =
         (MemoryCap::new(&cluster, 0, SMALL_POOLS_CAP_MIB), RawClient::connect(&cluster.endpoint(0)));
     for _ in 0..200 {
-        client.call("/etcdserverpb.KV/Range", "default", &get());
+        client.call("/etcdserverpb.KV/Range", "default", &get_request("k"));
         client.call("/etcdserverpb.KV/Txn", "default", &txn);
     }
     client.await_responses();
@@ -141,7 +138,12 @@ async fn unread_large_responses_of_reads_and_writes_hold_bounded_memory() {
         );
     }
     for keyspace in ["default", "other"] {
-        cluster.kv(0).await.range(addressed(get(), keyspace)).await.expect("another client is served");
+        cluster
+            .kv(0)
+            .await
+            .range(addressed(get_request("k"), keyspace))
+            .await
+            .expect("another client is served");
     }
 }
 
@@ -152,7 +154,7 @@ async fn unread_range_streams_of_large_values_hold_bounded_memory() {
     let (cap, mut client) =
         (MemoryCap::new(&cluster, 0, POOL_CAP_MIB), RawClient::connect(&cluster.endpoint(0)));
     for _ in 0..400 {
-        client.call("/etcdserverpb.KV/RangeStream", "default", &get());
+        client.call("/etcdserverpb.KV/RangeStream", "default", &get_request("k"));
     }
     retry("most streams are rejected", || async {
         let rejected =
@@ -162,7 +164,7 @@ async fn unread_range_streams_of_large_values_hold_bounded_memory() {
     })
     .await;
     cap.check();
-    let mut parts = cluster.kv(0).await.range_stream(get()).await.expect("a stream").into_inner();
+    let mut parts = cluster.kv(0).await.range_stream(get_request("k")).await.expect("a stream").into_inner();
     let part = parts.message().await.expect("another client is served").and_then(|part| part.range_response);
     assert_eq!(part.expect("a part").kvs[0].value.len(), LARGE_VALUE_BYTES);
 }
@@ -217,7 +219,7 @@ async fn stalled_readers_lose_their_memory_on_every_protocol() {
     let cluster = single_store_with(&SMALL_POOLS).await;
     let mut kv = KvClient::new(cluster.channel(0).await).max_decoding_message_size(usize::MAX);
     for n in 10..43 {
-        let put = PutRequest { key: format!("k{n}").into(), ..put_request(500_000) };
+        let put = put_request(&format!("k{n}"), vec![7; 500_000]);
         retry("a put", || async { kv.clone().put(put.clone()).await.map_err(|status| status.to_string()) })
             .await;
     }

@@ -1,28 +1,18 @@
 //! A continuous backup whose bucket fails, is damaged or is emptied.
 
-use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::testing::{Fault, Proxy};
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{
+    Cli, Cluster, Stage, addressed, catalogued, files, hash, metric, put_numbered, retry, shipped,
+};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, PutRequest,
 };
 
-use super::{Cli, files, now};
-use crate::archive::{Stage, catalogued, hash, of, put, shipped};
-
-fn metric(cluster: &Cluster, name: &str) -> f64 {
-    let mut stream = std::net::TcpStream::connect(cluster.endpoint(0)).expect("connects");
-    stream
-        .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-        .expect("sends");
-    let mut page = String::new();
-    stream.read_to_string(&mut page).expect("a page");
-    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
-}
+use super::now;
 
 /// A test setup: one store that backs up through a proxy, with the keyspace `tenant` already in the bucket.
 struct Scene {
@@ -41,7 +31,7 @@ impl Scene {
         let mut cluster =
             stage.cluster(1, &[&["--backup-to", &proxy.url("b"), "--backup-interval=200ms"], flags].concat());
         cluster.restart_all();
-        let scene = Self { cli: Cli::at(&cluster, 0), cluster, proxy, url: stage.server.url("b"), stage };
+        let scene = Self { cli: cluster.cli(0), cluster, proxy, url: stage.server.url("b"), stage };
         scene.cli.done(&["keyspace", "create", "tenant"]);
         for n in 0..2 {
             scene.put_and_wait(n).await;
@@ -51,7 +41,7 @@ impl Scene {
     }
 
     async fn put_and_wait(&self, n: usize) -> i64 {
-        let revision = put(&self.cluster, "tenant", n, 0).await;
+        let revision = put_numbered(&self.cluster, "tenant", n, 0).await;
         shipped(&self.stage, &self.cluster, ("keyspace", "tenant"), revision).await;
         revision
     }
@@ -74,9 +64,9 @@ impl Scene {
 
     /// Writes a value to the key `k` of a keyspace, and returns the revision.
     async fn write(&self, keyspace: &str, value: &str) -> i64 {
-        let put = of(
-            keyspace,
+        let put = addressed(
             PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() },
+            keyspace,
         );
         self.cluster
             .kv(0)
@@ -114,16 +104,18 @@ impl Scene {
     /// Waits until a store whose backup lags has completed an upload cycle that began after this call.
     async fn next_tick(&self) {
         for _ in 0..2 {
-            let before = metric(&self.cluster, "pontoon_backup_behind_seconds ");
-            let moved =
-                || async { (metric(&self.cluster, "pontoon_backup_behind_seconds ") > before).then_some(()) };
+            let before = metric(&self.cluster, 0, "pontoon_backup_behind_seconds").expect("a gauge");
+            let moved = || async {
+                (metric(&self.cluster, 0, "pontoon_backup_behind_seconds").expect("a gauge") > before)
+                    .then_some(())
+            };
             retry("a tick", || async { moved().await.ok_or_else(|| "no tick".to_owned()) }).await;
         }
     }
 
     async fn until_verified(&self) {
         retry("an intact backup", || async {
-            let (code, _, error) = self.cli.run(&["backup", "verify", &self.url]);
+            let (code, _, error) = self.cli.try_json(&["backup", "verify", &self.url]);
             if code == Some(0) { Ok(()) } else { Err(error) }
         })
         .await;
@@ -136,7 +128,7 @@ async fn an_upload_that_was_stored_without_a_response_does_not_fork_the_chain() 
     scene.proxy.set(Fault::LostResponse);
     scene.put_and_wait(2).await;
     scene.proxy.set(Fault::Refused);
-    let revision = put(&scene.cluster, "tenant", 3, 0).await;
+    let revision = put_numbered(&scene.cluster, "tenant", 3, 0).await;
     let backup = &scene.cli.done(&["status"])["backup"];
     assert!(backup["restorable_time"].is_string(), "{backup}");
     scene.proxy.set(Fault::None);
@@ -152,11 +144,11 @@ async fn a_time_inside_an_outage_restores_the_revision_of_that_time() {
     scene.proxy.set(Fault::Refused);
     let mut points = Vec::new();
     for n in 2..5 {
-        let revision = put(&scene.cluster, "tenant", n, 0).await;
+        let revision = put_numbered(&scene.cluster, "tenant", n, 0).await;
         scene.next_tick().await;
         points.push((now(), revision));
     }
-    put(&scene.cluster, "tenant", 5, 0).await;
+    put_numbered(&scene.cluster, "tenant", 5, 0).await;
     scene.proxy.set(Fault::None);
     scene.put_and_wait(6).await;
     for (time, revision) in points {
@@ -183,7 +175,7 @@ async fn a_changed_byte_in_a_log_fails_restore_and_verify() {
     }
     let mut other = scene.stage.cluster(1, &[]);
     other.restart_all();
-    Cli::at(&other, 0).refused(&["restore", &scene.url], "is damaged");
+    other.cli(0).refused(&["restore", &scene.url], "is damaged");
     scene.cli.refused(&["backup", "verify", &scene.url], "log orders: ");
 }
 
@@ -220,7 +212,7 @@ async fn old_values_and_deleted_keyspaces_are_pruned_although_an_idle_one_shares
     scene.proxy.set(Fault::Refused);
     scene.write("tenant", "overtaken").await;
     let revision = scene.write("tenant", "new value").await;
-    let compact = of("tenant", CompactionRequest { revision, physical: true });
+    let compact = addressed(CompactionRequest { revision, physical: true }, "tenant");
     scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
     scene.end_outage().await;
     scene.until_uploaded("tenant", revision).await;
@@ -259,9 +251,9 @@ async fn list_and_verify_show_the_gap_of_a_compaction_during_an_outage() {
     scene.proxy.set(Fault::Refused);
     let mut revision = 0;
     for n in 2..8 {
-        revision = put(&scene.cluster, "tenant", n, 0).await;
+        revision = put_numbered(&scene.cluster, "tenant", n, 0).await;
     }
-    let compact = of("tenant", CompactionRequest { revision, physical: true });
+    let compact = addressed(CompactionRequest { revision, physical: true }, "tenant");
     scene.cluster.kv(0).await.compact(compact).await.expect("compacts");
     scene.end_outage().await;
     scene.until_uploaded("tenant", revision).await;
@@ -295,7 +287,7 @@ async fn a_history_outlives_its_identity_object() {
     scene.cluster.kill(0);
     std::fs::remove_file(&files(&scene.stage.server.objects(), "/IDENTITY")[0]).expect("removed");
     let other = scene.stage.cluster(1, &[]).started();
-    Cli::at(&other, 0).done(&["restore", &scene.url, "--keyspace=tenant", "--as=copy"]);
+    other.cli(0).done(&["restore", &scene.url, "--keyspace=tenant", "--as=copy"]);
     assert_eq!(hash(&other, "copy", 0).await, expected);
 }
 
@@ -305,14 +297,22 @@ async fn a_new_lease_does_not_upload_the_others_again() {
     let scene = Scene::new(&[]).await;
     let lessor = LeaseClient::new(scene.cluster.channel(0).await);
     let grant = async |id| {
-        lessor.clone().lease_grant(of("tenant", LeaseGrantRequest { id, ttl: 6000 })).await.expect("granted");
+        lessor
+            .clone()
+            .lease_grant(addressed(LeaseGrantRequest { id, ttl: 6000 }, "tenant"))
+            .await
+            .expect("granted");
     };
     stream::iter(1..=LEASES).for_each_concurrent(20, &grant).await;
     scene.put_and_wait(2).await;
     let _ = scene.proxy.take_requests();
     for n in 1..=3 {
         grant(LEASES + n).await;
-        lessor.clone().lease_revoke(of("tenant", LeaseRevokeRequest { id: n })).await.expect("revoked");
+        lessor
+            .clone()
+            .lease_revoke(addressed(LeaseRevokeRequest { id: n }, "tenant"))
+            .await
+            .expect("revoked");
         scene.put_and_wait(2).await;
     }
     // The uploads must contain only the changed leases. A lease takes 20 bytes, so uploading the full list of
@@ -320,7 +320,7 @@ async fn a_new_lease_does_not_upload_the_others_again() {
     let requests = scene.proxy.take_requests();
     assert!(requests.puts >= 3 && requests.bytes < 20 * LEASES as usize, "{requests:?}");
     scene.restore_as("copy", &[]);
-    let listed = lessor.clone().lease_leases(of("copy", LeaseLeasesRequest {})).await.expect("leases");
+    let listed = lessor.clone().lease_leases(addressed(LeaseLeasesRequest {}, "copy")).await.expect("leases");
     let mut ids: Vec<_> = listed.into_inner().leases.iter().map(|lease| lease.id).collect();
     ids.sort_unstable();
     assert!(ids.into_iter().eq(4..=LEASES + 3));

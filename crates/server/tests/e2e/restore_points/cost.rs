@@ -4,18 +4,20 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use pontoon_archive::{Catalogue, Download, Until, histories};
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cluster, Stage, addressed, catalogued, metric, retry, shipped};
 use pontoon_proto::etcdserverpb::PutRequest;
 
-use super::{Cli, text};
-use crate::archive::{Stage, catalogued, of};
-use crate::healing::metric;
+use super::text;
 
 async fn write_all(cluster: &Cluster, names: &[String]) {
     let kv = cluster.kv(0).await;
     let put = async |name: &String| {
-        let request =
-            || of(name, PutRequest { key: "k".into(), value: name.clone().into(), ..PutRequest::default() });
+        let request = || {
+            addressed(
+                PutRequest { key: "k".into(), value: name.clone().into(), ..PutRequest::default() },
+                name,
+            )
+        };
         kv.clone().put(request()).await.expect("writes");
     };
     stream::iter(names).for_each_concurrent(64, put).await;
@@ -57,7 +59,7 @@ async fn requests_follow_time_and_not_the_number_of_keyspaces() {
     let stage = Stage::new();
     let (proxy, mut cluster) = (stage.server.proxy().await, stage.cluster(1, &["--dormant-above=5"]));
     cluster.restart_all();
-    let (cli, list) = (Cli::at(&cluster, 0), cluster.beside("names"));
+    let (cli, list) = (cluster.cli(0), cluster.beside("names"));
     let names: Vec<_> = (0..count).map(|n| format!("t{n}")).collect();
     std::fs::write(&list, names.join("\n")).expect("written");
     cli.done(&["keyspace", "create", "--from", text(&list)]);
@@ -84,7 +86,7 @@ async fn requests_follow_time_and_not_the_number_of_keyspaces() {
 
     restart(&mut cluster).await;
     write_all(&cluster, &names[..1]).await;
-    crate::archive::shipped(&stage, &cluster, ("keyspace", "t0"), 7).await;
+    shipped(&stage, &cluster, ("keyspace", "t0"), 7).await;
     let requests = proxy.take_requests();
     eprintln!("{requests:?} at the restart");
     assert!(requests.lists <= 12 && requests.puts <= 6, "{requests:?}");
@@ -100,7 +102,7 @@ async fn a_store_indexes_its_batches_without_downloading_them() {
     let proxy = stage.server.proxy().await;
     let mut cluster = stage.cluster(1, &["--backup-to", &proxy.url("b"), "--backup-interval=100ms"]);
     cluster.restart_all();
-    let (cli, names) = (Cli::at(&cluster, 0), ["t".to_owned()]);
+    let (cli, names) = (cluster.cli(0), ["t".to_owned()]);
     cli.done(&["keyspace", "create", "t"]);
     catalogued(&stage, "t").await;
     let root = stage.bucket("b");

@@ -1,35 +1,27 @@
 //! A one-off backup runs with the cluster's permissions instead of a tenant's login and limits, and a restore
 //! preserves each keyspace's settings.
 
-use pontoon_harness::{Cluster, Open};
-use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
+use pontoon_harness::{Cli, Cluster, Open, Stage, catalogued, shipped};
 use pontoon_proto::v1::SaveRequest;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use tonic::Code;
 
-use super::{Cli, text};
+use super::text;
 use crate::backup::guard;
 
 async fn put(cluster: &Cluster, cli: &Cli, keyspace: &str, value: &str) {
-    let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };
-    cluster.kv(0).await.put(cli.request(keyspace, put)).await.expect("writes");
+    cluster.keys(0, keyspace).with_token(&cli.token).try_put("k", value).await.expect("writes");
 }
 
 async fn get(cluster: &Cluster, cli: &Cli, keyspace: &str) -> Result<usize, Code> {
-    let range = cli.request(keyspace, RangeRequest { key: "k".into(), ..RangeRequest::default() });
-    cluster
-        .kv(0)
-        .await
-        .range(range)
-        .await
-        .map(|found| found.into_inner().kvs.len())
-        .map_err(|status| status.code())
+    let found = cluster.keys(0, keyspace).with_token(&cli.token).try_get("k").await;
+    found.map(|value| usize::from(value.is_some())).map_err(|status| status.code())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 2, &[]);
-    let admin = Cli::at(&cluster, 0).add_operator(&cluster, "ann", &["--role=admin"]);
+    let admin = cluster.cli(0).add_operator(&cluster, "ann", &["--role=admin"]);
     admin.done(&["keyspace", "create", "closed", "--closed", "--replicas=2", "--watches=77", "--class=gold"]);
     // Give each keyspace one replica, so that the store that the backup command contacts lacks at least one
     // of them.
@@ -51,7 +43,7 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
     assert!(listed["groups"][0]["name"] == "closed" && listed["groups"][0]["closed"] == true, "{listed}");
 
     let other = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let stranger = Cli::at(&other, 0);
+    let stranger = other.cli(0);
     stranger.refused(&["restore", text(&dir)], "give the token");
     stranger.refused(&["restore", text(&dir), "--without-operators"], "closed was closed");
     let file = dir.join("keyspace-closed");
@@ -89,11 +81,11 @@ async fn a_backup_passes_limits_and_logins_and_restores_every_definition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_admin_reads_past_a_tenants_login() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let nobody = Cli::at(&cluster, 0);
+    let nobody = cluster.cli(0);
     nobody.done(&["keyspace", "create", "tenant"]);
     guard(&cluster, "tenant").await;
     let save = async |cli: &Cli, operators| {
-        let request = cli.request("tenant", SaveRequest { name: "tenant".into(), operators });
+        let request = cli.request(SaveRequest { name: "tenant".into(), operators }, "tenant");
         KeyspacesClient::new(cluster.channel(0).await)
             .save(request)
             .await
@@ -119,20 +111,20 @@ async fn only_an_admin_reads_past_a_tenants_login() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name() {
-    let stage = crate::archive::Stage::new();
+    let stage = Stage::new();
     let url = stage.server.url("b");
     let mut cluster = stage.cluster(1, &["--backup-to", &url]);
     cluster.restart_all();
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     let names = ["a", "b", "c", "tenant"];
     for name in names {
         cli.done(&["keyspace", "create", name]);
         put(&cluster, &cli, name, "saved").await;
     }
     for name in names {
-        crate::archive::shipped(&stage, &cluster, ("keyspace", name), 2).await;
+        shipped(&stage, &cluster, ("keyspace", name), 2).await;
     }
-    crate::archive::catalogued(&stage, "tenant").await;
+    catalogued(&stage, "tenant").await;
     cli.done(&["keyspace", "create", "namesake"]);
     put(&cluster, &cli, "namesake", "other").await;
     cli.refused(&["restore", &url, "--keyspace=tenant", "--rename=namesake"], "exists already");
@@ -144,7 +136,7 @@ async fn a_restore_is_repeatable_and_detects_another_keyspace_of_the_same_name()
     // With four stores, the one that the command contacts has no replica of some keyspaces.
     let mut other = stage.cluster(4, &[]);
     other.restart_all();
-    let cli = Cli::at(&other, 0);
+    let cli = other.cli(0);
     let first = cli.done(&["restore", &url]);
     assert_eq!(cli.done(&["restore", &url])["kept"], first["keyspaces"]);
 }

@@ -3,37 +3,32 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
-use pontoon_harness::{Cluster, Open, PATIENCE, Process, retry};
+use pontoon_harness::{
+    Cluster, Open, PATIENCE, Process, Stage, addressed, catalogued, files, retry, shipped,
+};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
-use pontoon_proto::etcdserverpb::{
-    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-};
+use pontoon_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 
-use super::{Cli, files, text};
-use crate::archive::{Stage, catalogued, of, shipped};
+use super::text;
 
 /// Puts a key at store 0, without retries, and returns the revision.
 pub(super) async fn write(cluster: &Cluster, keyspace: &str, key: &str, value: &str) -> Result<i64, Status> {
-    let put =
-        PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
-    Ok(cluster.kv(0).await.put(of(keyspace, put)).await?.into_inner().header.expect("a header").revision)
+    cluster.keys(0, keyspace).try_put(key, value).await
 }
 
 /// Reads a key at store 0, without retries. A missing key gives an empty string.
 pub(super) async fn read(cluster: &Cluster, keyspace: &str, key: &str) -> Result<String, Status> {
-    let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-    let found = cluster.kv(0).await.range(of(keyspace, range)).await?.into_inner();
-    Ok(found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()).unwrap_or_default())
+    Ok(cluster.keys(0, keyspace).try_get(key).await?.unwrap_or_default())
 }
 
 /// Resumes a watch of the key `k` after `revision`, and returns its first event or its cancellation.
 pub(super) async fn resume(cluster: &Cluster, keyspace: &str, revision: i64) -> WatchResponse {
     let create = WatchCreateRequest { key: "k".into(), start_revision: revision + 1, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = of(keyspace, tokio_stream::once(request).chain(tokio_stream::pending()));
+    let requests = addressed(tokio_stream::once(request).chain(tokio_stream::pending()), keyspace);
     let mut watch =
         WatchClient::new(cluster.channel(0).await).watch(requests).await.expect("watches").into_inner();
     loop {
@@ -47,14 +42,14 @@ pub(super) async fn resume(cluster: &Cluster, keyspace: &str, revision: i64) -> 
 /// Starts a cluster whose keyspaces each have the key `k`, and backs it up. Returns it and the backup's directory.
 async fn backed_up(names: &[&str]) -> (Cluster, String) {
     let cluster = Cluster::start_open(Open::OwnBackup, 1, &[]);
-    let (cli, dir) = (Cli::at(&cluster, 0), text(&cluster.beside("backup")).to_owned());
+    let (cli, dir) = (cluster.cli(0), text(&cluster.beside("backup")).to_owned());
     for name in names {
         if *name != "default" {
             cli.done(&["keyspace", "create", name]);
         }
         write(&cluster, name, "k", "saved").await.expect("writes");
     }
-    let (code, _, warning) = cli.run(&["backup", &dir]);
+    let (code, _, warning) = cli.try_json(&["backup", &dir]);
     assert!(code == Some(0) && warning.contains("not encrypted"), "{warning}");
     (cluster, dir)
 }
@@ -64,11 +59,11 @@ async fn a_keyspace_rejects_clients_until_its_restore_is_complete() {
     for name in ["tenant", "default"] {
         let (_old, dir) = backed_up(&[name]).await;
         let new = Cluster::start_open(Open::OwnBackup, 1, &[]);
-        let (cli, restore) = (Cli::at(&new, 0), ["restore", &dir, "--keyspace", name]);
+        let (cli, restore) = (new.cli(0), ["restore", &dir, "--keyspace", name]);
         cli.done(&[&restore[..], &["--dry-run"]].concat());
         assert_eq!(cli.done(&["keyspace", "list"])["keyspaces"].as_array().map(Vec::len), Some(1));
         let point = pontoon_node::DriverStep::FillKeyspace.before().to_string();
-        let (code, _, error) = cli.run(&[&restore[..], &["--failure-test", &point]].concat());
+        let (code, _, error) = cli.try_json(&[&restore[..], &["--failure-test", &point]].concat());
         assert!(code.is_none() && error.contains("dies here"), "{error}");
         read(&new, name, "k").await.expect_err("the keyspace must not look empty");
         write(&new, name, "k", "too early").await.expect_err("the keyspace takes no writes");
@@ -85,7 +80,7 @@ async fn a_watcher_that_has_seen_lost_writes_must_list_again() {
     let (old, dir) = backed_up(&["tenant"]).await;
     let seen = write(&old, "tenant", "k", "lost").await.expect("writes");
     let new = Cluster::start_open(Open::OwnBackup, 1, &[]);
-    Cli::at(&new, 0).done(&["restore", &dir]);
+    new.cli(0).done(&["restore", &dir]);
     for value in ["first", "second"] {
         assert!(write(&new, "tenant", "k", value).await.expect("writes") > seen);
     }
@@ -96,11 +91,11 @@ async fn a_watcher_that_has_seen_lost_writes_must_list_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_damaged_keyspace_does_not_stop_the_restore_of_the_others() {
     let (old, dir) = backed_up(&["a", "b", "c"]).await;
-    let described = Cli::at(&old, 0).done(&["keyspace", "describe", "a"]);
+    let described = old.cli(0).done(&["keyspace", "describe", "a"]);
     let copy = format!("/copies/{}", described["id"].as_str().expect("an id"));
     std::fs::remove_file(&files(dir.as_ref(), &copy)[0]).expect("removed");
     let new = Cluster::start_open(Open::OwnBackup, 1, &[]);
-    let (code, report, error) = Cli::at(&new, 0).run(&["restore", &dir]);
+    let (code, report, error) = new.cli(0).try_json(&["restore", &dir]);
     assert!(code == Some(1) && error.contains("keyspace a is not restored"), "{error}");
     assert_eq!((&report["failed"][0]["name"], report["failed"].get(1)), (&"a".into(), None));
     for name in ["b", "c"] {
@@ -114,8 +109,8 @@ async fn a_concurrent_restore_that_loses_its_store_is_completed_by_the_next_run(
     let names: Vec<_> = (0..24).map(|n| format!("k{n}")).collect();
     let (_old, dir) = backed_up(&names.iter().map(String::as_str).collect::<Vec<_>>()).await;
     let mut new = Cluster::start_with_forwarding(&[]);
-    let cli = Cli { endpoint: [4, 0, 1].map(|store| new.endpoint(store)).join(","), ..Cli::at(&new, 0) };
-    let mut command = cli.command(&["restore", &dir]);
+    let cli = new.cli_among(&[4, 0, 1]);
+    let mut command = cli.command(&["restore", &dir, "--output=json"]);
     let mut first = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped())).expect("runs");
     let mut notes = BufReader::new(first.take_stderr().expect("piped")).lines().map_while(Result::ok);
     assert!(notes.any(|note| note.contains("12 of 25")), "the restore reports its progress");
@@ -139,13 +134,13 @@ async fn a_compressed_history_outlives_its_first_key() {
     let (path, [old, new]) = (cluster.beside("key"), ["0f", "a1"].map(|byte| byte.repeat(32)));
     let key = format!("--encryption-key={}", text(&path));
     cluster.extra_mut().push(key.clone());
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     for (keys, value) in [(old.clone(), "old"), (format!("{new}\n{old}\n"), "new")] {
         std::fs::write(&path, keys).expect("written");
         cluster.restart_all();
         let revision = write(&cluster, "default", "k", &value.repeat(100_000)).await.expect("writes");
         retry("the upload", || async {
-            let (_, listed, error) = cli.run(&["backup", "list", &url, &key]);
+            let (_, listed, error) = cli.try_json(&["backup", "list", &url, &key]);
             (listed["groups"][0]["ranges"][0]["last_revision"] == revision).then_some(()).ok_or(error)
         })
         .await;
@@ -160,7 +155,7 @@ async fn a_compressed_history_outlives_its_first_key() {
     std::fs::write(&path, new).expect("written");
     cli.done(&["backup", "verify", &url, &key]);
     let other = stage.cluster(1, &[]).started();
-    Cli::at(&other, 0).done(&["restore", &url, &key, "--keyspace=default", "--as=copy", "--at=2"]);
+    other.cli(0).done(&["restore", &url, &key, "--keyspace=default", "--as=copy", "--at=2"]);
     assert!(read(&other, "copy", "k").await.expect("reads").starts_with("old"));
 }
 
@@ -169,14 +164,21 @@ async fn a_restore_warns_about_a_quota_and_names_a_compressed_file() {
     let stage = Stage::new();
     let url = stage.server.url("b");
     let cluster = stage.cluster(1, &["--backup-to", &url, "--backup-interval=200ms"]).started();
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     for key in ["a", "b", "c"] {
         let revision = write(&cluster, "default", key, &"v".repeat(1 << 20)).await.expect("writes");
         shipped(&stage, &cluster, ("keyspace", "default"), revision).await;
     }
     catalogued(&stage, "default").await;
-    let (code, _, warning) =
-        cli.run(&["keyspace", "restore", "small", "--from", &url, "--saved-name=default", "--storage=2MiB"]);
+    let (code, _, warning) = cli.try_json(&[
+        "keyspace",
+        "restore",
+        "small",
+        "--from",
+        &url,
+        "--saved-name=default",
+        "--storage=2MiB",
+    ]);
     assert!(code == Some(0) && warning.contains("quota"), "{warning}");
     let file = cluster.beside("snapshot.gz");
     std::fs::write(&file, [&[0x1f, 0x8b, 8][..], &[0; 8192]].concat()).expect("written");

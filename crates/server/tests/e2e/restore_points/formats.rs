@@ -5,23 +5,20 @@
 //! In each, the keyspace `tenant` has a limit of 77 watches and the values `v1` to `v3` of the key `k`, and the log `orders`
 //! has the entries `first` and `second`.
 
-use std::path::Path;
-
-use pontoon_harness::{Cluster, Open};
+use pontoon_harness::{Cluster, Open, Stage, files, golden_directory};
 use pontoon_proto::etcdserverpb::RangeRequest;
 
-use super::{Cli, files, text};
-use crate::archive::Stage;
+use super::text;
 
 async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_limits: bool) {
     let mut cluster = Cluster::start_open(Open::Golden, 1, &[]);
     cluster.environment.extend(environment);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     cli.done(&["backup", "verify", from]);
     cli.done(&["restore", from, "--bump-revision=0"]);
     for (revision, value) in [(2, "v1"), (3, "v2"), (0, "v3")] {
         let range =
-            cli.request("tenant", RangeRequest { key: "k".into(), revision, ..RangeRequest::default() });
+            cli.request(RangeRequest { key: "k".into(), revision, ..RangeRequest::default() }, "tenant");
         assert_eq!(cluster.kv(0).await.range(range).await.expect("reads").into_inner().kvs[0].value, value);
     }
     assert_eq!(cli.definition("tenant")[2].to_string().contains("77"), has_limits, "{from}");
@@ -31,7 +28,7 @@ async fn restores(from: &str, environment: &[(&'static str, &'static str)], has_
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_of_every_format_restore() {
     for format in ["1", "2", "3", "3-lz4", "2-and-3"] {
-        let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/backup-{format}"));
+        let golden = golden_directory(&format!("backup-{format}"));
         if format != "2-and-3" {
             restores(text(&golden.join("one-off")), &[], format != "1").await;
         }

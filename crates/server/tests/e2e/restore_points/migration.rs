@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{ChildStderr, Stdio};
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process};
+use pontoon_harness::{Cli, Cluster, KEEP_HISTORY, Open, PATIENCE, Process, latest_hash};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
@@ -12,8 +12,7 @@ use pontoon_proto::etcdserverpb::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Cli, text};
-use crate::saved::hash;
+use super::text;
 
 pub(super) const AT_ONCE: [&str; 3] = ["--cut-over", "--quiet-for=0s", "--watch-for=0s"];
 
@@ -25,7 +24,8 @@ pub(super) struct Import {
 
 impl Import {
     pub(super) fn start(cli: &Cli, name: &str, from: &str, flags: &[&str]) -> Self {
-        let mut command = cli.command(&[&["keyspace", "import", name, "--from", from], flags].concat());
+        let mut command =
+            cli.command(&[&["keyspace", "import", name, "--from", from, "--output=json"], flags].concat());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = Process::spawn(&mut command).expect("runs");
         Self { notes: BufReader::new(process.take_stderr().expect("piped")).lines(), process }
@@ -54,7 +54,7 @@ async fn pair() -> (Cluster, Cluster, Cli) {
 async fn pair_with(cluster: Cluster) -> (Cluster, Cluster, Cli) {
     let etcd = Cluster::start_open(Open::LikeEtcd, 1, &[]);
     etcd.put(0, "k", "first").await;
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     (etcd, cluster, cli)
 }
 
@@ -133,9 +133,9 @@ async fn an_import_survives_a_hung_member_and_a_compaction_during_the_copy() {
     cluster.signal(0, "CONT");
     let (code, notes) = import.finish();
     assert_eq!(code, Some(0), "{notes}");
-    let compact = cli.request("copy", CompactionRequest { revision: 27, physical: true });
+    let compact = cli.request(CompactionRequest { revision: 27, physical: true }, "copy");
     cluster.kv(0).await.compact(compact).await.expect("compacts");
-    assert_eq!(hash(&cluster, 0, "copy").await, hash(&etcd, 0, "default").await);
+    assert_eq!(latest_hash(&cluster, 0, "copy").await, latest_hash(&etcd, 0, "default").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +178,7 @@ async fn authentication_that_is_enabled_after_the_snapshot_protects_the_keyspace
     crate::backup::guard(&etcd, "default").await;
     let import = ["keyspace", "import", "copy", "--etcd-user=root:secret", "--from", &etcd.endpoint(0)];
     cli.done(&[&import[..], &AT_ONCE].concat());
-    let anonymous = cli.request("copy", PutRequest { key: "k".into(), ..PutRequest::default() });
+    let anonymous = cli.request(PutRequest { key: "k".into(), ..PutRequest::default() }, "copy");
     let refused = cluster.kv(0).await.put(anonymous).await.expect_err("needs a login");
     assert_eq!(refused.message(), "etcdserver: user name is empty");
 }
@@ -225,7 +225,7 @@ async fn an_export_renews_a_lease_while_it_catches_up() {
     for n in 0..110 {
         cluster.put(0, "k", &n.to_string()).await;
     }
-    let (cli, to) = (Cli::at(&cluster, 0), slowed(etcd.endpoint(0), Duration::from_millis(50)).await);
+    let (cli, to) = (cluster.cli(0), slowed(etcd.endpoint(0), Duration::from_millis(50)).await);
     let export = move || cli.done(&["keyspace", "export", "default", "--once", "--to", &to]);
     tokio::task::spawn_blocking(export).await.expect("exports");
     assert_eq!(etcd.range(0, "session", false).await.count, 1);
@@ -235,7 +235,7 @@ async fn an_export_renews_a_lease_while_it_catches_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn files_and_directories_of_etcd_are_not_mistaken() {
     let cluster = Cluster::start(1, &[]);
-    let (cli, member) = (Cli::at(&cluster, 0), cluster.beside("etcd"));
+    let (cli, member) = (cluster.cli(0), cluster.beside("etcd"));
     let snapshot = concat!(env!("CARGO_MANIFEST_DIR"), "/../etcd-file/tests/files/etcd-3.5.30.snapshot");
     let (snapshot, database) = (std::fs::read(snapshot).expect("a snapshot"), member.join("member/snap/db"));
     std::fs::create_dir_all(member.join("member/snap")).expect("a directory");

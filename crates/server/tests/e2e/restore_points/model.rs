@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_bucket::testing::Fault;
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{Cli, Cluster, Open, Random, Stage, retry};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::{
@@ -17,24 +17,11 @@ use serde_json::Value;
 use tonic::Status;
 
 use super::migration::{AT_ONCE, Import};
-use super::{Cli, now};
-use crate::archive::Stage;
+use super::now;
 
 const NAMES: [&str; 2] = ["a", "b"];
 const ROUNDS: usize = 10;
 const STEPS_PER_ROUND: usize = 8;
-
-/// A SplitMix64 random number generator.
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % bound as u64) as usize
-    }
-}
 
 /// The value and the lease of each key.
 type Keys = BTreeMap<String, (String, i64)>;
@@ -73,7 +60,7 @@ fn or_done<T>(result: Result<T, Status>, refusal: &str) -> Result<(), String> {
 async fn read(cluster: &Cluster, cli: &Cli, name: &str) -> (i64, Keys) {
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
     let range = || async {
-        cluster.kv(0).await.range(cli.request(name, all.clone())).await.map_err(|e| e.to_string())
+        cluster.kv(0).await.range(cli.request(all.clone(), name)).await.map_err(|e| e.to_string())
     };
     let found = retry("a read", range).await.into_inner();
     let string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -83,7 +70,7 @@ async fn read(cluster: &Cluster, cli: &Cli, name: &str) -> (i64, Keys) {
 
 async fn leases(cluster: &Cluster, cli: &Cli, name: &str) -> BTreeSet<i64> {
     let listed = LeaseClient::new(cluster.channel(0).await)
-        .lease_leases(cli.request(name, LeaseLeasesRequest {}))
+        .lease_leases(cli.request(LeaseLeasesRequest {}, name))
         .await;
     listed.expect("leases").into_inner().leases.iter().map(|lease| lease.id).collect()
 }
@@ -97,17 +84,17 @@ async fn step(cluster: &Cluster, cli: &Cli, name: &str, model: &mut Model, rando
         0 => {
             let delete =
                 DeleteRangeRequest { key: key.clone().into(), range_end: "k6".into(), ..Default::default() };
-            let call = || async { cluster.kv(0).await.delete_range(cli.request(name, delete.clone())).await };
+            let call = || async { cluster.kv(0).await.delete_range(cli.request(delete.clone(), name)).await };
             retry("a deletion", || async { call().await.map_err(|e| e.to_string()) }).await;
             model.keys.retain(|other, _| *other < key || other.as_str() >= "k6");
         }
         1 | 2 if model.leases.insert(id) => {
-            let grant = || cli.request(name, LeaseGrantRequest { id, ttl: 6000 });
+            let grant = || cli.request(LeaseGrantRequest { id, ttl: 6000 }, name);
             retry("a grant", || async { or_done(lessor().lease_grant(grant()).await, "already exists") })
                 .await;
         }
         1 | 2 => {
-            let revoke = || cli.request(name, LeaseRevokeRequest { id });
+            let revoke = || cli.request(LeaseRevokeRequest { id }, name);
             retry("a revocation", || async {
                 or_done(lessor().lease_revoke(revoke()).await, "lease not found")
             })
@@ -116,7 +103,7 @@ async fn step(cluster: &Cluster, cli: &Cli, name: &str, model: &mut Model, rando
             model.keys.retain(|_, (_, lease)| *lease != id);
         }
         3 => {
-            let add = || cli.request(name, AuthRoleAddRequest { name: key.clone() });
+            let add = || cli.request(AuthRoleAddRequest { name: key.clone() }, name);
             let auth = || AuthClient::new(channel.clone());
             retry("a role", || async { or_done(auth().role_add(add()).await, "already exists") }).await;
             model.roles.insert(key);
@@ -130,7 +117,7 @@ async fn step(cluster: &Cluster, cli: &Cli, name: &str, model: &mut Model, rando
                 lease,
                 ..Default::default()
             };
-            let call = || async { cluster.kv(0).await.put(cli.request(name, put.clone())).await };
+            let call = || async { cluster.kv(0).await.put(cli.request(put.clone(), name)).await };
             retry("a put", || async { call().await.map_err(|e| e.to_string()) }).await;
             model.keys.insert(key, (value, lease));
         }
@@ -143,7 +130,7 @@ async fn step(cluster: &Cluster, cli: &Cli, name: &str, model: &mut Model, rando
 /// Repeats an idempotent command until a quorum is back.
 async fn until_done(cli: &Cli, args: &[&str]) {
     retry("a command", || async {
-        let (code, _, error) = cli.run(args);
+        let (code, _, error) = cli.try_json(args);
         if code == Some(0) { Ok(()) } else { Err(error) }
     })
     .await;
@@ -158,7 +145,7 @@ fn entries(cli: &Cli, log: &str) -> Vec<Value> {
 /// Waits until `backup list` shows a keyspace or a log at a revision.
 async fn until_listed(cli: &Cli, url: &str, name: &str, revision: i64) {
     retry("the upload", || async {
-        let (_, listed, error) = cli.run(&["backup", "list", url]);
+        let (_, listed, error) = cli.try_json(&["backup", "list", url]);
         let has = |group: &Value| {
             group["name"] == name && group["ranges"][0]["last_revision"].as_i64() >= Some(revision)
         };
@@ -176,7 +163,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     let (proxy, url) = (stage.server.proxy().await, stage.server.url("b"));
     let mut cluster = stage.cluster(3, &["--backup-to", &proxy.url("b"), "--backup-interval=300ms"]);
     cluster.restart_all();
-    let cli = Cli::at(&cluster, 0).add_operator(&cluster, "ann", &["--role=admin"]);
+    let cli = cluster.cli(0).add_operator(&cluster, "ann", &["--role=admin"]);
     let mut models = NAMES.map(|_| Model { history: [(1, Keys::new())].into(), ..Model::default() });
     for name in NAMES {
         cli.done(&["keyspace", "create", name]);
@@ -263,13 +250,13 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     // all earlier leases, roles and keyspace settings.
     let mut definitions = Vec::new();
     for (name, model) in NAMES.iter().zip(&mut models) {
-        let put = || cli.request(name, PutRequest { key: "last".into(), ..PutRequest::default() });
+        let put = || cli.request(PutRequest { key: "last".into(), ..PutRequest::default() }, name);
         retry("a put", || async { cluster.kv(0).await.put(put()).await.map_err(|e| e.to_string()) }).await;
         model.history.insert(read(&cluster, &cli, name).await.0, model.keys.clone());
         until_listed(&cli, &url, name, model.revision()).await;
         definitions.push(cli.definition(name));
     }
-    let (orders, imported) = (entries(&cli, "orders"), read(&etcd, &Cli::at(&etcd, 0), "default").await);
+    let (orders, imported) = (entries(&cli, "orders"), read(&etcd, &etcd.cli(0), "default").await);
     let last = cli.done(&["log", "describe", "orders"])["last"].as_i64().expect("an index");
     until_listed(&cli, &url, "orders", last).await;
     until_listed(&cli, &url, "imported", imported.0).await;
@@ -280,13 +267,13 @@ async fn random_histories_restore_whatever_the_bucket_does() {
 
     let mut other = stage.cluster(1, &[]);
     other.restart_all();
-    let cli = Cli::at(&other, 0).with_token(&cli.token);
+    let cli = other.cli(0).with_token(&cli.token);
     cli.done(&["restore", &url, "--bump-revision=0"]);
     for ((name, model), definition) in NAMES.iter().zip(&models).zip(definitions) {
         assert_eq!(read(&other, &cli, name).await, (model.revision(), model.keys.clone()), "{name}");
         assert_eq!(leases(&other, &cli, name).await, model.leases, "{name}");
         let roles = AuthClient::new(other.channel(0).await)
-            .role_list(cli.request(name, AuthRoleListRequest {}))
+            .role_list(cli.request(AuthRoleListRequest {}, name))
             .await;
         assert_eq!(BTreeSet::from_iter(roles.expect("roles").into_inner().roles), model.roles, "{name}");
         assert_eq!(cli.definition(name), definition, "{name}");
@@ -302,7 +289,7 @@ async fn random_histories_restore_whatever_the_bucket_does() {
     let owner = cli.clone().with_token(&owner.token);
     for name in NAMES {
         assert_eq!(
-            owner.run(&["keyspace", "describe", name]).0 == Some(0),
+            owner.try_json(&["keyspace", "describe", name]).0 == Some(0),
             name == owned,
             "the owner and {name}"
         );

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{Cli, Cluster, Open, addressed, retry};
 use pontoon_node::DriverStep;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -14,13 +14,12 @@ use tonic::Code;
 
 use super::disaster::{read, resume, write};
 use super::standby::until_fenced;
-use super::{Cli, text};
-use crate::archive::of;
+use super::text;
 
 /// Starts a source whose keyspace `a` has the key `k`, and a target.
 async fn start(stores: usize) -> [Cluster; 2] {
     let clusters = [(); 2].map(|()| Cluster::start_open(Open::OwnSecurity, stores, &[]));
-    Cli::at(&clusters[0], 0).done(&["keyspace", "create", "a"]);
+    clusters[0].cli(0).done(&["keyspace", "create", "a"]);
     write(&clusters[0], "a", "k", "first").await.expect("writes");
     clusters
 }
@@ -33,7 +32,7 @@ fn args<'a>(to: &'a str, flags: &[&'a str]) -> Vec<&'a str> {
 #[track_caller]
 fn crash(cli: &Cli, to: &str, flags: &[&str], point: impl ToString) {
     let point = point.to_string();
-    let (code, _, error) = cli.run(&args(to, &[flags, &["--failure-test", &point]].concat()));
+    let (code, _, error) = cli.try_json(&args(to, &[flags, &["--failure-test", &point]].concat()));
     assert!(code.is_none() && error.contains("dies here"), "{point}: {error}");
 }
 
@@ -42,28 +41,29 @@ async fn a_move_under_load_loses_no_write_and_no_event_and_can_be_reversed() {
     // With four stores, one has no replica and forwards the command's calls.
     let [old, new] = start(4).await;
     let (to, back) = (new.endpoint(0), old.endpoint(0));
-    let lease = of("a", LeaseGrantRequest { id: 7, ttl: 6000 });
+    let lease = addressed(LeaseGrantRequest { id: 7, ttl: 6000 }, "a");
     LeaseClient::new(old.channel(0).await).lease_grant(lease).await.expect("a lease");
     old.kv(0)
         .await
-        .put(of("a", PutRequest { key: "lock".into(), lease: 7, ..PutRequest::default() }))
+        .put(addressed(PutRequest { key: "lock".into(), lease: 7, ..PutRequest::default() }, "a"))
         .await
         .expect("writes");
     write(&old, "a", "gone", &"x".repeat(600_000)).await.expect("writes");
     for store in 0..4 {
-        assert_eq!(
-            Cli::at(&old, store).done(&args(&new.endpoint(store), &["--copy-only"]))["stage"],
-            "copied"
-        );
+        assert_eq!(old.cli(store).done(&args(&new.endpoint(store), &["--copy-only"]))["stage"], "copied");
     }
     write(&new, "a", "k", "too early").await.expect_err("a copy takes no writes");
     // The compaction removes the deletion before the copy has it.
-    let delete = of("a", DeleteRangeRequest { key: "gone".into(), ..DeleteRangeRequest::default() });
+    let delete = addressed(DeleteRangeRequest { key: "gone".into(), ..DeleteRangeRequest::default() }, "a");
     old.kv(0).await.delete_range(delete).await.expect("deletes");
     let revision = write(&old, "a", "k", "second").await.expect("writes");
-    old.kv(0).await.compact(of("a", CompactionRequest { revision, physical: true })).await.expect("compacts");
+    old.kv(0)
+        .await
+        .compact(addressed(CompactionRequest { revision, physical: true }, "a"))
+        .await
+        .expect("compacts");
 
-    let (cli, target) = (Cli::at(&old, 0), to.clone());
+    let (cli, target) = (old.cli(0), to.clone());
     let moving = tokio::task::spawn_blocking(move || cli.done(&args(&target, &[])));
     let mut last = (revision, "second".to_owned());
     let error = loop {
@@ -85,7 +85,7 @@ async fn a_move_under_load_loses_no_write_and_no_event_and_can_be_reversed() {
         resume(&new, "a", revision).await.events[0].kv.as_ref().expect("a key").mod_revision,
         revision + 1
     );
-    let lease = of("a", LeaseTimeToLiveRequest { id: 7, keys: true });
+    let lease = addressed(LeaseTimeToLiveRequest { id: 7, keys: true }, "a");
     assert_eq!(
         LeaseClient::new(new.channel(0).await)
             .lease_time_to_live(lease)
@@ -96,14 +96,14 @@ async fn a_move_under_load_loses_no_write_and_no_event_and_can_be_reversed() {
             .len(),
         1
     );
-    let cli = Cli::at(&old, 0);
+    let cli = old.cli(0);
     assert_eq!(cli.done(&args(&to, &[]))["stage"], "moved");
     cli.refused(&args(&to, &["--cancel", "--force"]), "move it back");
     old.run_until(0, &["keyspace", "list"], |_| {
-        cli.run(&["status"]).1.to_string().contains("keyspaces-moved")
+        cli.try_json(&["status"]).1.to_string().contains("keyspaces-moved")
     });
 
-    Cli::at(&new, 0).done(&args(&back, &[]));
+    new.cli(0).done(&args(&back, &[]));
     until_fenced(&new, "a").await;
     assert_eq!(write(&old, "a", "k", "back").await.expect("writes"), last.0 + 2);
 }
@@ -114,13 +114,13 @@ async fn a_tenant_takes_its_users_owners_and_definition_along() {
     let mut auth = AuthClient::new(old.channel(0).await);
     let (name, password) = ("root".to_owned(), "secret".to_owned());
     let root = AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
-    auth.user_add(of("a", root)).await.expect("adds");
-    auth.user_grant_role(of("a", AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() }))
+    auth.user_add(addressed(root, "a")).await.expect("adds");
+    auth.user_grant_role(addressed(AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() }, "a"))
         .await
         .expect("grants");
-    auth.auth_enable(of("a", AuthEnableRequest {})).await.expect("enables");
+    auth.auth_enable(addressed(AuthEnableRequest {}, "a")).await.expect("enables");
     let [source, target] =
-        [&old, &new].map(|cluster| Cli::at(cluster, 0).add_operator(cluster, "ada", &["--role=admin"]));
+        [&old, &new].map(|cluster| cluster.cli(0).add_operator(cluster, "ada", &["--role=admin"]));
     source.done(&["keyspace", "set", "a", "--watches=77", "--alias=etcd.example.test"]);
     let owner = source.add_operator(&old, "tess", &["--role=owner", "--owns=a"]);
     let file = new.beside("target.toml");
@@ -145,7 +145,7 @@ async fn a_tenant_takes_its_users_owners_and_definition_along() {
     source.done(&args(text(&file), &[]));
     assert_eq!(target.definition("a"), source.definition("a"));
     assert!(
-        Cli::at(&new, 0)
+        new.cli(0)
             .with_token(&owner.token)
             .done(&["keyspace", "describe", "a"])
             .to_string()
@@ -153,13 +153,13 @@ async fn a_tenant_takes_its_users_owners_and_definition_along() {
     );
     read(&new, "a", "k").await.expect_err("authentication is enabled");
     let login = AuthClient::new(new.channel(0).await)
-        .authenticate(of("a", AuthenticateRequest { name, password }))
+        .authenticate(addressed(AuthenticateRequest { name, password }, "a"))
         .await;
-    let user = Cli::at(&new, 0).with_token(&login.expect("logs in").into_inner().token);
+    let user = new.cli(0).with_token(&login.expect("logs in").into_inner().token);
     let found = new
         .kv(0)
         .await
-        .range(user.request("a", RangeRequest { key: "k".into(), ..RangeRequest::default() }))
+        .range(user.request(RangeRequest { key: "k".into(), ..RangeRequest::default() }, "a"))
         .await;
     assert_eq!(found.expect("reads").into_inner().kvs[0].value, "first");
 
@@ -172,13 +172,13 @@ async fn a_tenant_takes_its_users_owners_and_definition_along() {
         .expect("writes");
     target.done(&args(text(&file), &[]));
     owner.done(&["keyspace", "describe", "a"]);
-    assert_ne!(owner.run(&["keyspace", "describe", "b"]).0, Some(0));
+    assert_ne!(owner.try_json(&["keyspace", "describe", "b"]).0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_move_is_cancelled_or_continued() {
     let [mut old, new] = start(1).await;
-    let (cli, to) = (Cli::at(&old, 0), new.endpoint(0));
+    let (cli, to) = (old.cli(0), new.endpoint(0));
     cli.refused(&args(&old.endpoint(0), &[]), "names the cluster that has");
     let mut revision = 2;
     for point in
@@ -189,7 +189,7 @@ async fn an_interrupted_move_is_cancelled_or_continued() {
         assert_eq!(cli.done(&args(&to, &["--cancel"]))["stage"], "cancelled");
         revision += 1;
         assert_eq!(write(&old, "a", "k", "kept").await.expect("writes"), revision);
-        Cli::at(&new, 0).refused(&["keyspace", "describe", "a"], "no ");
+        new.cli(0).refused(&["keyspace", "describe", "a"], "no ");
     }
     for point in
         [DriverStep::ClaimKeyspace.after(), DriverStep::HandOver.after(), DriverStep::RestoreGroup.after()]
@@ -207,11 +207,11 @@ async fn an_interrupted_move_is_cancelled_or_continued() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyspace_is_taken_back_from_a_lost_cluster_only_by_force() {
     let [old, mut new] = start(1).await;
-    let (cli, to) = (Cli::at(&old, 0), new.endpoint(0));
+    let (cli, to) = (old.cli(0), new.endpoint(0));
     crash(&cli, &to, &[], DriverStep::RestoreGroup.after());
     let seen = write(&new, "a", "k", "lost").await.expect("writes");
     // Without the copy, nothing shows that the target has never served the keyspace.
-    Cli::at(&new, 0).done(&["keyspace", "delete", "a", "--yes", "--grace=0s"]);
+    new.cli(0).done(&["keyspace", "delete", "a", "--yes", "--grace=0s"]);
     for flags in [&[][..], &["--cancel"]] {
         cli.refused(&args(&to, flags), "--cancel --force");
     }

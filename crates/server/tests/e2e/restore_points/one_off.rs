@@ -1,26 +1,20 @@
 //! A one-off backup is a single restore point in the format of a continuous one, and every command reads it.
 
-use std::path::Path;
-
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open};
+use pontoon_harness::{Cli, Cluster, KEEP_HISTORY, Open, files, golden_directory};
 use pontoon_node::meta::{Registry, RegistryMachine};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
-use pontoon_proto::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-};
+use pontoon_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
 
-use super::{Cli, files, now, text};
+use super::{now, text};
 
 async fn value(cluster: &Cluster, cli: &Cli, keyspace: &str) -> String {
-    let range = cli.request(keyspace, RangeRequest { key: "k".into(), ..RangeRequest::default() });
-    let found = cluster.kv(0).await.range(range).await.expect("reads").into_inner();
-    String::from_utf8_lossy(&found.kvs[0].value).into_owned()
+    cluster.keys(0, keyspace).with_token(&cli.token).try_get("k").await.expect("reads").expect("the key")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_reads_a_one_off_backup() {
     let cluster = Cluster::start_open(Open::OwnBackup, 1, &[]);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     for value in ["v1", "v2"] {
         cluster.put(0, "k", value).await;
     }
@@ -46,7 +40,7 @@ async fn every_command_reads_a_one_off_backup() {
     cluster.kv(0).await.compact(CompactionRequest { revision: 5, physical: true }).await.expect("compacts");
     cli.done(&["restore", from, key, "--keyspace=default", "--rename=by-time", "--at", time]);
     assert_eq!(value(&cluster, &cli, "by-time").await, "v2");
-    let lease = cli.request("by-time", LeaseTimeToLiveRequest { id: 7, keys: true });
+    let lease = cli.request(LeaseTimeToLiveRequest { id: 7, keys: true }, "by-time");
     let lease = leases.lease_time_to_live(lease).await.expect("responds").into_inner();
     assert_eq!((lease.granted_ttl, lease.keys), (6000, vec!["lock".into()]));
 
@@ -75,8 +69,8 @@ async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
     // Start two stores, so that this cluster's id differs from the backup's. The id is derived from the
     // stores' names, and the cluster that was backed up had a single store.
     let cluster = Cluster::start(2, &[]);
-    let cli = Cli::at(&cluster, 0);
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/backup-2");
+    let cli = cluster.cli(0);
+    let golden = golden_directory("backup-2");
     for (name, format) in [("a", "one-off"), ("b", "continuous")] {
         cli.done(&["keyspace", "restore", name, "--from", text(&golden.join(format)), "--saved-name=tenant"]);
         assert_eq!(value(&cluster, &cli, name).await, "v3");
@@ -90,7 +84,7 @@ async fn single_keyspaces_come_from_the_backups_of_earlier_releases() {
 #[tokio::test(flavor = "multi_thread")]
 async fn author_records_give_the_revision_of_a_time() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     let pause = || tokio::time::sleep(std::time::Duration::from_millis(3));
     cli.done(&["keyspace", "create", "shop", "--record-authors"]);
     let mut times = Vec::new();
@@ -102,7 +96,7 @@ async fn author_records_give_the_revision_of_a_time() {
     }
     assert_eq!(cli.done(&["keyspace", "rewind", "shop", "--to", &times[1]])["to_revision"], 3);
     assert_eq!(value(&cluster, &cli, "shop").await, "v2");
-    let compact = cli.request("shop", CompactionRequest { revision: 5, physical: true });
+    let compact = cli.request(CompactionRequest { revision: 5, physical: true }, "shop");
     cluster.kv(0).await.compact(compact).await.expect("compacts");
     cli.refused(&["keyspace", "rewind", "shop", "--to", &times[0]], "--backup");
 
@@ -116,17 +110,17 @@ async fn author_records_give_the_revision_of_a_time() {
 async fn an_admin_of_the_new_cluster_restores_the_operators() {
     let (old, new) =
         (Cluster::start_open(Open::OwnSecurity, 1, &[]), Cluster::start_open(Open::OwnSecurity, 1, &[]));
-    let old_admin = Cli::at(&old, 0).add_operator(&old, "ann", &["--role=admin"]);
+    let old_admin = old.cli(0).add_operator(&old, "ann", &["--role=admin"]);
     old_admin.done(&["keyspace", "create", "shop", "--closed"]);
     old_admin.done(&["put", "k", "v", "--keyspace=shop"]);
     let owner = old_admin.add_operator(&old, "tess", &["--role=owner", "--owns=shop"]);
     let dir = old.beside("backup");
     old_admin.done(&["backup", text(&dir)]);
 
-    let new_admin = Cli::at(&new, 0).add_operator(&new, "bob", &["--role=admin"]);
+    let new_admin = new.cli(0).add_operator(&new, "bob", &["--role=admin"]);
     new_admin.done(&["restore", text(&dir)]);
-    assert_eq!(value(&new, &Cli::at(&new, 0).with_token(&owner.token), "shop").await, "v");
-    Cli::at(&new, 0).with_token(&old_admin.token).done(&["operator", "list"]);
+    assert_eq!(value(&new, &new.cli(0).with_token(&owner.token), "shop").await, "v");
+    new.cli(0).with_token(&old_admin.token).done(&["operator", "list"]);
 }
 
 /// Earlier releases cannot read key versions that record who wrote them. Restoring such versions must raise
@@ -135,7 +129,7 @@ async fn an_admin_of_the_new_cluster_restores_the_operators() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_author_records_keep_earlier_releases_out() {
     let source = Cluster::start_open(Open::Golden, 1, &[]);
-    let cli = Cli::at(&source, 0);
+    let cli = source.cli(0);
     cli.done(&["keyspace", "create", "with", "--record-authors"]);
     cli.done(&["keyspace", "create", "without"]);
     for name in ["with", "without"] {
@@ -148,7 +142,7 @@ async fn restored_author_records_keep_earlier_releases_out() {
     cli.done(&["backup", text(&dir)]);
     for name in ["with", "without"] {
         let mut target = Cluster::start_open(Open::Golden, 1, &[]);
-        Cli::at(&target, 0).done(&["restore", text(&dir), "--keyspace", name]);
+        target.cli(0).done(&["restore", text(&dir), "--keyspace", name]);
         target.kill(0);
         let (_, registry) =
             RegistryMachine::open(&target.data_dir(0).join("meta"), Registry::default()).expect("opens");

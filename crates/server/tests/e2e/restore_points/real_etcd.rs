@@ -17,7 +17,7 @@ use pontoon_proto::etcdserverpb::{
 use tonic::transport::Channel;
 
 use super::migration::{AT_ONCE, Import};
-use super::{Cli, text};
+use super::text;
 use member::{Member, is_available};
 
 mod history;
@@ -52,7 +52,7 @@ async fn etcd_compacts_a_saved_keyspace_with_124_leaves() {
     // A small last key lets the compaction empty most of the last leaf page, which makes etcd rebalance the tree.
     cluster.put(0, "k124", "small").await;
     let (file, mut etcd) = (cluster.beside("saved"), Member::single(&cluster.beside("etcd")));
-    Cli::at(&cluster, 0).done(&["keyspace", "save", "default", "--format=etcd", "--to", text(&file)]);
+    cluster.cli(0).done(&["keyspace", "save", "default", "--format=etcd", "--to", text(&file)]);
     etcd.restore(&file, &[]);
     let mut kv = KvClient::new(etcd.start().await);
     kv.compact(CompactionRequest { revision: 126, physical: true }).await.expect("compacts");
@@ -65,7 +65,7 @@ async fn a_fence_keeps_every_acknowledged_put() {
         return;
     }
     let (cluster, etcd, kv) = pair().await;
-    let (cli, mut acknowledged) = (Cli::at(&cluster, 0), 2);
+    let (cli, mut acknowledged) = (cluster.cli(0), 2);
     let import = Import::start(&cli, "copy", &etcd.url, &["--cut-over", "--fence", "--watch-for=1s"]);
     let finished = tokio::task::spawn_blocking(|| import.finish());
     while !finished.is_finished() {
@@ -92,7 +92,7 @@ async fn an_import_warns_if_the_etcd_hides_password_changes() {
     auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.expect("grants");
     auth.auth_enable(AuthEnableRequest {}).await.expect("enables");
     let import = ["keyspace", "import", "copy", "--etcd-user=root:secret", "--from", &etcd.url];
-    let (code, _, notes) = Cli::at(&cluster, 0).run(&[&import[..], &AT_ONCE].concat());
+    let (code, _, notes) = cluster.cli(0).try_json(&[&import[..], &AT_ONCE].concat());
     assert_eq!((code, notes.contains("hides password changes")), (Some(0), hides_changes), "{notes}");
 }
 
@@ -198,7 +198,7 @@ async fn values_larger_than_a_grpc_message_are_imported_from_the_snapshot_and_th
         ..Default::default()
     };
     kv.put(large("copied")).await.expect("writes");
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     Import::start(&cli, "default", &etcd.url, &[]).until_it_says("follows from");
     kv.put(large("followed")).await.expect("writes");
     cli.done(&[&["keyspace", "import", "default", "--from", &etcd.url][..], &AT_ONCE].concat());
@@ -230,7 +230,7 @@ async fn an_export_revokes_a_lease_with_more_keys_than_a_transaction_has_operati
         kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.expect("writes");
     }
     leases.lease_revoke(LeaseRevokeRequest { id: 7 }).await.expect("revokes");
-    Cli::at(&cluster, 0).done(&["keyspace", "export", "default", "--once", "--to", &etcd.url]);
+    cluster.cli(0).done(&["keyspace", "export", "default", "--once", "--to", &etcd.url]);
     let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
     let exported = target.range(all).await.expect("reads").into_inner().kvs;
     assert!(exported.len() == 150 && exported == cluster.range(0, "k", false).await.kvs);

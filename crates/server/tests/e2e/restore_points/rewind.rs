@@ -1,6 +1,6 @@
 //! `keyspace rewind`, from the keyspace's history and from a backup.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY};
+use pontoon_harness::{Cluster, KEEP_HISTORY, Stage, catalogued, shipped};
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
@@ -10,8 +10,7 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::json;
 use tokio_stream::StreamExt as _;
 
-use super::{Cli, now};
-use crate::archive::{Stage, catalogued, shipped};
+use super::now;
 
 async fn pairs(cluster: &Cluster, prefix: &str) -> Vec<(bytes::Bytes, bytes::Bytes)> {
     cluster.range(0, prefix, false).await.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
@@ -30,7 +29,7 @@ async fn delete_prefix_a(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_brings_keys_back_as_new_revisions() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     // Write more keys than fit in one page or one transaction.
     for n in 0..300 {
         cluster.put(0, &format!("a/{n:03}"), &n.to_string()).await;
@@ -76,7 +75,7 @@ async fn a_compacted_state_comes_from_the_backup() {
     let url = stage.server.url("b");
     let mut cluster = stage.cluster(1, &["--backup-to", &url]);
     cluster.restart_all();
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     for (key, value) in [("a/1", "old"), ("a/1", "one"), ("a/2", "two"), ("b", "outside")] {
         cluster.put(0, key, value).await;
     }
@@ -99,7 +98,7 @@ async fn a_compacted_state_comes_from_the_backup() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     let mut keys: Vec<_> = (0..200).map(|n| format!("/registry/configmaps/shop/{n:03}")).collect();
     keys.extend(
         ["/registry/namespaces/shop", "/registry/pods/shop/a", "/registry/pods/shop2/a"].map(str::to_owned),
@@ -122,7 +121,7 @@ async fn a_namespace_comes_back_in_one_revision_despite_the_tenants_limits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rewind_undoes_a_runaway_writer_that_has_filled_the_quota() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     cli.done(&["keyspace", "limit", "default", "--storage=2MiB"]);
     cluster.put(0, "a/kept", &"k".repeat(100_000)).await;
     let (then, expected) = (revision(&cluster).await.to_string(), pairs(&cluster, "a/").await);
@@ -160,7 +159,7 @@ async fn a_rewind_that_exceeds_a_log_entry_is_one_revision() {
     }
     let then = revision(&cluster).await;
     delete_prefix_a(&cluster).await;
-    let rewound = Cli::at(&cluster, 0).done(&["keyspace", "rewind", "default", "--at", &then.to_string()]);
+    let rewound = cluster.cli(0).done(&["keyspace", "rewind", "default", "--at", &then.to_string()]);
     assert_eq!((&rewound["steps"], revision(&cluster).await), (&json!(1), then + 2));
     for n in 0..18 {
         assert!(pairs(&cluster, &format!("a/{n:02}")).await[0].1 == value(n), "key {n}");
@@ -170,7 +169,7 @@ async fn a_rewind_that_exceeds_a_log_entry_is_one_revision() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_rewind_to_a_relative_time_keeps_what_the_first_recovered() {
     let cluster = Cluster::start(1, &[KEEP_HISTORY]);
-    let cli = Cli::at(&cluster, 0);
+    let cli = cluster.cli(0);
     cli.done(&["keyspace", "set", "default", "--record-authors"]);
     cluster.put(0, "a/1", "one").await;
     let (then, expected) = (revision(&cluster).await.to_string(), pairs(&cluster, "a/").await);
@@ -181,7 +180,7 @@ async fn a_repeated_rewind_to_a_relative_time_keeps_what_the_first_recovered() {
     cli.done(&["keyspace", "rewind", "default", "--at", &then]);
 
     let at = format!("{}ms ago", deleted.elapsed().as_millis());
-    let (code, _, error) = cli.run(&["keyspace", "rewind", "default", "--at", &at]);
+    let (code, _, error) = cli.try_json(&["keyspace", "rewind", "default", "--at", &at]);
     assert_eq!(pairs(&cluster, "a/").await, expected);
     assert!(code == Some(0) || error.contains(&format!("`--at {then}`")), "{error}");
 }

@@ -4,12 +4,10 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cli, Cluster, Stage, retry};
 
-use super::Cli;
 use super::disaster::{read, write};
 use super::standby::until_followed;
-use crate::archive::Stage;
 
 const TENANTS: [&str; 3] = ["tenant-a", "tenant-b", "tenant-c"];
 
@@ -39,8 +37,13 @@ fn run(cli: &Cli, commands: &[Vec<String>]) {
     for command in commands {
         let args: Vec<_> = command.iter().map(String::as_str).collect();
         if matches!(args[0], "restore" | "standby") && !args.contains(&"--dry-run") {
-            let mut child =
-                cli.command(&args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
+            let mut child = cli
+                .command(&args)
+                .arg("--output=json")
+                .stdout(Stdio::null())
+                .stderr(Stdio::piped())
+                .spawn()
+                .expect("runs");
             let mut errors =
                 BufReader::new(child.stderr.take().expect("piped")).lines().map_while(Result::ok);
             errors.find(|line| line.contains("promoting") || line.contains("keyspace tenant-b"));
@@ -48,7 +51,7 @@ fn run(cli: &Cli, commands: &[Vec<String>]) {
             child.wait().expect("ends");
         }
         if args[0] == "status" {
-            assert!(cli.run(&args).1["stores"].is_array());
+            assert!(cli.try_json(&args).1["stores"].is_array());
         } else {
             cli.done(&args);
         }
@@ -62,7 +65,7 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
     let key = super::text(key.path());
     let (prepare, mut recover) = (commands("Prepare", &stage, key), commands(heading, &stage, key));
     let mut primary = serve(&stage, &prepare[0]);
-    let old = Cli::at(&primary, 0);
+    let old = primary.cli(0);
     for name in TENANTS {
         old.done(&["keyspace", "create", name]);
         write(&primary, name, "k", "saved").await.expect("writes");
@@ -72,7 +75,7 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
     let list: Vec<_> =
         ["backup", "list"].into_iter().chain(prepare[1][2..].iter().map(String::as_str)).collect();
     retry("the uploads", || async {
-        let (_, listed, error) = old.run(&list);
+        let (_, listed, error) = old.try_json(&list);
         let groups = listed["groups"].as_array().cloned().unwrap_or_default();
         let has = |name: &str, revision: i64| {
             let last = |group: &serde_json::Value| group["ranges"][0]["last_revision"] == revision;
@@ -90,7 +93,7 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
         primary.kill(0);
     }
 
-    let cli = Cli::at(&new, 0);
+    let cli = new.cli(0);
     let recovery = tokio::task::spawn_blocking(move || run(&cli, &recover));
     let tenant = async |name: &'static str| {
         let value = loop {
@@ -108,9 +111,9 @@ async fn drill(heading: &str, has_standby: bool, is_planned: bool) {
     recovery.await.expect("recovers");
     for name in TENANTS {
         assert_eq!(read(&new, name, "k").await.expect("reads"), "after");
-        assert_eq!(Cli::at(&new, 0).definition(name)[0], true, "{name} is closed");
+        assert_eq!(new.cli(0).definition(name)[0], true, "{name} is closed");
     }
-    Cli::at(&new, 0).with_token(&owner.token).done(&["keyspace", "describe", "tenant-c"]);
+    new.cli(0).with_token(&owner.token).done(&["keyspace", "describe", "tenant-c"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

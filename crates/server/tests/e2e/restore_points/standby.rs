@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pontoon_bucket::testing::{Fault, Proxy};
-use pontoon_harness::{Cluster, retry};
+use pontoon_harness::{Cli, Cluster, Stage, addressed, catalogued, hash, retry, shipped};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
@@ -15,9 +15,7 @@ use pontoon_proto::etcdserverpb::{
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Cli;
 use super::disaster::{read, resume, write};
-use crate::archive::{Stage, hash, of};
 
 /// A primary that uploads through a proxy, and its standby. Both have the keyspaces `a` and `b`.
 struct Pair {
@@ -36,7 +34,7 @@ impl Pair {
         let standby = stage.cluster(standby_stores, &["--standby-of", &stage.server.url("b")]).started();
         let pair = Self { primary, standby, proxy, stage };
         for name in ["a", "b"] {
-            Cli::at(&pair.primary, 0).done(&["keyspace", "create", name]);
+            pair.primary.cli(0).done(&["keyspace", "create", name]);
             write(&pair.primary, name, "k", "first").await.expect("writes");
         }
         for name in ["a", "b"] {
@@ -72,12 +70,12 @@ async fn until_served(cluster: &Cluster, name: &str) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_under_load_loses_no_write_and_no_event() {
     let Pair { primary, mut standby, proxy: _proxy, stage: _stage } = Pair::start(3).await;
-    let (old, new) = (Cli::at(&primary, 0), Cli::at(&standby, 0));
+    let (old, new) = (primary.cli(0), standby.cli(0));
     write(&standby, "a", "k", "too early").await.expect_err("a standby takes no writes");
-    assert!(new.run(&["status"]).1["standby"]["behind_ms"].is_u64());
-    let lease = of("b", LeaseGrantRequest { id: 7, ttl: 6000 });
+    assert!(new.try_json(&["status"]).1["standby"]["behind_ms"].is_u64());
+    let lease = addressed(LeaseGrantRequest { id: 7, ttl: 6000 }, "b");
     LeaseClient::new(primary.channel(0).await).lease_grant(lease).await.expect("a lease");
-    let lock = of("b", PutRequest { key: "lock".into(), lease: 7, ..PutRequest::default() });
+    let lock = addressed(PutRequest { key: "lock".into(), lease: 7, ..PutRequest::default() }, "b");
     primary.kv(0).await.put(lock).await.expect("writes");
     old.done(&["keyspace", "limit", "b", "--watches=77"]);
     old.done(&["log", "create", "orders"]);
@@ -108,10 +106,10 @@ async fn a_switchover_under_load_loses_no_write_and_no_event() {
     assert_eq!(write(&standby, "a", "k", "next").await.expect("writes"), last.0 + 1);
     assert_eq!(resume(&standby, "a", last.0).await.events[0].kv.as_ref().expect("a key").value, "next");
     assert_eq!(hash(&standby, "b", 0).await, expected);
-    let lease = of("b", LeaseTimeToLiveRequest { id: 7, keys: true });
+    let lease = addressed(LeaseTimeToLiveRequest { id: 7, keys: true }, "b");
     let lease = LeaseClient::new(standby.channel(0).await).lease_time_to_live(lease).await.expect("responds");
     assert_eq!(lease.into_inner().keys.len(), 1);
-    let new = Cli::at(&standby, 0);
+    let new = standby.cli(0);
     assert_eq!(new.definition("b")[2], old.definition("b")[2]);
     assert_eq!(new.done(&["log", "read", "orders"])["entries"].as_array().map(Vec::len), Some(1));
     until_served(&standby, "default").await;
@@ -124,7 +122,7 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
     proxy.set(Fault::Refused);
     let seen = write(&primary, "a", "k", "lost").await.expect("writes");
     primary.kill(0);
-    let cli = Cli::at(&standby, 0);
+    let cli = standby.cli(0);
     cli.refused(&["standby", "promote", "--wait=1s"], "--force");
     assert_eq!(cli.done(&["standby", "promote", "--force"])["forced"], json!(["a", "b", "default"]));
     assert_eq!(read(&standby, "a", "k").await.expect("reads"), "first");
@@ -135,11 +133,11 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
     primary.restart(0);
     until_fenced(&primary, "a").await;
     write(&primary, "a", "k", "split brain").await.expect_err("the primary is fenced");
-    assert!(Cli::at(&primary, 0).run(&["status"]).1.to_string().contains("keyspaces-fenced"));
+    assert!(primary.cli(0).try_json(&["status"]).1.to_string().contains("keyspaces-fenced"));
 
     let seen = write(&standby, "a", "k", "last").await.expect("writes");
     drop(standby);
-    let (cli, url) = (Cli::at(&primary, 0), stage.server.url("b"));
+    let (cli, url) = (primary.cli(0), stage.server.url("b"));
     cli.refused(&["standby", "unfence", &url], "--yes");
     cli.done(&["standby", "unfence", &url, "--yes"]);
     assert!(until_served(&primary, "a").await > seen, "the standby's revisions are reused");
@@ -150,7 +148,7 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
 async fn other_keyspaces_keep_following_after_a_partial_promotion() {
     let pair = Pair::start(1).await;
     let Pair { primary, standby, proxy, .. } = &pair;
-    let (old, new) = (Cli::at(primary, 0), Cli::at(standby, 0));
+    let (old, new) = (primary.cli(0), standby.cli(0));
     new.refused(&["standby", "promote", "unknown"], "no copy");
     assert_eq!(new.done(&["standby", "promote", "a"])["promoted"], json!(["a"]));
     until_fenced(primary, "a").await;
@@ -165,7 +163,7 @@ async fn other_keyspaces_keep_following_after_a_partial_promotion() {
     primary
         .kv(0)
         .await
-        .compact(of("b", CompactionRequest { revision, physical: true }))
+        .compact(addressed(CompactionRequest { revision, physical: true }, "b"))
         .await
         .expect("compacts");
     proxy.set(Fault::None);
@@ -205,18 +203,20 @@ async fn connected_clients_follow_a_switchover_with_and_without_authentication()
     let mut auth = AuthClient::new(primary.channel(0).await);
     let (name, password) = ("root".to_owned(), "secret".to_owned());
     let root = AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
-    auth.user_add(of("a", root)).await.expect("adds");
+    auth.user_add(addressed(root, "a")).await.expect("adds");
     let grant = AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
-    auth.user_grant_role(of("a", grant)).await.expect("grants");
-    auth.auth_enable(of("a", AuthEnableRequest {})).await.expect("enables");
-    let login = auth.authenticate(of("a", AuthenticateRequest { name, password })).await.expect("logs in");
-    let user = Cli::at(primary, 0).with_token(&login.into_inner().token);
+    auth.user_grant_role(addressed(grant, "a")).await.expect("grants");
+    auth.auth_enable(addressed(AuthEnableRequest {}, "a")).await.expect("enables");
+    let login =
+        auth.authenticate(addressed(AuthenticateRequest { name, password }, "a")).await.expect("logs in");
+    let user = primary.cli(0).with_token(&login.into_inner().token);
 
     let target = Arc::new(Mutex::new(primary.endpoint(0)));
     let name = tonic::transport::Endpoint::from_shared(name_of(Arc::clone(&target)).await).expect("a URL");
     let put = PutRequest { key: "k".into(), ..PutRequest::default() };
     let write = async |mut kv: KvClient<_>, keyspace: &str| {
-        let request = if keyspace == "a" { user.request("a", put.clone()) } else { of("b", put.clone()) };
+        let request =
+            if keyspace == "a" { user.request(put.clone(), "a") } else { addressed(put.clone(), "b") };
         let written = kv.put(request).await.map_err(|status| status.to_string())?;
         Ok::<_, String>(written.into_inner().header.expect("a header").revision)
     };
@@ -224,7 +224,7 @@ async fn connected_clients_follow_a_switchover_with_and_without_authentication()
         *target.lock().expect("not poisoned") = primary.endpoint(0);
         let kv = KvClient::new(name.connect_lazy());
         let last = write(kv.clone(), keyspace).await.expect("writes");
-        assert_eq!(Cli::at(standby, 0).done(&["standby", "promote", keyspace])["forced"], json!([]));
+        assert_eq!(standby.cli(0).done(&["standby", "promote", keyspace])["forced"], json!([]));
         // The connection that this write opens must end too.
         assert!(write(kv.clone(), keyspace).await.expect_err("is fenced").contains("fenced"));
         *target.lock().expect("not poisoned") = standby.endpoint(0);
@@ -235,7 +235,7 @@ async fn connected_clients_follow_a_switchover_with_and_without_authentication()
 /// Repeats a command until `is_done` accepts its exit code and its JSON document.
 async fn until(cli: &Cli, args: &[&str], is_done: impl Fn(bool, &Value) -> bool) {
     retry("the standby's state", || async {
-        let (code, document, error) = cli.run(args);
+        let (code, document, error) = cli.try_json(args);
         is_done(code == Some(0), &document)
             .then_some(())
             .ok_or_else(|| format!("{args:?}: {document} {error}"))
@@ -256,7 +256,7 @@ fn row(status: &Value, name: &str) -> Value {
 async fn a_planned_promotion_fences_nothing_until_the_standby_can_serve() {
     let pair = Pair::start(1).await;
     let Pair { primary, standby, .. } = &pair;
-    let (old, new) = (Cli::at(primary, 0), Cli::at(standby, 0));
+    let (old, new) = (primary.cli(0), standby.cli(0));
     new.done(&["keyspace", "create", "own", "--alias=etcd.example.test"]);
     old.done(&["keyspace", "set", "b", "--alias=etcd.example.test"]);
     until(&new, &["standby", "status"], |_, status| {
@@ -276,14 +276,14 @@ async fn a_planned_promotion_fences_nothing_until_the_standby_can_serve() {
 async fn operators_and_definitions_follow_before_any_promotion() {
     let pair = Pair::start(1).await;
     let Pair { primary, standby, .. } = &pair;
-    let old = Cli::at(primary, 0).add_operator(primary, "ada", &["--role=admin"]);
-    let at_standby = |cli: &Cli| Cli::at(standby, 0).with_token(&cli.token);
+    let old = primary.cli(0).add_operator(primary, "ada", &["--role=admin"]);
+    let at_standby = |cli: &Cli| standby.cli(0).with_token(&cli.token);
     let (new, leaver) = (at_standby(&old), at_standby(&old.add_operator(primary, "lee", &["--role=viewer"])));
     old.done(&["keyspace", "create", "closed", "--closed"]);
     let owner =
         at_standby(&old.add_operator(primary, "tess", &["--role=owner", "--owns=a", "--owns=closed"]));
     until(&owner, &["keyspace", "describe", "closed"], |_, it| it["closed"] == true).await;
-    Cli::at(standby, 0).refused(&["keyspace", "list"], "log in");
+    standby.cli(0).refused(&["keyspace", "list"], "log in");
     leaver.done(&["keyspace", "list"]);
     owner.refused(&["keyspace", "describe", "b"], "b");
 
@@ -308,7 +308,7 @@ async fn operators_and_definitions_follow_before_any_promotion() {
 async fn deleted_keyspaces_can_be_undeleted_after_a_promotion() {
     let pair = Pair::start(1).await;
     let Pair { primary, standby, stage, .. } = &pair;
-    let old = Cli::at(primary, 0);
+    let old = primary.cli(0);
     let deleted = |list: &Value| list["deleted"].as_array().map_or(0, Vec::len);
     let revision = write(primary, "a", "k", "last").await.expect("writes");
     for name in ["a", "b"] {
@@ -318,14 +318,14 @@ async fn deleted_keyspaces_can_be_undeleted_after_a_promotion() {
     write(primary, "a", "k", "namesake").await.expect("writes");
     let late = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
     for cluster in [standby, &late] {
-        until(&Cli::at(cluster, 0), &["keyspace", "list", "--deleted"], |_, list| deleted(list) == 2).await;
+        until(&cluster.cli(0), &["keyspace", "list", "--deleted"], |_, list| deleted(list) == 2).await;
     }
     drop(late);
     old.done(&["keyspace", "undelete", "b", "--as=c"]);
     until_followed(standby, "c", until_served(primary, "c").await);
     old.done(&["keyspace", "delete", "c", "--yes", "--grace=0s"]);
 
-    let new = Cli::at(standby, 0);
+    let new = standby.cli(0);
     standby.run_until(0, &["keyspace", "describe", "c"], |it| it.is_none());
     assert_eq!(new.done(&["standby", "promote"])["promoted"], json!(["a", "default"]));
     assert_eq!(deleted(&new.done(&["keyspace", "list", "--deleted"])), 1);
@@ -357,7 +357,7 @@ async fn an_idle_standby_lists_nothing_and_still_finds_the_next_write() {
         is_idle.then_some(()).ok_or_else(|| format!("{requests:?} in {seconds} s"))
     })
     .await;
-    assert!(row(&Cli::at(&standby, 0).done(&["standby", "status"]), "default")["behind_ms"].is_u64());
+    assert!(row(&standby.cli(0).done(&["standby", "status"]), "default")["behind_ms"].is_u64());
     until_followed(&standby, "default", until_served(&primary, "default").await);
 }
 
@@ -366,14 +366,14 @@ async fn the_lag_is_unknown_without_a_heartbeat() {
     let stage = Stage::new();
     let mut primary = stage.cluster(1, &["--backup-to", &stage.server.url("b")]).started();
     let revision = until_served(&primary, "default").await;
-    crate::archive::shipped(&stage, &primary, ("keyspace", "default"), revision).await;
-    crate::archive::catalogued(&stage, "default").await;
+    shipped(&stage, &primary, ("keyspace", "default"), revision).await;
+    catalogued(&stage, "default").await;
     primary.kill(0);
     let standby = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
     until_followed(&standby, "default", revision);
-    let cli = Cli::at(&standby, 0);
+    let cli = standby.cli(0);
     assert_eq!(row(&cli.done(&["standby", "status"]), "default")["behind_ms"], Value::Null);
-    assert_eq!(cli.run(&["status"]).1["standby"]["lag_is_known"], false);
+    assert_eq!(cli.try_json(&["status"]).1["standby"]["lag_is_known"], false);
     primary.restart(0);
     until(&cli, &["status"], |_, status| status["standby"]["lag_is_known"] == true).await;
 }
@@ -382,8 +382,8 @@ async fn the_lag_is_unknown_without_a_heartbeat() {
 async fn a_keyspace_that_has_moved_away_is_promoted_only_by_name() {
     let mut pair = Pair::start(1).await;
     let Pair { primary, standby, stage, .. } = &mut pair;
-    let (third, new) = (stage.cluster(1, &[]).started(), Cli::at(standby, 0));
-    Cli::at(primary, 0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
+    let (third, new) = (stage.cluster(1, &[]).started(), standby.cli(0));
+    primary.cli(0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
     until(&new, &["standby", "status"], |_, status| {
         row(status, "a")["not_ready"].to_string().contains("a move")
     })
@@ -402,8 +402,8 @@ async fn a_standby_that_restarts_without_its_bucket_remembers_a_move() {
     let mut pair = Pair::start(1).await;
     let Pair { primary, standby, proxy, stage } = &mut pair;
     let third = stage.cluster(1, &[]).started();
-    Cli::at(primary, 0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
-    until(&Cli::at(standby, 0), &["standby", "status"], |_, status| {
+    primary.cli(0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
+    until(&standby.cli(0), &["standby", "status"], |_, status| {
         row(status, "a")["not_ready"].to_string().contains("a move")
     })
     .await;
@@ -414,9 +414,9 @@ async fn a_standby_that_restarts_without_its_bucket_remembers_a_move() {
     let url = stage.server.url("b");
     standby.extra_mut().iter_mut().filter(|flag| **flag == url).for_each(|flag| *flag = proxy.url("b"));
     standby.restart(0);
-    Cli::at(standby, 0).run(&["standby", "promote", "--force", "--wait=1s"]);
+    standby.cli(0).try_json(&["standby", "promote", "--force", "--wait=1s"]);
     until_served(standby, "b").await;
-    assert_eq!(row(&Cli::at(standby, 0).run(&["standby", "status"]).1, "a")["state"], "following");
+    assert_eq!(row(&standby.cli(0).try_json(&["standby", "status"]).1, "a")["state"], "following");
     read(standby, "a", "k").await.expect_err("the third cluster serves it");
 }
 
@@ -426,8 +426,8 @@ async fn only_one_of_two_standbys_is_promoted() {
     let other = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
     until_followed(&other, "a", 2);
     primary.kill(0);
-    Cli::at(&standby, 0).done(&["standby", "promote", "a", "--force"]);
-    Cli::at(&other, 0).refused(&["standby", "promote", "a", "--force"], "another standby");
+    standby.cli(0).done(&["standby", "promote", "a", "--force"]);
+    other.cli(0).refused(&["standby", "promote", "a", "--force"], "another standby");
     write(&other, "a", "k", "split brain").await.expect_err("the other standby takes no writes");
 }
 
@@ -437,9 +437,9 @@ async fn a_standby_notices_that_its_primary_was_restored() {
     drop(primary);
     let url = stage.server.url("b");
     let restored = stage.cluster(1, &["--backup-to", &url]).started();
-    Cli::at(&restored, 0).done(&["restore", &url]);
+    restored.cli(0).done(&["restore", &url]);
     standby.run_until(0, &["status"], |it| it.is_some_and(|it| it.to_string().contains("has replaced")));
-    let cli = Cli::at(&standby, 0);
+    let cli = standby.cli(0);
     cli.refused(&["standby", "promote", "--force"], "has replaced");
     read(&standby, "a", "k").await.expect_err("the old data is not served");
     cli.done(&["standby", "promote", "--force", "--ignore-newer-history"]);

@@ -9,7 +9,6 @@ use pontoon_proto::etcdserverpb::{
     AuthUserListRequest, CompactionRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest,
 };
 
-use super::Cli;
 use super::migration::{AT_ONCE, Import};
 
 async fn put_with_lease(etcd: &Cluster, key: &str, id: i64) {
@@ -39,7 +38,7 @@ async fn add_reader(etcd: &Cluster, name: &str, (key, range_end): (&'static str,
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
     let (etcd, cluster) = (Cluster::start_open(Open::LikeEtcd, 1, &[]), Cluster::start(1, &[KEEP_HISTORY]));
-    let (cli, from) = (Cli::at(&cluster, 0), etcd.endpoint(0));
+    let (cli, from) = (cluster.cli(0), etcd.endpoint(0));
     for (name, range) in [("ann", ("/a/", "/a0")), ("bob", ("/b/", "/b0")), ("monitor", ("/", "\0"))] {
         add_reader(&etcd, name, range).await;
     }
@@ -76,8 +75,8 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
         (cluster.kv(0).await, cluster.channel(0).await, etcd.range(0, "/a/", false).await);
     let all = |revision| {
         cli.request(
-            "a",
             RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() },
+            "a",
         )
     };
     let imported = kv.range(all(0)).await.expect("reads").into_inner();
@@ -87,12 +86,12 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
     // from the source never sees the revision go back.
     assert!(imported.header.expect("a header").revision > source.header.expect("a header").revision);
     let leases =
-        LeaseClient::new(channel.clone()).lease_leases(cli.request("a", LeaseLeasesRequest {})).await;
+        LeaseClient::new(channel.clone()).lease_leases(cli.request(LeaseLeasesRequest {}, "a")).await;
     let mut leases: Vec<_> =
         leases.expect("leases").into_inner().leases.iter().map(|lease| lease.id).collect();
     leases.sort_unstable();
     assert_eq!(leases, [1, 5]);
-    let users = AuthClient::new(channel).user_list(cli.request("a", AuthUserListRequest {})).await;
+    let users = AuthClient::new(channel).user_list(cli.request(AuthUserListRequest {}, "a")).await;
     assert_eq!(users.expect("users").into_inner().users, ["ann", "monitor"]);
 
     let flags = ["--prefix=/b/", "--cut-over", "--quiet-for=0s", "--watch-for=10m"];
@@ -108,7 +107,7 @@ async fn a_tenant_keeps_its_revisions_and_gets_nothing_of_its_neighbour() {
 async fn a_quiet_tenant_is_resumed_after_a_compaction_and_keeps_its_definition() {
     let (etcd, cluster) =
         (Cluster::start_open(Open::LikeEtcd, 1, &[]), Cluster::start_open(Open::OwnSecurity, 1, &[]));
-    let (cli, from) = (Cli::at(&cluster, 0), etcd.endpoint(0));
+    let (cli, from) = (cluster.cli(0), etcd.endpoint(0));
     let admin = cli.add_operator(&cluster, "ann", &["--role=admin"]);
     etcd.put(0, "/a/quiet", "x").await;
     let flags = ["--prefix=/a/", "--closed", "--replicas=1", "--storage=100MiB"];
@@ -121,6 +120,6 @@ async fn a_quiet_tenant_is_resumed_after_a_compaction_and_keeps_its_definition()
     admin.done(&[&["keyspace", "import", "a", "--prefix=/a/", "--from", &from][..], &AT_ONCE].concat());
     assert_eq!(admin.definition("a"), definition);
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
-    let imported = cluster.kv(0).await.range(admin.request("a", all)).await.expect("reads").into_inner();
+    let imported = cluster.kv(0).await.range(admin.request(all, "a")).await.expect("reads").into_inner();
     assert_eq!(imported.kvs, etcd.range(0, "/a/", false).await.kvs);
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{Cli, Cluster, Open, retry, text};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -11,8 +11,6 @@ use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{CreateKeyspaceRequest, DeleteKeyspaceRequest, KickStoreRequest, RetireManyRequest};
 use tonic::Code;
-
-use super::Cli;
 
 const AUDIT: &str = "pontoon-audit";
 
@@ -112,9 +110,7 @@ async fn anonymous_calls_do_not_displace_other_records() {
     let changes = RangeRequest { key: "0".into(), range_end: "g".into(), ..RangeRequest::default() };
     let changes =
         KvClient::new(channel).range(admin.request(changes, AUDIT)).await.expect("an admin").into_inner();
-    assert!(
-        !changes.kvs.is_empty() && changes.kvs.iter().all(|kv| !super::text(&kv.value).contains("noise"))
-    );
+    assert!(!changes.kvs.is_empty() && changes.kvs.iter().all(|kv| !text(&kv.value).contains("noise")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

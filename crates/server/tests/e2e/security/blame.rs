@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_harness::retry;
+use pontoon_harness::{Random, retry};
 use pontoon_proto::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -11,16 +11,11 @@ use pontoon_tls::{Certificate, ClientTls};
 use serde_json::Value;
 use tonic::transport::{Channel, Endpoint};
 
+use super::Ca;
 use super::isolation::{Scene, put};
-use super::{Ca, Cli};
-use crate::restore_points::model::Random;
 
 /// Problems that an overloaded test machine really has.
 const OF_THE_MACHINE: [&str; 3] = ["disk-slow", "slow", "queued"];
-
-fn json(cli: &Cli, args: &[&str]) -> Value {
-    serde_json::from_str(&cli.run(&[args, &["--output=json"]].concat())).expect("JSON")
-}
 
 fn is_harmless(problem: &Value) -> bool {
     problem.is_null()
@@ -32,7 +27,7 @@ fn is_harmless(problem: &Value) -> bool {
 fn issue(scene: &Scene, keyspace: &str, directory: &str) -> (Certificate, String) {
     let out = scene.cluster.beside(directory);
     let issued =
-        json(&scene.admin, &["keyspace", "credentials", keyspace, "--out-dir", out.to_str().expect("UTF-8")]);
+        scene.admin.json(&["keyspace", "credentials", keyspace, "--out-dir", out.to_str().expect("UTF-8")]);
     let certificate = Certificate { chain: out.join("client.pem"), key: out.join("client.key") };
     (certificate, issued["id"].as_str().expect("an id").to_owned())
 }
@@ -48,7 +43,7 @@ async fn a_locked_out_client_is_reported_until_its_replacement_works() {
     for _ in 0..3 {
         put(&scene.channel(&revoked)).await.expect_err("revoked");
     }
-    let explain = || json(&scene.admin, &["explain", "tenant-a"]);
+    let explain = || scene.admin.json(&["explain", "tenant-a"]);
     // Wait until the failures have left the window. Another client of the keyspace works meanwhile.
     retry("no recent failure", || async {
         put(&scene.channel(&other)).await.expect("accepted");
@@ -68,7 +63,7 @@ async fn a_locked_out_client_is_reported_until_its_replacement_works() {
             .all(|it| cause.contains(it)),
         "{cause}"
     );
-    assert_eq!(json(&scene.admin, &["status"])["troubled_keyspaces"], serde_json::json!(["tenant-a"]));
+    assert_eq!(scene.admin.json(&["status"])["troubled_keyspaces"], serde_json::json!(["tenant-a"]));
 
     tokio::time::sleep(Duration::from_millis(10)).await;
     put(&scene.channel(&issue(&scene, "tenant-a", "new").0)).await.expect("accepted");
@@ -134,10 +129,10 @@ async fn nothing_that_others_send_changes_the_verdict_on_a_tenant_or_the_cluster
                     .await;
             }
         }
-        let explained = json(&scene.admin, &["explain", "tenant-a"]);
+        let explained = scene.admin.json(&["explain", "tenant-a"]);
         assert!(is_harmless(&explained["cause"]), "seed {seed}: {explained}");
         assert_eq!(explained["requests"]["failures"], serde_json::json!({}), "seed {seed}");
-        let status = json(&scene.admin, &["status", "--problems", "--scope=cluster"]);
+        let status = scene.admin.json(&["status", "--problems", "--scope=cluster"]);
         assert!(
             status["problems"].as_array().expect("a list").iter().all(is_harmless),
             "seed {seed}: {status}"
@@ -148,7 +143,7 @@ async fn nothing_that_others_send_changes_the_verdict_on_a_tenant_or_the_cluster
         );
     }
     // The strangers count against their address, and are a hint on the keyspace.
-    let hints = json(&scene.admin, &["explain", "tenant-a"])["hints"].to_string();
+    let hints = scene.admin.json(&["explain", "tenant-a"])["hints"].to_string();
     for part in [
         "from 127.0.0.1",
         "callers that name tenant-a",

@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use pontoon_harness::{Cluster, Open, free_ports, retry};
+use pontoon_harness::{Cli, Cluster, Open, Stage, catalogued, free_ports, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::{PutRequest, SnapshotRequest};
@@ -14,9 +14,8 @@ use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::Ca;
 use super::revocation::{end, watch};
-use super::{Ca, Cli};
-use crate::archive::{Stage, catalogued};
 
 /// Stores with mutual TLS and an admin that has a token.
 struct Scene {
@@ -292,7 +291,7 @@ async fn a_point_in_time_restore_has_the_latest_certificates() {
     let other = Scene::start(1, &[]);
     let mut restore = other.admin.command(&["restore", &url, "--keyspace=tenant", "--at", &before]);
     let restored = restore.envs(stage.server.environment()).output().expect("the binary runs");
-    assert!(restored.status.success(), "{}", super::text(&restored.stderr));
+    assert!(restored.status.success(), "{}", pontoon_harness::text(&restored.stderr));
     other.accepted(0, &files(&renewed), "").await;
     other.assert_refused(&files(&leaked), "").await;
 }
@@ -301,7 +300,7 @@ async fn a_point_in_time_restore_has_the_latest_certificates() {
 async fn an_expiring_certificate_is_reported_until_it_is_revoked() {
     let port = free_ports(1)[0];
     let scene = Scene::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
-    let status = || super::text(&scene.admin.output(&["status", "--output=json"]).stdout);
+    let status = || pontoon_harness::text(&scene.admin.output(&["status", "--output=json"]).stdout);
     let metric = |kind: &str| {
         let mut socket = std::net::TcpStream::connect(("127.0.0.1", port)).expect("connects");
         socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("sends");

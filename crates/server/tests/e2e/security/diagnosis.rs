@@ -3,22 +3,16 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Command, Stdio};
 
-use pontoon_harness::{Cluster, Open, Process, retry};
+use pontoon_harness::{Cli, Cluster, Open, Process, retry, text};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
-use serde_json::Value;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
 
 use super::isolation::{Scene, put};
-use super::{Cli, text};
 use crate::console::ask;
-
-fn json(cli: &Cli, args: &[&str]) -> Value {
-    serde_json::from_str(&cli.run(&[args, &["--output=json"]].concat())).expect("JSON")
-}
 
 /// Repeats `provoke` until `explain` names `problem` as the keyspace's cause, and `status` lists it and is not healthy.
 async fn is_diagnosed(cli: &Cli, keyspace: &str, problem: &str, provoke: impl AsyncFn()) {
@@ -26,7 +20,7 @@ async fn is_diagnosed(cli: &Cli, keyspace: &str, problem: &str, provoke: impl As
         for _ in 0..5 {
             provoke().await;
         }
-        let (explained, status) = (json(cli, &["explain", keyspace]), json(cli, &["status", "--problems"]));
+        let (explained, status) = (cli.json(&["explain", keyspace]), cli.json(&["status", "--problems"]));
         let is_listed = status["problems"].as_array().expect("a list").iter().any(|it| it["name"] == problem);
         let is_named = explained["cause"]["name"] == problem && is_listed && status["healthy"] == false;
         if is_named { Ok(()) } else { Err(format!("{explained}\n{status}")) }

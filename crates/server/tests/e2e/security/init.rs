@@ -1,53 +1,11 @@
 //! `pontoon init` and `pontoon dev --secure`. `control_planes.rs` runs `init` for three stores, as the guide does.
 
-use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use pontoon_harness::{PATIENCE, free_ports, program, retry};
+use pontoon_harness::{Background, Cli, retry, three_ports};
 use serde_json::Value;
-
-use super::Cli;
-
-/// A `pontoon` command in the background.
-pub(crate) struct Process(pontoon_launcher::Process);
-
-impl Process {
-    pub(crate) fn start(args: &[&str]) -> Self {
-        let mut command = Command::new(program());
-        command.args(args).args(["--log", "error"]).stdin(Stdio::null()).stdout(Stdio::piped());
-        Self(pontoon_launcher::Process::spawn(&mut command).expect("the binary runs"))
-    }
-
-    /// Waits for the `ready` line of a store.
-    pub(crate) fn wait_ready(&mut self) {
-        let (stdout, (send, received)) = (self.0.take_stdout().expect("piped"), std::sync::mpsc::channel());
-        std::thread::spawn(move || send.send(BufReader::new(stdout).lines().next()));
-        let line = received.recv_timeout(PATIENCE).expect("a line in time");
-        assert!(matches!(&line, Some(Ok(line)) if line.starts_with("ready ")), "{line:?}");
-    }
-
-    pub(super) fn serve(config: &Path) -> Self {
-        let mut store = Self::start(&["serve", "--config", config.to_str().expect("a printable path")]);
-        store.wait_ready();
-        store
-    }
-}
-
-/// The first of three free ports in a row.
-pub(crate) fn three_ports() -> u16 {
-    let rows = std::iter::repeat_with(|| free_ports(3));
-    rows.take(1000).find(|ports| ports[2] == ports[0] + 2).expect("three free ports in a row")[0]
-}
-
-pub(super) fn with_config(config: &Path) -> Cli {
-    Cli {
-        flags: vec!["--timeout=60s".into(), format!("--config={}", config.display())],
-        token: String::new(),
-    }
-}
 
 fn is_closed(admin: &Cli, keyspace: &str) -> bool {
     let described = admin.run(&["keyspace", "describe", keyspace, "--output=json"]);
@@ -60,9 +18,7 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
     let dir = home.path().join("cluster");
     let (out_dir, store) =
         (format!("--out-dir={}", dir.display()), format!("n1=127.0.0.1:{}", three_ports()));
-    let init =
-        |more: &[&str]| Command::new(program()).arg("init").args([&out_dir, &store]).args(more).output();
-    let init = |more: &[&str]| init(more).expect("the binary runs").status.code();
+    let init = |more: &[&str]| Cli::default().try_run(&[&["init", &out_dir, &store], more].concat()).0;
     assert_eq!(init(&["--renew"]), Some(2), "there is nothing to renew");
     assert_eq!(init(&[]), Some(0));
     assert_eq!(init(&[]), Some(2), "the CAs are not overwritten");
@@ -71,8 +27,8 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
     }
 
     let config = dir.join("stores/n1/pontoon.toml");
-    let running = Process::serve(&config);
-    let admin = with_config(&dir.join("admin/pontoon.toml"));
+    let running = Background::serve(&config);
+    let admin = Cli::from_config(&dir.join("admin/pontoon.toml"));
     admin.run(&["keyspace", "create", "plain"]);
     assert!(admin.run(&["keyspace", "create", "limited", "--storage=4MiB"]).contains("limited"));
     assert!(admin.run(&["keyspace", "describe", "limited", "--output=json"]).contains("4194304"));
@@ -95,7 +51,7 @@ async fn init_sets_up_a_cluster_that_is_secure_from_its_first_start() {
     assert_eq!(init(&["--renew"]), Some(0));
     assert!(read("ca/ca.pem") == before.0 && read("admin/admin.pem") != before.1);
     drop(running);
-    let _running = Process::serve(&config);
+    let _running = Background::serve(&config);
     assert!(!is_closed(&admin, "default"));
 }
 
@@ -106,14 +62,14 @@ async fn dev_runs_a_secure_cluster() {
         (format!("--data-dir={}", home.path().display()), format!("--base-port={port}"));
     let flags =
         ["dev", "--nodes=1", "--keyspaces=1", "--output=json", "--timeout=60s", &data_dir, &base_port];
-    let mut dev = Process::start(&[&flags[..], &["--secure"]].concat());
-    let mut stdout = dev.0.take_stdout().expect("piped");
+    let mut dev = Background::start(&[&flags[..], &["--secure"]].concat());
+    let mut stdout = dev.take_stdout();
     let summary: Value = serde_json::Deserializer::from_reader(&mut stdout)
         .into_iter()
         .next()
         .expect("a summary")
         .expect("JSON");
-    let admin = with_config(Path::new(summary["admin_config"].as_str().expect("a path")));
+    let admin = Cli::from_config(Path::new(summary["admin_config"].as_str().expect("a path")));
     admin.run(&["put", "k", "v", "--keyspace=ks-1"]);
     assert!(is_closed(&admin, "default") && is_closed(&admin, "ks-1"));
     assert!(Cli::at(&format!("127.0.0.1:{port}")).fail(&["status"]).contains("--cacert"));
@@ -122,5 +78,5 @@ async fn dev_runs_a_secure_cluster() {
         TcpListener::bind(("127.0.0.1", port)).map_err(|e| e.to_string())
     })
     .await;
-    assert!(Cli { flags: Vec::new(), token: String::new() }.fail(&flags).contains("give --secure"));
+    assert!(Cli::default().fail(&flags).contains("give --secure"));
 }

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_harness::{Cluster, Open, free_ports, retry};
+use pontoon_harness::{Cli, Cluster, Open, free_ports, retry};
 use pontoon_proto::authpb::Permission;
 use pontoon_proto::authpb::permission::Type;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -16,12 +16,8 @@ use pontoon_proto::keyspace::v1::HistoryRequest;
 use pontoon_proto::keyspace::v1::inspect_client::InspectClient;
 use serde_json::{Value, json};
 
-use super::{Ca, Cli};
+use super::Ca;
 use crate::console::ask;
-
-fn json(cli: &Cli, args: &[&str]) -> Value {
-    serde_json::from_str(&cli.run(&[args, &["--output=json"]].concat())).expect("JSON")
-}
 
 /// Returns the recorded author of each key version, oldest first: its etcd user, admin API user (operator)
 /// and certificate. `null` for a version without an author.
@@ -47,7 +43,7 @@ async fn the_author_is_the_verified_client_through_any_store() {
     let mut cluster = Cluster::new_open(Open::OwnSecurity, 2, &["--tls-client-auth"]);
     cluster.extra_mut().extend(ca.flags("tls"));
     cluster.restart_all();
-    let at = |i: usize, login: &Cli| Cli { token: login.token.clone(), ..ca.cli(&cluster.endpoint(i)) };
+    let at = |i: usize, login: &Cli| ca.cli(&cluster.endpoint(i)).with_token(&login.token);
     let nobody = ca.cli(&cluster.endpoint(0));
     let (app, ports) =
         (ca.issue("app", &["pontoon://keyspace/shop"]), [0, 1].map(|i| cluster.stores[i].client));
@@ -56,7 +52,7 @@ async fn the_author_is_the_verified_client_through_any_store() {
     nobody.run(&["keyspace", "create", "open", "--record-authors"]);
     let mut kv = KvClient::new(ca.channel(ports[0], &ca.issue("fast", &[])));
     kv.put(nobody.request(put("k", 0), "open")).await.expect("written");
-    assert_eq!(authors(&json(&nobody, &["history", "k", "--keyspace=open"])), json!([[null, null, "fast"]]));
+    assert_eq!(authors(&nobody.json(&["history", "k", "--keyspace=open"])), json!([[null, null, "fast"]]));
 
     // One of the two stores has no replica of the keyspace, and forwards its requests.
     let admin = nobody.add_admin();
@@ -92,8 +88,8 @@ async fn the_author_is_the_verified_client_through_any_store() {
         }
     }
     for (i, port) in ports.into_iter().enumerate() {
-        assert_eq!(authors(&json(&at(i, &owner), &["history", "a/k", "--keyspace=shop"])), json!(expected));
-        let usage = json(&at(i, &admin), &["keyspace", "usage", "shop"]);
+        assert_eq!(authors(&at(i, &owner).json(&["history", "a/k", "--keyspace=shop"])), json!(expected));
+        let usage = at(i, &admin).json(&["keyspace", "usage", "shop"]);
         assert_eq!(
             (&usage["prefixes"][1]["prefix"], &usage["hot_keys"][0]["key"]),
             (&"a/".into(), &"a/k".into())
@@ -116,7 +112,7 @@ async fn the_author_is_the_verified_client_through_any_store() {
     // A cloned keyspace still records authors and keeps the recorded ones, but marks those as restored and so
     // unverified.
     admin.run(&["keyspace", "clone", "shop", "copy"]);
-    let copy = json(&admin, &["history", "a/k", "--keyspace=copy"]);
+    let copy = admin.json(&["history", "a/k", "--keyspace=copy"]);
     assert_eq!(authors(&copy), json!(expected));
     assert!(copy["records_authors"] == true && copy["versions"][0]["author"]["restored"] == true, "{copy}");
 }
@@ -175,7 +171,7 @@ async fn etcd_users_are_recorded_and_see_only_what_their_roles_may_read() {
     let bob = "--user=bob:pw";
     cli.run(&["del", "app/k", bob]);
     let expected = json!([null, [null, null, null], null, ["bob", null, null]]);
-    assert_eq!(authors(&json(&cli, &["history", "app/k", bob])), expected);
+    assert_eq!(authors(&cli.json(&["history", "app/k", bob])), expected);
     assert!(!cli.run(&["keyspace", "usage", "default", "app/", bob]).contains("secret"));
     assert!(cli.run(&["keyspace", "usage", "default", "--user=root:pw"]).contains("secret/"));
     for args in [

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pontoon_harness::{Cluster, Open, PATIENCE, retry};
+use pontoon_harness::{Cli, Cluster, Open, PATIENCE, retry, text};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Ca, Cli, start_with_tls};
+use super::{Ca, start_with_tls};
 
 /// One store with mutual TLS, an admin, and the private keyspaces `tenant-a` and `tenant-b`.
 pub(super) struct Scene {
@@ -179,7 +179,7 @@ async fn a_watch_ends_with_its_certificate_although_the_store_no_longer_reads() 
         _ = socket.read_to_end(&mut received) => {}
         _ = tokio::time::timeout(PATIENCE, keep_writing) => panic!("the watch has outlived its certificate"),
     }
-    assert!(super::text(&received).contains(r#""created":true"#));
+    assert!(text(&received).contains(r#""created":true"#));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -225,7 +225,7 @@ fn keys_and_names_cannot_control_the_terminal() {
             &["explain", hostile],
         ] {
             let output = cli.output(&[args, &[format]].concat());
-            let text = super::text(&[output.stdout, output.stderr].concat());
+            let text = text(&[output.stdout, output.stderr].concat());
             assert!(
                 !text.is_empty() && !text.contains(['\u{202e}', '\u{9b}']),
                 "{args:?} {format}: {text:?}"

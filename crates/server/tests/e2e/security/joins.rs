@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, free_ports, retry};
+use pontoon_harness::{Cli, Cluster, Open, free_ports, retry, text};
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
@@ -12,7 +12,7 @@ use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::{Ca, Cli, start_with_tls, text};
+use super::{Ca, start_with_tls};
 
 const TENANT_A: &str = "pontoon://keyspace/tenant-a";
 
@@ -89,11 +89,7 @@ async fn a_join_token_lets_one_store_in() {
     let file = cluster.beside("join.token");
     admin.run(&["store", "token", &format!("--save-token={}", file.display())]);
     let used = std::fs::read_to_string(&file).expect("a token").trim().to_owned();
-    assert!(
-        Cli { token: used.clone(), ..admin.clone() }
-            .fail(&["keyspace", "list"])
-            .contains("the token is unknown")
-    );
+    assert!(admin.clone().with_token(&used).fail(&["keyspace", "list"]).contains("the token is unknown"));
     cluster.extra_mut().push(format!("--join-token-file={}", file.display()));
     cluster.add(1);
     cluster.spawn_joining(1, &[0]);

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use pontoon_harness::{Cluster, Open, retry};
+use pontoon_harness::{Cli, Cluster, Open, put_request, retry, text};
 use pontoon_proto::authpb::permission::Type;
 use pontoon_proto::authpb::{Permission, UserAddOptions};
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
@@ -18,7 +18,7 @@ use pontoon_tls::Certificate;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Ca, Cli, text};
+use super::Ca;
 
 /// Kamaji's default for both the user and the key prefix of a tenant is the tenant's UID.
 const TENANT: &str = "6f1c3f0e-52b7-4c0b-9a55-0d1f6a1be001";
@@ -149,10 +149,6 @@ fn path(path: &Path) -> &str {
     path.to_str().expect("a printable path")
 }
 
-fn put(key: &str) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: "v".into(), ..PutRequest::default() }
-}
-
 fn list() -> RangeRequest {
     let (key, end) = prefix();
     RangeRequest { key: key.into(), range_end: end.into(), ..RangeRequest::default() }
@@ -179,10 +175,11 @@ async fn kamaji_sets_up_migrates_and_removes_a_tenant() {
     for store in 0..2 {
         let (mut kv, key) = (api_server(store, &certificate), format!("/{TENANT}/pods/{store}"));
         retry("the tenant's write", || async {
-            kv.clone().put(put(&key)).await.map_err(|it| it.to_string())
+            kv.clone().put(put_request(&key, "v")).await.map_err(|it| it.to_string())
         })
         .await;
-        let outside = kv.put(put("/another-tenant/pods/0")).await.expect_err("outside its prefix");
+        let outside =
+            kv.put(put_request("/another-tenant/pods/0", "v")).await.expect_err("outside its prefix");
         assert_eq!(
             (outside.code(), outside.message()),
             (Code::PermissionDenied, "etcdserver: permission denied")

@@ -4,13 +4,12 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use pontoon_harness::text;
 use pontoon_tls::{Certificate, ClientTls, ServerTls};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_stream::StreamExt as _;
-
-use super::text;
 
 const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
 const HOST: &str = "subjectAltName=IP:127.0.0.1";

@@ -4,10 +4,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use pontoon_harness::program;
-
-use super::init::{Process, three_ports};
-use super::text;
+use pontoon_harness::{Background, program, text, three_ports};
 
 /// Sends a GET with `openssl s_client`, and returns all that it prints.
 fn get(dir: &Path, port: u16, flags: &str) -> String {
@@ -35,7 +32,7 @@ fn the_policy_holds_on_every_listener_and_the_metrics_need_a_certificate() {
         assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{line}: {output:?}");
     };
     pontoon(&format!("init n1=127.0.0.1:{port} --out-dir c"));
-    let mut store = Process::start(&[
+    let mut store = Background::start(&[
         "serve",
         &format!("--config={}/c/stores/n1/pontoon.toml", dir.display()),
         "--tls-max-version=TLS1.2",

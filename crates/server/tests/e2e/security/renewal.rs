@@ -2,14 +2,11 @@
 
 use std::path::Path;
 
-use pontoon_harness::retry;
+use pontoon_harness::{Background, Cli, retry, text, three_ports};
 use pontoon_tls::Summary;
 
-use super::init::{Process, three_ports, with_config};
-use super::{Cli, text};
-
 fn init(dir: &Path) -> Cli {
-    Cli { flags: vec!["init".into(), format!("--out-dir={}", dir.display())], token: String::new() }
+    Cli::default().with_flags(["init".into(), format!("--out-dir={}", dir.display())])
 }
 
 fn certificate(dir: &Path, store: &str) -> Summary {
@@ -52,14 +49,14 @@ async fn an_added_store_joins_the_running_cluster() {
     let home = tempfile::tempdir().expect("a directory");
     let (dir, init) = (home.path(), init(home.path()));
     init.run(&[&format!("n1=127.0.0.1:{}", three_ports())]);
-    let first = Process::serve(&dir.join("stores/n1/pontoon.toml"));
-    let admin = with_config(&dir.join("admin/pontoon.toml"));
+    let first = Background::serve(&dir.join("stores/n1/pontoon.toml"));
+    let admin = Cli::from_config(&dir.join("admin/pontoon.toml"));
     admin.run(&["put", "k", "kept"]);
     let second = format!("127.0.0.1:{}", three_ports());
     for _ in 0..2 {
         init.run(&["--add", &format!("n2={second}")]);
     }
-    let _second = Process::serve(&dir.join("stores/n2/pontoon.toml"));
+    let _second = Background::serve(&dir.join("stores/n2/pontoon.toml"));
     assert!(admin.run(&["get", "k", &format!("--endpoints={second}")]).contains("kept"));
     let config = std::fs::read_to_string(dir.join("admin/pontoon.toml")).expect("written");
     assert_eq!(config.matches(&second).count(), 1, "{config}");
@@ -76,7 +73,7 @@ async fn an_added_store_joins_the_running_cluster() {
         "{config}"
     );
     drop(first);
-    let _first = Process::serve(&founder);
+    let _first = Background::serve(&founder);
     // Two stores have no quorum until they reconnect, and a link that broke within its first second backs off.
     let value = retry("a read after the restart", || async {
         let output = admin.output(&["get", "k"]);
@@ -86,5 +83,5 @@ async fn an_added_store_joins_the_running_cluster() {
 
     // The admin's directory works wherever it is copied or mounted.
     std::fs::rename(dir.join("admin"), dir.join("moved")).expect("renamed");
-    assert!(with_config(&dir.join("moved/pontoon.toml")).run(&["get", "k"]).contains("kept"));
+    assert!(Cli::from_config(&dir.join("moved/pontoon.toml")).run(&["get", "k"]).contains("kept"));
 }

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
-use pontoon_harness::{Cluster, Open, PATIENCE, retry};
+use pontoon_harness::{Cli, Cluster, DynamicCodec, Open, PATIENCE, get_request, put_request, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
-    LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    LeaseGrantRequest, StatusRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
@@ -28,8 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::{Ca, Cli, start_with_tls};
-use crate::conformance::DynamicCodec;
+use super::{Ca, start_with_tls};
 
 /// The part of its request that a call has sent before its credential is revoked or expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,14 +104,6 @@ async fn assert_all_refused(calls: Vec<Held>) {
     assert_eq!(executed, []);
 }
 
-fn put(key: &'static str) -> PutRequest {
-    PutRequest { key: key.into(), value: "v".into(), ..PutRequest::default() }
-}
-
-fn get(key: &'static str) -> RangeRequest {
-    RangeRequest { key: key.into(), ..RangeRequest::default() }
-}
-
 pub(super) async fn watch(channel: Channel, cli: &Cli, keyspace: &str) -> Streaming<WatchResponse> {
     let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -132,7 +122,7 @@ pub(super) async fn end(mut watch: Streaming<WatchResponse>) -> Code {
 
 /// Waits until a store's registry has all earlier changes.
 fn catch_up(cluster: &Cluster, admin: &Cli, i: usize) {
-    Cli { token: admin.token.clone(), ..Cli::at(&cluster.endpoint(i)) }.run(&["operator", "list"]);
+    Cli::at(&cluster.endpoint(i)).with_token(&admin.token).run(&["operator", "list"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,9 +145,14 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
     let token = NewToken { id: 7, sha256: vec![7; 32].into(), ends_ms: 0 };
     let role = OperatorRole::Admin.into();
     let add = AddOperatorRequest { name: "late".into(), role, token: Some(token), ..Default::default() };
-    let kept =
-        Held::open(&channels[0], (&admin, "tenant-a"), "/etcdserverpb.KV/Put", &put("kept"), Sent::Message)
-            .await;
+    let kept = Held::open(
+        &channels[0],
+        (&admin, "tenant-a"),
+        "/etcdserverpb.KV/Put",
+        &put_request("kept", "v"),
+        Sent::Message,
+    )
+    .await;
     for channel in &channels {
         calls.push(
             Held::open(channel, (&bob, ""), "/pontoon.v1.Operators/AddOperator", &add, Sent::Headers).await,
@@ -168,9 +163,13 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
                 .await,
         );
         for sent in [Sent::Headers, Sent::Message] {
-            calls.push(Held::open(channel, (&owner, ""), "/etcdserverpb.KV/Put", &put("late"), sent).await);
             calls.push(
-                Held::open(channel, (&owner, "tenant-a"), "/etcdserverpb.KV/Range", &get("k"), sent).await,
+                Held::open(channel, (&owner, ""), "/etcdserverpb.KV/Put", &put_request("late", "v"), sent)
+                    .await,
+            );
+            calls.push(
+                Held::open(channel, (&owner, "tenant-a"), "/etcdserverpb.KV/Range", &get_request("k"), sent)
+                    .await,
             );
             let delete =
                 pontoon_proto::etcdserverpb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
@@ -195,12 +194,12 @@ async fn a_message_sent_after_its_credential_ended_is_refused() {
     // A revoked login no longer selects its keyspace, and its requests must not fall back to `default`.
     let mut kv = KvClient::new(channels[0].clone());
     assert_eq!(
-        kv.put(owner.request(put("late"), "")).await.expect_err("revoked").code(),
+        kv.put(owner.request(put_request("late", "v"), "")).await.expect_err("revoked").code(),
         Code::Unauthenticated
     );
     for keyspace in ["tenant-a", "default"] {
         assert_eq!(
-            kv.range(admin.request(get("late"), keyspace)).await.expect("an admin").get_ref().count,
+            kv.range(admin.request(get_request("late"), keyspace)).await.expect("an admin").get_ref().count,
             0
         );
     }
@@ -252,14 +251,18 @@ async fn streams_end_on_revocation_removal_and_expiry() {
     let request = revoked.request(lock(2), "");
     let waiting = tokio::spawn(async move { locks.lock(request).await });
     retry("the waiting lock", || async {
-        let key = KvClient::new(channel.clone()).range(admin.request(get("lock/2"), "tenant-a")).await;
+        let key =
+            KvClient::new(channel.clone()).range(admin.request(get_request("lock/2"), "tenant-a")).await;
         if key.is_ok_and(|key| key.get_ref().count == 1) { Ok(()) } else { Err("no key".to_owned()) }
     })
     .await;
 
     admin.run(&["operator", "token", "revoke", &revoked.token[4..20]]);
     admin.run(&["operator", "remove", "remy"]);
-    KvClient::new(channel.clone()).put(admin.request(put("k"), "tenant-a")).await.expect("an admin");
+    KvClient::new(channel.clone())
+        .put(admin.request(put_request("k", "v"), "tenant-a"))
+        .await
+        .expect("an admin");
     for watch in watches.into_iter().chain([before_any_operator]) {
         assert_eq!(end(watch).await, Code::PermissionDenied);
     }
@@ -270,8 +273,14 @@ async fn streams_end_on_revocation_removal_and_expiry() {
 
     let expiring = admin.login(&["operator", "token", "new", "rita", "--expires-in=15s"]);
     let watch = watch(channel.clone(), &expiring, "").await;
-    let held =
-        Held::open(&channel, (&expiring, ""), "/etcdserverpb.KV/Put", &put("late"), Sent::Headers).await;
+    let held = Held::open(
+        &channel,
+        (&expiring, ""),
+        "/etcdserverpb.KV/Put",
+        &put_request("late", "v"),
+        Sent::Headers,
+    )
+    .await;
     assert_eq!(end(watch).await, Code::PermissionDenied);
     assert_all_refused(vec![held]).await;
 }
@@ -284,7 +293,7 @@ async fn a_connection_ends_when_its_certificate_expires() {
     let channel = clients.channel(cluster.stores[0].client, &certificate);
     let watch = watch(channel.clone(), &Cli::at(""), "").await;
     end(watch).await;
-    KvClient::new(channel).put(put("late")).await.expect_err("the certificate has expired");
+    KvClient::new(channel).put(put_request("late", "v")).await.expect_err("the certificate has expired");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -294,16 +303,21 @@ async fn the_fast_path_refuses_a_message_for_a_keyspace_that_was_closed_meanwhil
     let admin = anonymous.add_admin();
     admin.run(&["keyspace", "create", "tenant-a"]);
     let mut kv = KvClient::new(channel.clone());
-    kv.put(anonymous.request(put("k"), "tenant-a")).await.expect("it is open");
+    kv.put(anonymous.request(put_request("k", "v"), "tenant-a")).await.expect("it is open");
     let (caller, mut calls) = ((&anonymous, "tenant-a"), Vec::new());
     for sent in [Sent::Headers, Sent::Message] {
-        calls.push(Held::open(&channel, caller, "/etcdserverpb.KV/Range", &get("k"), sent).await);
-        calls.push(Held::open(&channel, caller, "/etcdserverpb.KV/Put", &put("late"), sent).await);
+        calls.push(Held::open(&channel, caller, "/etcdserverpb.KV/Range", &get_request("k"), sent).await);
+        calls.push(
+            Held::open(&channel, caller, "/etcdserverpb.KV/Put", &put_request("late", "v"), sent).await,
+        );
     }
     admin.run(&["keyspace", "close", "tenant-a"]);
     for call in calls {
         let (what, code) = call.complete().await;
         assert_ne!(code, Code::Ok, "{what}");
     }
-    assert_eq!(kv.range(admin.request(get("late"), "tenant-a")).await.expect("an admin").get_ref().count, 0);
+    assert_eq!(
+        kv.range(admin.request(get_request("late"), "tenant-a")).await.expect("an admin").get_ref().count,
+        0
+    );
 }

@@ -3,15 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use pontoon_harness::{PATIENCE, program, retry};
+use pontoon_harness::{Background, Cli, PATIENCE, program, repository, retry, text, three_ports};
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_tls::{Certificate, ClientTls, ServerTls};
 use tokio_stream::StreamExt as _;
 use tonic::transport::Endpoint;
-
-use super::Cli;
-use super::init::{Process, three_ports, with_config};
 
 fn pair(dir: &Path, name: &str) -> Certificate {
     Certificate { chain: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) }
@@ -38,8 +35,7 @@ async fn assert_handshake(server: &ServerTls, client: &ClientTls, host: &str) {
 async fn a_store_that_misses_a_step_holds_up_the_rotation_and_the_restarts() {
     let home = tempfile::tempdir().expect("a directory");
     let (dir, stale) = (home.path().join("cluster"), home.path().join("stale-peer-ca.pem"));
-    let init =
-        Cli { flags: vec!["init".into(), format!("--out-dir={}", dir.display())], token: String::new() };
+    let init = Cli::default().with_flags(["init".into(), format!("--out-dir={}", dir.display())]);
     let stores = [1, 2, 3].map(|n| format!("n{n}=127.0.0.1:{}", three_ports()));
     init.run(&stores.each_ref().map(String::as_str));
     // n3 keeps its CA file for peers. The others read the files that `init` writes.
@@ -48,14 +44,14 @@ async fn a_store_that_misses_a_step_holds_up_the_rotation_and_the_restarts() {
         let own = dir.join("stores").join(name);
         let ca = if name == "n3" { stale.clone() } else { own.join("peer-ca.pem") };
         let config = format!("--config={}", own.join("pontoon.toml").display());
-        Process::start(&["serve", &config, &format!("--tls-peer-ca={}", ca.display())])
+        Background::start(&["serve", &config, &format!("--tls-peer-ca={}", ca.display())])
     });
-    running.iter_mut().for_each(Process::wait_ready);
+    running.iter_mut().for_each(Background::wait_ready);
     let config = dir.join("admin/pontoon.toml");
-    let admin = with_config(&config);
+    let admin = Cli::from_config(&config);
     let until_printed = async |args: &[&str], wanted: &str| {
         retry(wanted, || async {
-            let printed = super::text(&admin.output(args).stdout);
+            let printed = text(&admin.output(args).stdout);
             if printed.contains(wanted) { Ok(()) } else { Err(printed) }
         })
         .await;
@@ -72,7 +68,7 @@ async fn a_store_that_misses_a_step_holds_up_the_rotation_and_the_restarts() {
     .await;
 
     // Without the admin's configuration the step cannot be checked. The open links hide the damage.
-    assert!(super::text(&init.output(&["--rotate-ca=switch"]).stderr).contains("cannot check"));
+    assert!(text(&init.output(&["--rotate-ca=switch"]).stderr).contains("cannot check"));
     until_printed(&["store", "can-stop", "n1"], "n3 does not trust the peer certificate of n2").await;
     assert!(!admin.output(&["store", "permit", "n1"]).status.success());
     until_printed(&["store", "can-stop", "n3"], "yes").await;
@@ -82,14 +78,15 @@ async fn a_store_that_misses_a_step_holds_up_the_rotation_and_the_restarts() {
 async fn the_cas_are_rotated_while_a_tenant_keeps_writing() {
     let (home, port) = (tempfile::tempdir().expect("a directory"), three_ports());
     let (dir, tenant) = (home.path().join("cluster"), home.path().join("tenant"));
-    let init = Cli {
-        flags: vec!["init".into(), format!("--out-dir={}", dir.display()), format!("n1=127.0.0.1:{port}")],
-        token: String::new(),
-    };
+    let init = Cli::default().with_flags([
+        "init".into(),
+        format!("--out-dir={}", dir.display()),
+        format!("n1=127.0.0.1:{port}"),
+    ]);
     init.run(&[]);
     let store = dir.join("stores/n1");
-    let _running = Process::serve(&store.join("pontoon.toml"));
-    let admin = with_config(&dir.join("admin/pontoon.toml"));
+    let _running = Background::serve(&store.join("pontoon.toml"));
+    let admin = Cli::from_config(&dir.join("admin/pontoon.toml"));
     admin.run(&["keyspace", "credentials", "tenant", "--create", &format!("--out-dir={}", tenant.display())]);
     // Each call makes a new connection.
     let put = async |tls: &ClientTls| {
@@ -128,7 +125,7 @@ async fn the_cas_are_rotated_while_a_tenant_keeps_writing() {
         put(tenant_tls.as_ref().expect("loaded")).await.expect("no downtime");
         let output = admin.output(&["keyspace", "list"]);
         let is_done = output.status.success() && put(&old_admin).await.is_err();
-        is_done.then_some(()).ok_or_else(|| super::text(&output.stderr))
+        is_done.then_some(()).ok_or_else(|| text(&output.stderr))
     })
     .await;
 }
@@ -136,7 +133,7 @@ async fn the_cas_are_rotated_while_a_tenant_keeps_writing() {
 /// `.ci/check-compose` runs the file itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_compose_files_init_runs_at_every_start_and_replaces_only_lost_files() {
-    let compose = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/compose.yaml");
+    let compose = repository().join("deploy/compose.yaml");
     let compose = std::fs::read_to_string(compose).expect("the file");
     let args =
         compose.lines().find_map(|line| line.trim().strip_prefix("command: init ")).expect("the command");
@@ -168,5 +165,5 @@ async fn the_compose_files_init_runs_at_every_start_and_replaces_only_lost_files
         std::fs::remove_dir_all(home.path().join(lost)).expect("removed");
     }
     let refused = init();
-    assert!(refused.status.code() == Some(2) && super::text(&refused.stderr).contains("has lost its CAs"));
+    assert!(refused.status.code() == Some(2) && text(&refused.stderr).contains("has lost its CAs"));
 }

@@ -2,10 +2,7 @@
 
 use std::fs::File;
 
-use pontoon_harness::{Cluster, Open, free_ports, retry};
-
-use super::{Cli, text};
-use crate::gateway::http::Connection;
+use pontoon_harness::{Cli, Cluster, Connection, Open, free_ports, retry, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn serve_warns_about_keys_that_it_ignores() {

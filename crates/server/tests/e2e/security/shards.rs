@@ -1,23 +1,20 @@
 //! One credential for a control plane whose events and leases have keyspaces of their own.
 
-use pontoon_harness::retry;
+use pontoon_harness::{Background, Cli, retry, three_ports};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_tls::{Certificate, ClientTls};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use super::Cli;
-use super::init::{Process, three_ports, with_config};
-
 #[tokio::test(flavor = "multi_thread")]
 async fn one_command_creates_the_shards_and_one_certificate_opens_only_them() {
     let (home, port) = (tempfile::tempdir().expect("a directory"), three_ports());
     let (cluster, out) = (home.path().join("cluster"), home.path().join("a"));
     let init = format!("init n1=127.0.0.1:{port} --domain db.localhost --out-dir {}", cluster.display());
-    Cli { flags: Vec::new(), token: String::new() }.run(&init.split(' ').collect::<Vec<_>>());
-    let _store = Process::serve(&cluster.join("stores/n1/pontoon.toml"));
-    let admin = with_config(&cluster.join("admin/pontoon.toml"));
+    Cli::default().run(&init.split(' ').collect::<Vec<_>>());
+    let _store = Background::serve(&cluster.join("stores/n1/pontoon.toml"));
+    let admin = Cli::from_config(&cluster.join("admin/pontoon.toml"));
     admin.run(&["keyspace", "create", "b"]);
     let line = format!(
         "keyspace credentials a --create --domain db.localhost --shared-endpoint --print flags --output json --out-dir {}",

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use pontoon_harness::retry;
+use pontoon_harness::{Random, addressed, retry};
 use pontoon_proto::authpb::Permission;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -20,8 +20,6 @@ use pontoon_proto::etcdserverpb::{
 };
 use pontoon_proto::mvccpb::KeyValue;
 use tonic::transport::Channel;
-
-use crate::restore_points::model::Random;
 
 /// The key prefixes of the two tenants. Each has a role of the same name with access to it.
 pub(super) const TENANTS: [&str; 2] = ["/a/", "/b/"];
@@ -40,7 +38,7 @@ macro_rules! call {
     ($server:expr, $client:ident.$method:ident($message:expr) $(, $done:literal)?) => {{
         let message = $message;
         retry(stringify!($method), || async {
-            match $client::new($server.0.clone()).$method(crate::archive::of(KEYSPACE, message.clone())).await {
+            match $client::new($server.0.clone()).$method(addressed(message.clone(), KEYSPACE)).await {
                 Ok(response) => Ok(response.into_inner()),
                 $(Err(status) if status.message().contains($done) => Ok(Default::default()),)?
                 Err(status) => Err(status.to_string()),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use pontoon_harness::{PATIENCE, retry, signal_named};
+use pontoon_harness::{PATIENCE, etcdctl, retry, signal_named};
 use pontoon_launcher::Server;
 use pontoon_proto::etcdserverpb::RangeRequest;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -15,7 +15,7 @@ use crate::restore_points::text;
 /// Whether `etcd` and `etcdctl` are on the `PATH`. Reports the test as skipped if not.
 pub(super) fn is_available() -> bool {
     pontoon_testing::require_command(&["etcd", "--version"], "etcd (Debian package etcd-server)")
-        && crate::etcdctl::available()
+        && etcdctl::available()
 }
 
 /// Runs an offline subcommand of `etcdctl snapshot`, such as `status` or `restore`, which must succeed.

@@ -7,13 +7,12 @@ use std::fs::File;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cluster, Open, PATIENCE, program};
+use pontoon_harness::{Cluster, Open, PATIENCE, Random, program};
 
 use super::history::{KEYSPACE, Model, Server, TENANTS};
 use super::member::{Member, is_available};
 use crate::restore_points::migration::AT_ONCE;
-use crate::restore_points::model::Random;
-use crate::restore_points::{Cli, text};
+use crate::restore_points::text;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -142,7 +141,7 @@ impl Run {
         // Do not wait for the import, so that the first fault hits it while it copies the initial snapshot.
         self.command = Some(self.spawn(&[]));
         let faults = [KillCommand, KillMember, HangMember, KillStore, CompactUnseen, Compact, ChangeUser];
-        let describe = |run: &Self| Cli::at(&run.cluster, 0).run(&["keyspace", "describe", KEYSPACE]).1;
+        let describe = |run: &Self| run.cluster.cli(0).try_json(&["keyspace", "describe", KEYSPACE]).1;
         for fault in shuffled(&faults, &mut self.random) {
             let (victim, source) = self.inject(fault).await;
             model.write(&source, &mut self.random).await;
@@ -209,7 +208,7 @@ async fn round_trip(seed: u64) {
         // The source etcd still has the other tenant's keys, so export to a new etcd that is restored from a
         // saved file of the keyspace.
         let (file, mut etcd) = (run.cluster.beside("saved"), Member::single(&run.cluster.beside("target")));
-        Cli::at(&run.cluster, 0).done(&["keyspace", "save", KEYSPACE, "--format=etcd", "--to", text(&file)]);
+        run.cluster.cli(0).done(&["keyspace", "save", KEYSPACE, "--format=etcd", "--to", text(&file)]);
         etcd.restore(&file, &[]);
         model.check(&Server(etcd.start().await), "the etcd from a saved file").await;
         run.members = vec![etcd];

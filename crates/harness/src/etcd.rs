@@ -3,25 +3,29 @@
 use std::process::Command;
 use std::time::Instant;
 
-use pontoon_harness::PATIENCE;
 use pontoon_launcher::Server;
 use tonic::transport::Endpoint;
 
-/// Whether the etcd on the `PATH` is version 3.4.
-pub(crate) fn is_older() -> bool {
-    let version = Command::new("etcd").arg("--version").output().expect("the etcd server is on the PATH");
-    String::from_utf8_lossy(&version.stdout).starts_with("etcd Version: 3.4.")
-}
+use crate::wait::PATIENCE;
 
 /// A running etcd. It is killed when dropped.
-pub(crate) struct Etcd {
-    pub(crate) port: u16,
+#[derive(Debug)]
+pub struct Etcd {
+    /// The client port.
+    pub port: u16,
     _server: Server,
     _directory: tempfile::TempDir,
 }
 
 impl Etcd {
-    pub(crate) async fn start() -> Self {
+    /// Whether the etcd on the `PATH` is version 3.4.
+    pub fn is_older() -> bool {
+        let version = Command::new("etcd").arg("--version").output().expect("the etcd server is on the PATH");
+        String::from_utf8_lossy(&version.stdout).starts_with("etcd Version: 3.4.")
+    }
+
+    /// Starts the `etcd` on the `PATH`, and waits until it listens.
+    pub async fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let (mut server, mut etcd) = (Server::new(directory.path(), 0), Command::new("etcd"));
         etcd.args(server.etcd_identity(std::slice::from_ref(&server))).args(server.etcd_listeners());
