@@ -1,0 +1,30 @@
+//! Backups under faults, what a restore preserves, and migrations that lose nothing.
+
+use std::path::Path;
+
+mod backup;
+mod continuous;
+mod cost;
+mod definitions;
+mod disaster;
+mod etcd_migration;
+mod formats;
+pub(crate) mod killed_restore;
+mod migration;
+mod model;
+mod moves;
+mod one_off;
+mod real_etcd;
+mod rewind;
+mod runbook;
+mod standby;
+mod tenant;
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("a printable path")
+}
+
+/// The current time, as `--at` takes it.
+fn now() -> String {
+    pontoon_archive::format_time(pontoon_cluster::now_ms())
+}

@@ -1,0 +1,9 @@
+//! The life cycle of keyspaces and plain logs, and the routing of their calls.
+
+mod any_store;
+mod definition;
+mod deletion;
+mod dormant;
+mod keyspace_lists;
+mod logs;
+pub(crate) mod routing;

@@ -1,0 +1,11 @@
+//! End-to-end tests: real processes, real clients and real signals. `docs/src/contributing/end-to-end.md` describes them.
+
+mod backups;
+mod etcd;
+mod faults;
+mod keyspaces;
+mod limits;
+mod membership;
+mod operations;
+mod security;
+mod storage;

@@ -1,0 +1,10 @@
+//! The operator's tools, the manual's procedures and the deployment files.
+
+pub(crate) mod console;
+mod console_actions;
+mod control_planes;
+mod dev;
+mod explain;
+mod image;
+mod pages;
+mod unit;
