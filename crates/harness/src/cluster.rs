@@ -20,7 +20,7 @@ use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::v1::IdentityRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
 use rustix::io::retry_on_intr;
-use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+use rustix::process::{Pid, Resource, Rlimit, WaitId, WaitIdOptions, getrlimit, setrlimit, waitid};
 use serde_json::Value;
 use tonic::transport::Channel;
 
@@ -69,6 +69,17 @@ impl Elsewhere {
 
 fn exit_code(store: &mut Server) -> Option<i32> {
     store.wait_exit(PATIENCE).unwrap_or_else(|error| panic!("{error}")).code()
+}
+
+/// Raises the soft limit of open files as far as the hard limit allows. The tests of one process together need more than
+/// macOS's default of 256.
+fn raise_file_limit() {
+    const WANTED: u64 = 4096;
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current.is_some_and(|current| current < WANTED) {
+        let current = Some(limit.maximum.map_or(WANTED, |maximum| maximum.min(WANTED)));
+        setrlimit(Resource::Nofile, Rlimit { current, ..limit }).expect("the hard limit allows it");
+    }
 }
 
 /// Returns the signal with this name, as `kill` takes it.
@@ -140,6 +151,7 @@ impl Cluster {
     }
 
     fn prepare(n: usize, extra: &[&str], profile: impl FnOnce(&Path) -> Result<Profile, Open>) -> Self {
+        raise_file_limit();
         let directory = tempfile::tempdir().expect("a directory");
         let profile = profile(directory.path());
         let stores: Vec<_> = (0..n).map(|i| Server::new(directory.path(), i)).collect();

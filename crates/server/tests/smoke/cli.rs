@@ -85,13 +85,12 @@ fn shells_complete_commands_flags_and_values() {
     // Returns bash's completions for these words. The last word is the incomplete one.
     let complete = |words: &str| {
         let script = r#"
-            source <("$0" completions bash)
+            eval "$("$0" completions bash)"
             COMP_WORDS=($1) COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
             _pontoon pontoon "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
             echo "${COMPREPLY[*]}"
         "#;
-        let program = program();
-        let bash = Command::new("bash").args(["-c", script, program, words]).output().expect("bash runs");
+        let bash = Command::new("bash").args(["-c", script, program(), words]).output().expect("bash runs");
         assert!(bash.stderr.is_empty(), "{words}: {}", String::from_utf8_lossy(&bash.stderr));
         String::from_utf8(bash.stdout).expect("UTF-8").trim_end().to_owned()
     };

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
-use pontoon_harness::{Cluster, files, free_ports, program, repository, text};
+use pontoon_harness::{Cluster, files, free_ports, metric, program, repository, text};
 
 fn file(name: &str) -> String {
     std::fs::read_to_string(repository().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
@@ -36,9 +36,14 @@ fn served(port: u16) -> BTreeSet<String> {
 }
 
 #[test]
-fn dashboards_alerts_and_documentation_name_the_metrics_that_exist() {
+fn a_store_serves_the_documented_metrics_and_names_its_build() {
     let port = free_ports(1)[0];
-    let _cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
+    let cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
+    dashboards_alerts_and_documentation_name_the_metrics_that_exist(port);
+    the_binary_status_and_metrics_name_the_version_and_commit(&cluster, port);
+}
+
+fn dashboards_alerts_and_documentation_name_the_metrics_that_exist(port: u16) {
     for (path, part) in [
         ("/health", r#""health":"true""#),
         ("/version", r#"{"etcdserver":"3.6.14","etcdcluster":"3.6.0"}"#),
@@ -75,24 +80,22 @@ fn dashboards_alerts_and_documentation_name_the_metrics_that_exist() {
     assert!(gone.is_empty(), "docs/src/metrics.md explains {gone:?}, which no store serves");
 }
 
-#[test]
-fn the_binary_status_and_metrics_name_the_version_and_commit() {
+fn the_binary_status_and_metrics_name_the_version_and_commit(cluster: &Cluster, port: u16) {
+    // The commit is empty if the sources are not from git.
     let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("BUILD_COMMIT"));
-    if !pontoon_testing::require(!commit.is_empty(), "a git checkout, or PONTOON_COMMIT") {
-        return;
-    }
-    let port = free_ports(1)[0];
-    let cluster = Cluster::start(1, &["--metrics-listen", &format!("127.0.0.1:{port}")]);
-    let run = |args: &[&str]| {
-        let output = cluster.command().args(args).args(["--endpoints", &cluster.endpoint(0)]).output();
-        String::from_utf8(output.expect("the binary runs").stdout).expect("UTF-8")
-    };
+    let known = Some(commit).filter(|commit| !commit.is_empty());
+    let build = known.map_or_else(|| format!(" {version}"), |commit| format!(" {version} ({commit})"));
+    let run = |args: &[&str]| cluster.cli(0).with_default_timeout().try_run(args).1;
     for args in [&["--version"][..], &["version"], &["status"], &["status", "--wide"]] {
         let text = run(args);
-        assert!(text.contains(&format!(" {version} ({commit})")), "{args:?}: {text}");
+        assert!(text.contains(&build), "{args:?}: {text}");
     }
     let status: serde_json::Value = serde_json::from_str(&run(&["status", "--output=json"])).expect("JSON");
-    assert!(status["stores"][0]["version"] == version && status["stores"][0]["commit"] == commit, "{status}");
+    assert!(
+        status["stores"][0]["version"] == version && status["stores"][0]["commit"].as_str() == known,
+        "{status}"
+    );
+    let commit = known.unwrap_or("unknown");
     let sample = format!(r#"pontoon_build_info{{version="{version}",commit="{commit}"}} 1"#);
     assert!(get(port, "/metrics").lines().any(|line| line == sample));
 }
@@ -130,6 +133,16 @@ fn deployments_use_flags_that_exist() {
     }
 }
 
+/// Returns the names of the functions in all crates.
+fn functions() -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for path in files(&repository().join("crates"), ".rs") {
+        let source = text(&std::fs::read(path).expect("readable"));
+        names.extend(source.split("fn ").filter_map(|rest| Some(rest.split_once('(')?.0.to_owned())));
+    }
+    names
+}
+
 /// Every test that `docs/src/resources.md` cites must exist.
 #[test]
 fn the_page_on_resources_names_tests_that_exist() {
@@ -141,32 +154,20 @@ fn the_page_on_resources_names_tests_that_exist() {
         .map(str::to_owned)
         .collect();
     assert!(named.len() > 15, "{named:?}");
-    let output = Command::new("grep")
-        .args(["-rhoE", "--include=*.rs", "fn [a-z0-9_]+\\("])
-        .arg(repository().join("crates"))
-        .output()
-        .expect("grep runs");
-    let there: BTreeSet<_> = String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .map(|line| line.trim_start_matches("fn ").trim_end_matches('(').to_owned())
-        .collect();
+    let there = functions();
     let missing: Vec<_> = named.iter().filter(|test| !there.contains(*test)).collect();
     assert!(missing.is_empty(), "docs/src/resources.md names tests that there are not: {missing:?}");
 }
 
 #[test]
 fn the_threat_model_names_tests_that_exist() {
-    let root = repository();
-    let page = std::fs::read_to_string(root.join("docs/src/threat-model.md")).expect("the page");
+    let page = file("docs/src/threat-model.md");
     let named: Vec<_> =
         page.split('`').skip(1).step_by(2).filter(|code| code.matches('_').count() > 3).collect();
     assert!(named.len() > 10, "{named:?}");
+    let there = functions();
     for test in named {
-        let found = Command::new("grep")
-            .args(["-rq", "--include=*.rs", &format!("fn {test}(")])
-            .arg(root.join("crates"))
-            .status();
-        assert!(found.expect("grep runs").success(), "there is no test {test}");
+        assert!(there.contains(test), "there is no test {test}");
     }
 }
 

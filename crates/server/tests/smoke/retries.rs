@@ -124,10 +124,8 @@ async fn a_write_whose_response_is_lost_is_executed_once() {
     // The first store is killed, so another store serves the retry. It has the response from applying the log.
     let keyspace = client(&[proxy.address.clone(), cluster.endpoint(1)]);
     keyspace.put("first", "of these").await.expect("written");
-    let pid = cluster.pid(0).to_string();
     lose_one(&cluster, &keyspace, &proxy, "other", 1, async || {
-        let killed = std::process::Command::new("kill").args(["-9", &pid]).status();
-        assert!(killed.expect("kill runs").success());
+        cluster.signal(0, "KILL");
         proxy.mend();
     })
     .await;

@@ -1,6 +1,6 @@
 //! Saves a keyspace to a file, and restores a new keyspace from it.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, etcdctl, latest_hash, pontoon, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, latest_hash, pontoon, retry};
 use pontoon_proto::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::etcdserverpb::{
@@ -28,17 +28,9 @@ async fn a_saved_keyspace_can_be_restored_into_a_new_one() {
     let file = cluster.beside("saved");
     let file = file.to_str().expect("a printable path");
     // As in etcd, a snapshot has only what its store has applied.
-    for i in 0..2 {
-        cluster.catch_up(i, "default").await;
-    }
-    let by_client = etcdctl::available();
-    if by_client {
-        let saved = cluster.admin(1).etcdctl().args(["snapshot", "save", file]).output().expect("runs");
-        assert!(saved.status.success(), "{}", String::from_utf8_lossy(&saved.stderr));
-    } else {
-        let (code, out, err) = pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
-        assert_eq!(code, Some(0), "{out}{err}");
-    }
+    cluster.catch_up(0, "default").await;
+    let (code, out, err) = pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
+    assert_eq!(code, Some(0), "{out}{err}");
     let (code, _, err) = pontoon(&cluster, &["keyspace", "save", "default", "--to", file]);
     assert_eq!(code, Some(1));
     assert!(err.contains("exists already") && err.lines().count() == 1, "{err}");

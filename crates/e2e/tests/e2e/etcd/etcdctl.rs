@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pontoon_harness::etcdctl::{attempt, available};
-use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, Open, PATIENCE, Process, Remote, latest_hash, retry};
 
 /// Runs etcdctl and returns its standard output; panics with both outputs if it fails.
 fn run(store: &Remote, args: &[&str], input: Option<&str>) -> String {
@@ -24,6 +24,7 @@ async fn common_etcdctl_commands_work_against_each_store() {
     }
     let cluster = Cluster::start(3, &[KEEP_HISTORY]);
     cluster.leader(&[0, 1, 2]).await;
+    pontoon_restores_the_file_that_etcdctl_saves(&cluster).await;
     for i in 0..3 {
         let at = &cluster.admin(i);
         let key = format!("k{i}");
@@ -92,6 +93,19 @@ async fn common_etcdctl_commands_work_against_each_store() {
         }
     }
     cluster.equal_hashes().await;
+}
+
+async fn pontoon_restores_the_file_that_etcdctl_saves(cluster: &Cluster) {
+    for n in 0..10 {
+        cluster.put(n % 3, &format!("saved/{}", n % 4), &"x".repeat(n * 5_000)).await;
+    }
+    // As in etcd, a snapshot has only what its store has applied.
+    cluster.catch_up(1, "default").await;
+    let file = cluster.beside("saved").display().to_string();
+    run(&cluster.admin(1), &["snapshot", "save", &file], None);
+    let restored = cluster.cli(0).run(&["keyspace", "restore", "copy", "--from", &file]);
+    assert!(restored.contains("revision 11"), "{restored}");
+    assert_eq!(latest_hash(cluster, 2, "copy").await, latest_hash(cluster, 0, "default").await);
 }
 
 /// A background etcdctl process. It is killed when dropped.
