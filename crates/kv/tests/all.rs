@@ -4,7 +4,6 @@ mod answers;
 mod background;
 mod compare;
 mod damage;
-mod etcdctl;
 mod fuzz;
 mod golden;
 mod hostile;

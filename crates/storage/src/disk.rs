@@ -430,33 +430,17 @@ mod tests {
         assert_eq!(read(2 * BLOCK, BLOCK), [1; BLOCK]);
     }
 
-    /// The kernel's count of this thread's disk I/O shows where a read came from. A read with `RWF_NOWAIT` does not: it starts
-    /// a readahead, and succeeds if that completes in time.
-    #[cfg(target_os = "linux")]
+    /// `pontoon-e2e` checks that the read comes from the disk, which needs the kernel's I/O accounting.
     #[test]
-    fn a_file_can_be_read_from_the_disk_again() {
-        let counter = |name: &str| -> Option<u64> {
-            let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
-            counters.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
-        };
+    fn a_file_keeps_its_contents_when_its_cached_pages_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk::new(dir.path()).unwrap().create("a").unwrap();
-        let written = counter("write_bytes:");
         // An unaligned write goes through the page cache.
         file.write_at(0, &[7; BLOCK + 1]).unwrap();
-        if pontoon_testing::require(
-            counter("write_bytes:") > written,
-            "I/O accounting and a TMPDIR on a disk",
-        ) {
-            file.read_from_disk().unwrap();
-            let (read, mut contents) = (counter("read_bytes:"), [0; BLOCK + 1]);
-            file.read_at(0, &mut contents).unwrap();
-            assert_eq!(contents, [7; BLOCK + 1]);
-            // The portable fallback rewrites the file instead, because it cannot drop cached pages.
-            if pontoon_platform::uses_linux_calls() {
-                assert!(counter("read_bytes:") > read, "the page cache served the read");
-            }
-        }
+        file.read_from_disk().unwrap();
+        let mut contents = [0; BLOCK + 1];
+        file.read_at(0, &mut contents).unwrap();
+        assert_eq!(contents, [7; BLOCK + 1]);
     }
 
     #[test]

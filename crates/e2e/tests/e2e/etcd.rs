@@ -3,6 +3,7 @@
 mod auth;
 mod etcd_metrics;
 mod etcdctl;
+mod etcdctl_table;
 mod gateway;
 mod grpc_rules;
 mod health;

@@ -4,6 +4,7 @@ mod backups;
 mod etcd;
 mod faults;
 mod keyspaces;
+mod libraries;
 mod limits;
 mod membership;
 mod operations;

@@ -1,14 +1,11 @@
-//! Tests against a real S3-compatible server.
+//! Tests against the S3 server that the parent module starts. `pontoon-e2e` runs them again with a real server.
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_bucket::testing::{Fault, Server};
 use pontoon_bucket::{Bucket, Key};
 
-/// Starts the real server if it is installed, and otherwise the built-in one.
-fn start(directory: &std::path::Path) -> Server {
-    Server::start(directory).unwrap_or_else(|| Server::built_in(directory))
-}
+use super::start;
 
 fn open(server: &Server, url: &str, key: Option<Key>) -> Bucket {
     let environment = server.environment();
@@ -123,26 +120,6 @@ async fn busy_servers_and_broken_lines_are_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_say_what_to_do() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(dir.path()) else { return };
-    let url = server.url("x");
-    let refused = async |url: &str, secret: &str| {
-        let env = |name: &str| match name {
-            "AWS_ACCESS_KEY_ID" => Some(server.environment()[0].1.to_owned()),
-            "AWS_SECRET_ACCESS_KEY" => Some(secret.to_owned()),
-            _ => None,
-        };
-        let bucket = Bucket::open(&url.parse().expect("a place"), None, &env).expect("opens");
-        bucket.put("a", Bytes::new()).await.expect_err("refused").to_string()
-    };
-    let wrong = refused(&url, "wrong").await;
-    assert!(wrong.contains("credentials are refused (SignatureDoesNotMatch)"), "{wrong}");
-    let missing = refused(&url.replace("backups", "other"), server.environment()[1].1).await;
-    assert!(missing.contains("there is no bucket other; create it first"), "{missing}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_outage_is_waited_out_however_many_attempts_it_takes() {
     let dir = tempfile::tempdir().expect("a directory");
     let server = start(dir.path());
@@ -157,98 +134,4 @@ async fn an_outage_is_waited_out_however_many_attempts_it_takes() {
     }
     proxy.set(Fault::None);
     put.await.expect("no panic").expect("stored after the outage");
-}
-
-/// Serves each connection with `respond`, which gets the request's head in lower case. It returns the status and any further
-/// headers, optionally followed by an empty line and a body.
-fn mock(respond: impl Fn(&str) -> String + Send + 'static) -> String {
-    use std::io::{BufRead as _, BufReader, Write as _};
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("bound");
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let lines =
-                BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-            let response = respond(&lines.collect::<Vec<_>>().join("\n").to_lowercase());
-            let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
-            let _ = write!(
-                stream,
-                "HTTP/1.1 {head}\r\nETag: \"1\"\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-                body.len()
-            );
-        }
-    });
-    format!("http://{address}")
-}
-
-/// Uploads an empty object to `endpoint`, with dummy credentials and with `HTTP_PROXY` set to `proxy`.
-async fn put_at(endpoint: &str, proxy: Option<String>) -> Result<(), String> {
-    let env = |name: &str| match name {
-        "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("dummy".to_owned()),
-        "HTTP_PROXY" => proxy.clone(),
-        _ => None,
-    };
-    let bucket = Bucket::open(&format!("s3://b?endpoint={endpoint}").parse().expect("a place"), None, &env)
-        .expect("opens");
-    bucket.put("a", Bytes::new()).await.map_err(|error| error.to_string())
-}
-
-fn ok_if(is_ok: bool) -> String {
-    if is_ok { "200 OK" } else { "400 Bad Request" }.to_owned()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn uploads_have_a_checksum_and_pass_proxies_and_redirects() {
-    let locked = mock(|head| ok_if(head.contains("\nx-amz-checksum-sha256: ")));
-    assert_eq!(put_at(&locked, None).await, Ok(()));
-    let moved = mock(move |_| format!("307 Temporary Redirect\r\nLocation: {locked}/b/a"));
-    assert_eq!(put_at(&moved, None).await, Ok(()));
-    let proxy =
-        mock(|head| ok_if(head.starts_with("put http://") && head.contains("proxy-authorization: basic")));
-    let refusing = mock(|_| ok_if(false));
-    assert_eq!(put_at(&refusing, Some(proxy.replace("//", "//ann:dummy@"))).await, Ok(()));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_is_busy_from_the_first_request_on_is_waited_for() {
-    let begun = std::time::Instant::now();
-    let busy =
-        mock(move |_| if begun.elapsed().as_secs() < 8 { "503 Slow Down".into() } else { ok_if(true) });
-    assert_eq!(put_at(&busy, None).await, Ok(()));
-}
-
-fn error(status: &str, code: &str, message: &str) -> String {
-    format!("{status}\r\n\r\n<Error><Code>{code}</Code><Message>{message}</Message></Error>")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stalled_upload_is_retried_and_other_errors_name_their_cause() {
-    let has_failed = std::sync::atomic::AtomicBool::new(false);
-    let stalling = mock(move |_| match has_failed.swap(true, std::sync::atomic::Ordering::Relaxed) {
-        true => ok_if(true),
-        false => error("400 Bad Request", "RequestTimeout", "idle"),
-    });
-    assert_eq!(put_at(&stalling, None).await, Ok(()));
-    for (status, code, expected) in [
-        ("403 Forbidden", "InvalidObjectState", "is in an archive storage class"),
-        ("400 Bad Request", "InvalidInput", "InvalidInput: The cause."),
-    ] {
-        let refusing = mock(move |_| error(status, code, "The cause.\nRequestId:1"));
-        let refused = put_at(&refusing, None).await.expect_err("refused");
-        assert!(refused.contains(expected), "{refused}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_azure_connection_string_names_the_endpoint_and_the_credentials() {
-    for (credentials, expected) in [
-        ("AccountName=ann;AccountKey=ZHVtbXk=", "authorization: sharedkey ann:"),
-        ("SharedAccessSignature=sv=1&sig=dummy", "sig=dummy"),
-    ] {
-        let service = mock(move |head| ok_if(head.starts_with("put /c/a") && head.contains(expected)));
-        let connection = format!("BlobEndpoint={service};{credentials};");
-        let env = |name: &str| (name == "AZURE_STORAGE_CONNECTION_STRING").then(|| connection.clone());
-        let bucket = Bucket::open(&"az://c".parse().expect("a place"), None, &env).expect("opens");
-        bucket.put("a", Bytes::new()).await.expect("stored");
-    }
 }

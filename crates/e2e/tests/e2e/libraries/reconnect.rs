@@ -1,11 +1,11 @@
-//! Differential test: runs random scripts on this machine and on `ovs.reconnect` from the PyPI package `ovs`.
+//! Differential test: runs random scripts on `pontoon-reconnect` and on `ovs.reconnect` from the PyPI package `ovs`.
 //!
 //! Requires Python 3 with `pip install ovs`; `PONTOON_PYTHON` selects another interpreter. Without them, the
 //! test is skipped with a message on standard error, or fails if `PONTOON_REQUIRE_ALL=1` (as in CI).
 //! `PONTOON_SEED` and `PONTOON_SCRIPTS` set the seed and the number of scripts. A failure prints the command
 //! that reproduces it.
 
-#[path = "../examples/script/mod.rs"]
+#[path = "../../../../reconnect/examples/script/mod.rs"]
 mod script;
 
 use std::env;
@@ -43,7 +43,7 @@ fn random_scripts_against_ovs() {
         assert!(
             our == their,
             "\nscript so far:\n{}\nours:   {our}\ntheirs: {their}\n\
-             repeat: PONTOON_SEED={seed} PONTOON_SCRIPTS={scripts} cargo test -p pontoon-reconnect --test differential",
+             repeat: PONTOON_SEED={seed} PONTOON_SCRIPTS={scripts} cargo test -p pontoon-e2e libraries::reconnect",
             since_create.iter().filter_map(|line| line.split('"').nth(3)).collect::<Vec<_>>().join("\n"),
         );
     }
@@ -51,11 +51,11 @@ fn random_scripts_against_ovs() {
     report(&format!("{scripts} scripts, {commands} commands, no difference (seed {seed})"));
 }
 
-/// Runs all scripts on Open vSwitch's Python implementation, in one process of `differential.py`. Returns
+/// Runs all scripts on Open vSwitch's Python implementation, in one process of `reconnect.py`. Returns
 /// `None`, after reporting it, if that is unavailable.
 fn run_python(input: &str) -> Option<Vec<u8>> {
     let python = env::var("PONTOON_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    let adapter = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/differential.py");
+    let adapter = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/libraries/reconnect.py");
     let child = Command::new(&python)
         .arg(adapter)
         .stdin(Stdio::piped())

@@ -12,7 +12,7 @@ try:
     import ovs.reconnect
     import ovs.vlog
 except ImportError as error:
-    sys.stderr.write("differential.py: %s\n" % error)
+    sys.stderr.write("reconnect.py: %s\n" % error)
     sys.exit(3)
 
 # Messages cost more time than the machine.
@@ -106,7 +106,7 @@ class Session(object):
         elif name == "active":
             fsm.set_passive(False, now)
         else:
-            sys.exit("differential.py: unknown command %s" % name)
+            sys.exit("reconnect.py: unknown command %s" % name)
         return 0, None
 
     def line(self, words, advanced, action):
