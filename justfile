@@ -181,7 +181,7 @@ soak-stores seconds="600" first=`date +%j0000000` *flags:
 # Flow control: 2,000 seeds of 100,000 events, every invariant after each event. Minutes.
 soak-flow seeds="2000" events="100000" first="1":
     PONTOON_FLOW_FIRST={{first}} PONTOON_FLOW_SEEDS={{seeds}} PONTOON_FLOW_EVENTS={{events}} \
-        cargo test --release --locked -p pontoon-flow --test simulation -- --nocapture
+        cargo test --release --locked -p pontoon-flow --test all simulation:: -- --nocapture
 
 # Mutation tests of flow control: its tests must detect each deliberate bug.
 mutants-flow *mutations:

@@ -7,8 +7,8 @@ use pontoon_flow::{
 };
 use pontoon_raft_core::types::{Configuration, GroupId, LogIndex, ReplicaId, StoreId};
 
-use crate::group::{Append, BATCH_BYTES, Follower, Group, Sends};
-use crate::rng::Rng;
+use super::group::{Append, BATCH_BYTES, Follower, Group, Sends};
+use super::rng::Rng;
 
 /// Fault rates, per thousand events or messages.
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,7 @@
 //! After every event, all held tokens must be accounted for ([`pontoon_flow::check`]). At the end the faults stop. All
 //! commands must then be proposed, all followers must catch up, and all pools must refill without a leader change. A
 //! failure prints its seed; replay it with
-//! `PONTOON_FLOW_FIRST=seed PONTOON_FLOW_SEEDS=1 cargo test -p pontoon-flow --test simulation`.
+//! `PONTOON_FLOW_FIRST=seed PONTOON_FLOW_SEEDS=1 cargo test -p pontoon-flow simulation::`.
 #![allow(clippy::print_stdout, reason = "the test prints its coverage")]
 
 mod group;
