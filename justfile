@@ -35,7 +35,7 @@ foreign *suites:
 
 # Migration against the etcd on the PATH: a sweep over all page boundaries of its files, and random imports and exports under faults.
 etcd-interop seeds="10":
-    PONTOON_SWEEP=all PONTOON_SEEDS={{seeds}} cargo test --locked -p pontoon-server --test e2e real_etcd:: -- --nocapture
+    PONTOON_SWEEP=all PONTOON_SEEDS={{seeds}} cargo test --locked -p pontoon-e2e real_etcd:: -- --nocapture
 
 # Requests, lag and bucket size of a continuous backup of 2,000 keyspaces; needs the Python package nanio. See `--help`.
 bench-backup *arguments:
@@ -237,9 +237,9 @@ small-disk:
     truncate -s 1G "$dir/image"
     mkfs.ext4 -q -F -m 0 "$dir/image"
     mount -o loop "$dir/image" "$dir/mounted"
-    cargo test --locked -p pontoon-server --test e2e --no-run
+    cargo test --locked -p pontoon-e2e --no-run
     TMPDIR="$dir/mounted" PONTOON_SMALL_DISK="$dir/mounted" \
-        cargo test --locked -p pontoon-server --test e2e full_disk -- --ignored --nocapture
+        cargo test --locked -p pontoon-e2e full_disk -- --ignored --nocapture
 
 # Fuzzes the opening of a log store (needs cargo-fuzz). No single allocation may have 64 MiB. The variable lets the pinned
 # compiler do what fuzzing needs and only nightly ones do otherwise.

@@ -1,7 +1,7 @@
 //! A cluster of real `pontoon serve` processes on free loopback ports.
 //!
-//! A cluster has the production profile (`cluster/profile.rs`), and its clients and commands carry the credentials. A test that needs
-//! an open cluster gives its [reason](Open).
+//! A cluster has the production profile (`cluster/profile.rs`), and its clients and commands carry the credentials. A
+//! test that needs an open cluster gives its [reason](Open).
 
 mod background;
 mod data;

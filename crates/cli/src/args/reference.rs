@@ -9,7 +9,7 @@ use crate::args::help;
 const INTRODUCTION: &str = "\
 # Commands and flags
 
-<!-- Generated from the command definitions. Update it with: REWRITE=1 cargo test --workspace --test e2e command_reference -->
+<!-- Generated from the command definitions. Update it with: REWRITE=1 cargo test --test smoke command_reference -->
 
 `pontoon help COMMAND` prints the same text.
 

@@ -51,7 +51,7 @@ fn help_and_version_succeed() {
 }
 
 /// Checks that `docs/src/commands.md` matches the binary.
-/// `REWRITE=1 cargo test --workspace --test e2e command_reference` updates that page.
+/// `REWRITE=1 cargo test --test smoke command_reference` updates that page.
 #[test]
 fn the_command_reference_is_current() {
     let output = pontoon(&["reference"], &[]);
@@ -62,7 +62,7 @@ fn the_command_reference_is_current() {
     }
     assert!(
         std::fs::read(&path).is_ok_and(|page| page == output.stdout),
-        "docs/src/commands.md is out of date; run `REWRITE=1 cargo test --workspace --test e2e command_reference`"
+        "docs/src/commands.md is out of date; run `REWRITE=1 cargo test --test smoke command_reference`"
     );
 }
 

@@ -1,4 +1,4 @@
-//! `pontoon init` and `pontoon dev --secure`. `control_planes.rs` runs `init` for three stores, as the guide does.
+//! `pontoon init` and `pontoon dev --secure`. The end-to-end test `control_planes` runs `init` for three stores.
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;

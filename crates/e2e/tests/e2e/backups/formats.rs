@@ -1,4 +1,4 @@
-//! Backups that earlier builds wrote: `tests/golden/backup-N` has a one-off and a continuous backup of each format. From format 3
+//! Backups that earlier builds wrote: `server/tests/golden/backup-N` has a one-off and a continuous backup of each format. From format 3
 //! on, both have the same layout. In `backup-2-and-3`, builds of these two formats alternated on one data directory.
 //! `backup-3-lz4` is compressed.
 //!

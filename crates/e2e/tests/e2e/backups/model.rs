@@ -1,7 +1,7 @@
 //! A seeded random history under bucket faults and store kills, restored at random points and compared with a model.
 //!
 //! The history has keys, leases, roles, limits, access, owners, a log, an import and a deletion.
-//! `PONTOON_SEED=N cargo test --test e2e restore_points::model` chooses another history.
+//! `PONTOON_SEED=N cargo test -p pontoon-e2e backups::model` chooses another history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,7 +158,7 @@ async fn until_listed(cli: &Cli, url: &str, name: &str, revision: i64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_histories_restore_whatever_the_bucket_does() {
     let seed = std::env::var("PONTOON_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    eprintln!("repeat with: PONTOON_SEED={seed} cargo test --test e2e restore_points::model");
+    eprintln!("repeat with: PONTOON_SEED={seed} cargo test -p pontoon-e2e backups::model");
     let (mut random, stage) = (Random(seed), Stage::new());
     let (proxy, url) = (stage.server.proxy().await, stage.server.url("b"));
     let mut cluster = stage.cluster(3, &["--backup-to", &proxy.url("b"), "--backup-interval=300ms"]);

@@ -22,7 +22,7 @@ use crate::keyspaces::routing;
 /// A scenario that executes some of the steps at which a process can be crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Play {
-    /// A new cluster that requires client certificates starts. Tested in `tls.rs`.
+    /// A new cluster that requires client certificates starts. Tested in `security/tls.rs`.
     Found,
     /// A store joins a running cluster.
     Join,
@@ -46,7 +46,7 @@ pub(crate) enum Play {
     Restore,
     /// The remains of an interrupted restore are removed.
     RestoreAgain,
-    /// A cluster is backed up and restored into another. Tested in `backup.rs`.
+    /// A cluster is backed up and restored into another. Tested in `backups/backup.rs`.
     Backup,
 }
 

@@ -120,7 +120,7 @@ async fn a_new_cluster_has_no_upgrade_to_roll_back() {
     until_finalized(&Cluster::start(1, &[]), 1).await;
 }
 
-/// The fixture `tests/golden/registry-5` holds the cluster's metadata in format 5. It is from one of three stores, after a
+/// The fixture `server/tests/golden/registry-5` holds the cluster's metadata in format 5. It is from one of three stores, after a
 /// finalized upgrade from 0.2.0, while a permit is held.
 #[test]
 fn a_registry_of_version_5_keeps_its_cluster_version_and_its_permit() {

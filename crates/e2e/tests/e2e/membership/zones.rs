@@ -390,7 +390,7 @@ async fn member_lists_name_the_keyspace_at_each_store() {
     .await;
 }
 
-/// The fixture `tests/golden/registry-3` holds the cluster's metadata (the `meta/` directory) in format 3. It
+/// The fixture `server/tests/golden/registry-3` holds the cluster's metadata (the `meta/` directory) in format 3. It
 /// is from a single store with a zone, a listener bound to a keyspace, and a keyspace with settings.
 #[test]
 fn a_registry_of_version_3_opens_with_all_its_data() {
@@ -409,7 +409,7 @@ fn a_registry_of_version_3_opens_with_all_its_data() {
     );
 }
 
-/// The fixture `tests/golden/registry-4` holds the cluster's metadata (the `meta/` directory) in format 4. It
+/// The fixture `server/tests/golden/registry-4` holds the cluster's metadata (the `meta/` directory) in format 4. It
 /// is from one of four stores in three zones.
 #[test]
 fn a_registry_of_the_fourth_version_keeps_its_demoted_voter() {

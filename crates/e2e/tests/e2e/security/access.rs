@@ -2,7 +2,7 @@
 //! of the proto files, by every kind of caller, over TLS with certificates. `access.txt` holds the expected
 //! results. After an intended change,
 //!
-//!     PONTOON_ACCESS=record cargo test -p pontoon-server --test e2e access
+//!     PONTOON_ACCESS=record cargo test -p pontoon-e2e access
 //!
 //! rewrites it. `access/credentials.rs` adds keyspace certificates, the peer port, and expired or revoked
 //! credentials.

@@ -308,7 +308,7 @@ async fn users_of_a_tenant_come_by_any_store(
 }
 
 /// Crashes stores while a new cluster creates the secret that signs client identities in forwarded requests.
-/// This scenario belongs to `drivers.rs`, but is here because it needs stores that require client
+/// This scenario belongs to `faults/drivers.rs`, but is here because it needs stores that require client
 /// certificates.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_forwarding_secret_is_created_despite_crashes() {

@@ -1,6 +1,6 @@
 //! Starts the current build on data directories that earlier builds wrote.
 //!
-//! `tests/golden/registry-2` is from a single store with registry format 2. It has operators, closed keyspaces, limits, an
+//! `server/tests/golden/registry-2` is from a single store with registry format 2. It has operators, closed keyspaces, limits, an
 //! audit log and a deleted keyspace. The tokens are stored next to the directory.
 
 use std::fs;

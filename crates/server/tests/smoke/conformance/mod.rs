@@ -4,8 +4,8 @@
 //! requests to a Pontoon store, each script in its own keyspace, and compares with the responses of 3.5.30. With an etcd server
 //! of either version on the `PATH`:
 //!
-//!     PONTOON_CONFORMANCE=etcd   cargo test -p pontoon-server --test e2e conformance   # verify the recorded responses
-//!     PONTOON_CONFORMANCE=record cargo test -p pontoon-server --test e2e conformance   # record them
+//!     PONTOON_CONFORMANCE=etcd   cargo test --test smoke conformance   # verify the recorded responses
+//!     PONTOON_CONFORMANCE=record cargo test --test smoke conformance   # record them
 //!
 //! Pontoon deliberately responds differently to a request marked `differs`, for the reason in the comment above it. Its
 //! recorded response is Pontoon's, written by `PONTOON_CONFORMANCE=differences`. Such a request is not sent to etcd, so it must

@@ -3,7 +3,7 @@
 //! `answers.txt` has requests for each path, with the responses of etcd 3.5.30. `cargo test` sends the requests to a Pontoon
 //! store and compares the responses. With that etcd on the `PATH`:
 //!
-//!     PONTOON_GATEWAY=record cargo test -p pontoon-server --test e2e gateway::answers   # records its responses
+//!     PONTOON_GATEWAY=record cargo test -p pontoon-e2e gateway::answers   # records its responses
 
 mod permissions;
 mod table;
