@@ -126,8 +126,13 @@ async fn gzip_and_stream_deadlines_work_directly_and_forwarded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn malformed_calls_are_refused_without_effect_or_error_log() {
+async fn malformed_and_unusual_calls_are_treated_as_by_etcd() {
     let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
+    malformed_calls_are_refused_without_effect_or_error_log(&cluster).await;
+    an_unparsable_authority_means_the_default_keyspace(&cluster).await;
+}
+
+async fn malformed_calls_are_refused_without_effect_or_error_log(cluster: &Cluster) {
     cluster.put(0, "other", "v").await;
     let good = || plain(&put_request("k", vec![b'v'; 1]));
     let cases: [(_, &[_], _, _, _); 15] = [
@@ -148,7 +153,7 @@ async fn malformed_calls_are_refused_without_effect_or_error_log() {
         (WATCH, &[], framed(0, &[255]), 200, Code::Internal),
     ];
     for (n, (path, headers, body, http, code)) in cases.into_iter().enumerate() {
-        let reply = call(&cluster, 0, path, headers, body).await;
+        let reply = call(cluster, 0, path, headers, body).await;
         assert_eq!((reply.http, reply.status.code()), (http, code), "case {n}: {reply:?}");
     }
     let body = String::from_utf8(good()).expect("ASCII");
@@ -163,12 +168,10 @@ async fn malformed_calls_are_refused_without_effect_or_error_log() {
     assert!(!cluster.log(0).contains(" ERROR "), "{}", cluster.log(0));
 
     let headers = [("content-type", "application/grpc+proto"), ("grpc-encoding", "identity")];
-    assert_eq!(call(&cluster, 0, PUT, &headers, good()).await.status.code(), Code::Ok);
+    assert_eq!(call(cluster, 0, PUT, &headers, good()).await.status.code(), Code::Ok);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_unparsable_authority_means_the_default_keyspace() {
-    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
+async fn an_unparsable_authority_means_the_default_keyspace(cluster: &Cluster) {
     cluster.put(0, "other", "v").await;
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
         [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
@@ -190,7 +193,7 @@ async fn an_unparsable_authority_means_the_default_keyspace() {
         let request = [
             frame(4, 0, 0, &[]),
             frame(1, 4, 1, &fields.concat()),
-            frame(0, 1, 1, &plain(&put_request("k", vec![b'v'; n]))),
+            frame(0, 1, 1, &plain(&put_request("host", vec![b'v'; n]))),
         ]
         .concat();
         let mut socket = TcpStream::connect(cluster.endpoint(0)).expect("connects");
@@ -202,7 +205,7 @@ async fn an_unparsable_authority_means_the_default_keyspace() {
             socket.read_exact(&mut vec![0; head[2].into()]).expect("its payload");
         }
         assert_eq!(head[3], 1, "the response begins with HEADERS");
-        assert_eq!(cluster.range(0, "k", false).await.kvs[0].version, n as i64 + 1);
+        assert_eq!(cluster.range(0, "host", false).await.kvs[0].version, n as i64 + 1);
     }
 }
 

@@ -59,38 +59,41 @@ fn deleting_from_a_list_never_hits_a_newer_keyspace_of_the_same_name() {
     assert_eq!(keyspace(&cluster, &["describe", "a"]).1["id"], newer["id"]);
 }
 
-#[test]
-fn flags_fill_in_a_list_and_json_output_can_be_fed_back() {
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_and_etcdctl_spellings_work_on_an_open_store() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let list = file(&cluster, "tenants.csv", "Name;Watches;Closed\r\na;10;FALSE\r\n");
+    flags_fill_in_a_list_and_json_output_can_be_fed_back(&cluster);
+    etcdctl_spellings_and_password_files_work(&cluster).await;
+}
+
+fn flags_fill_in_a_list_and_json_output_can_be_fed_back(cluster: &Cluster) {
+    let list = file(cluster, "tenants.csv", "Name;Watches;Closed\r\na;10;FALSE\r\n");
     assert_eq!(
-        counts(&cluster, &["create", "--from", &list, "--storage", "1.5Gi", "--closed"]),
+        counts(cluster, &["create", "--from", &list, "--storage", "1.5Gi", "--closed"]),
         (0, [1, 0, 0])
     );
-    let (_, described) = keyspace(&cluster, &["describe", "a"]);
+    let (_, described) = keyspace(cluster, &["describe", "a"]);
     let limits = &described["limits"];
     assert_eq!((&limits["watches"], &limits["storage_bytes"]), (&json!(10), &json!(3_u64 << 29)));
     assert_eq!(described["closed"], Value::Null);
 
-    let all = file(&cluster, "all.json", &format!("{:#}", keyspace(&cluster, &["ls"]).1));
-    assert_eq!(counts(&cluster, &["create", "--from", &all]), (0, [0, 2, 0]));
-    let one = file(&cluster, "one.json", &format!("{described:#}"));
-    assert_eq!(counts(&cluster, &["delete", "--from", &one, "--yes"]), (0, [1, 0, 0]));
-    assert_eq!(counts(&cluster, &["create", "--from", &one]), (0, [1, 0, 0]));
-    let (_, again) = keyspace(&cluster, &["describe", "a"]);
+    let all = file(cluster, "all.json", &format!("{:#}", keyspace(cluster, &["ls"]).1));
+    assert_eq!(counts(cluster, &["create", "--from", &all]), (0, [0, 2, 0]));
+    let one = file(cluster, "one.json", &format!("{described:#}"));
+    assert_eq!(counts(cluster, &["delete", "--from", &one, "--yes"]), (0, [1, 0, 0]));
+    assert_eq!(counts(cluster, &["create", "--from", &one]), (0, [1, 0, 0]));
+    let (_, again) = keyspace(cluster, &["describe", "a"]);
     assert_eq!((&again["limits"], &again["replicas_wanted"]), (limits, &described["replicas_wanted"]));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn etcdctl_spellings_and_password_files_work() {
+async fn etcdctl_spellings_and_password_files_work(cluster: &Cluster) {
     use pontoon_proto::etcdserverpb::auth_client::AuthClient;
     use pontoon_proto::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 
-    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     cluster.put(0, "old", "1").await;
     cluster.put(0, "other", "2").await;
     let out = |args: &[&str]| {
-        let (code, out, err) = pontoon(&cluster, args);
+        let (code, out, err) = pontoon(cluster, args);
         assert_eq!(code, Some(0), "{args:?}: {err}");
         out
     };
@@ -104,8 +107,8 @@ async fn etcdctl_spellings_and_password_files_work() {
         .await
         .expect("a role");
     auth.auth_enable(AuthEnableRequest {}).await.expect("enabled");
-    let password = file(&cluster, "password", "s3:cret \r\n");
+    let password = file(cluster, "password", "s3:cret \r\n");
     assert_eq!(out(&["get", "old", "--user", "root", "--password-file", &password]), "1\n");
-    let (code, _, err) = pontoon(&cluster, &["get", "old", "--password-file", &password]);
+    let (code, _, err) = pontoon(cluster, &["get", "old", "--password-file", &password]);
     assert!(code == Some(2) && err.contains("needs --user NAME"), "{err}");
 }

@@ -94,6 +94,13 @@ async fn a_keyspace_on_one_store_is_served_by_all_and_can_be_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn every_store_knows_which_keyspaces_exist() {
+    let cluster = Cluster::start(3, &[]);
+    many_requests_for_unknown_keyspaces_are_rejected(&cluster).await;
+    bulk_commands_create_describe_and_delete_keyspaces_idempotently(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_keyspace_is_found_through_every_store_at_once() {
     let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
@@ -152,10 +159,8 @@ async fn a_new_keyspace_is_found_through_every_store_at_once() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn many_requests_for_unknown_keyspaces_are_rejected() {
+async fn many_requests_for_unknown_keyspaces_are_rejected(cluster: &Cluster) {
     const ASKED: usize = 3_000;
-    let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let kv = cluster.kv(1).await;
     let quiet = cluster.log(1).len();
@@ -198,10 +203,8 @@ async fn many_requests_for_unknown_keyspaces_are_rejected() {
     assert!(!log.contains(" ERROR "), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bulk_commands_create_describe_and_delete_keyspaces_idempotently() {
+async fn bulk_commands_create_describe_and_delete_keyspaces_idempotently(cluster: &Cluster) {
     const KEYSPACES: usize = 60;
-    let cluster = Cluster::start(3, &[]);
     cluster.leader(&[0, 1, 2]).await;
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("tenants.txt");
@@ -215,7 +218,7 @@ async fn bulk_commands_create_describe_and_delete_keyspaces_idempotently() {
     std::fs::write(&path, utf16).expect("writes");
 
     let run = |args: &[&str]| {
-        let (code, out, err) = pontoon(&cluster, &[args, &["--output", "json"]].concat());
+        let (code, out, err) = pontoon(cluster, &[args, &["--output", "json"]].concat());
         (code, serde_json::from_str::<serde_json::Value>(&out).unwrap_or_default(), err)
     };
     for (changed, unchanged) in [(KEYSPACES + 1, 0), (0, KEYSPACES + 1)] {

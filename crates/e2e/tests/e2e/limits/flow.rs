@@ -29,44 +29,55 @@ fn is_full(status: &Value) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn work_has_a_class_and_its_tokens_come_back() {
-    for mode in ["all", "elastic", "off"] {
+async fn tokens_come_back_with_flow_control_for_all_work_and_for_none() {
+    for mode in ["all", "off"] {
         let cluster = Cluster::start(3, &["--flow-control", mode]);
-        cluster.leader(&[0, 1, 2]).await;
-        for i in 0..3 {
-            let mut kv = cluster.kv(i).await;
-            for n in 0..20 {
-                for class in ["elastic", "regular"] {
-                    kv.put(put(&format!("{i}/{n}/{class}"), class)).await.expect("a write");
-                }
-            }
-            let refused = kv.put(put("a", "urgent")).await.expect_err("there is no such class");
-            assert_eq!(refused.code(), Code::InvalidArgument);
-            assert!(refused.message().contains("regular or elastic"), "{refused}");
-        }
-        let leader = cluster.leader(&[0, 1, 2]).await;
-        let endpoint = cluster.endpoint(leader);
-        retry("all tokens", || async {
-            let status = status(&cluster, &["--endpoints", &endpoint]);
-            assert_eq!(status["flow"]["mode"], mode);
-            let took = !status["flow"]["stores"].as_array().expect("a list").is_empty();
-            assert!(took || mode == "off", "{status}");
-            if is_full(&status) { Ok(()) } else { Err(status["flow"].to_string()) }
-        })
-        .await;
-        let of_group = status(&cluster, &["--group", "default", "--endpoints", &endpoint]);
-        let words = of_group["flow"].as_str().expect("words");
-        assert_eq!(words.contains("queue ["), mode != "off", "{words}");
+        work_has_a_class_and_its_tokens_come_back(&cluster, mode).await;
         cluster.kill_and_check();
     }
 }
 
-/// An operator changes the mode and the limits under load. No write is lost, and all tokens are returned.
-#[tokio::test(flavor = "multi_thread")]
-async fn flow_control_changes_while_the_store_runs() {
-    let cluster = Cluster::start(3, &["--flow-control", "elastic"]);
+async fn work_has_a_class_and_its_tokens_come_back(cluster: &Cluster, mode: &str) {
+    cluster.leader(&[0, 1, 2]).await;
+    for i in 0..3 {
+        let mut kv = cluster.kv(i).await;
+        for n in 0..20 {
+            for class in ["elastic", "regular"] {
+                kv.put(put(&format!("{i}/{n}/{class}"), class)).await.expect("a write");
+            }
+        }
+        let refused = kv.put(put("a", "urgent")).await.expect_err("there is no such class");
+        assert_eq!(refused.code(), Code::InvalidArgument);
+        assert!(refused.message().contains("regular or elastic"), "{refused}");
+    }
     let leader = cluster.leader(&[0, 1, 2]).await;
-    let set = |flags: &[&str]| pontoon_at(&cluster, leader, &[&["set-flow-control"], flags].concat());
+    let endpoint = cluster.endpoint(leader);
+    retry("all tokens", || async {
+        let status = status(cluster, &["--endpoints", &endpoint]);
+        assert_eq!(status["flow"]["mode"], mode);
+        let took = !status["flow"]["stores"].as_array().expect("a list").is_empty();
+        assert!(took || mode == "off", "{status}");
+        if is_full(&status) { Ok(()) } else { Err(status["flow"].to_string()) }
+    })
+    .await;
+    let of_group = status(cluster, &["--group", "default", "--endpoints", &endpoint]);
+    let words = of_group["flow"].as_str().expect("words");
+    assert_eq!(words.contains("queue ["), mode != "off", "{words}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_changes_elastic_flow_control_and_the_backlog_threshold() {
+    let cluster = Cluster::start(3, &["--flow-control", "elastic"]);
+    work_has_a_class_and_its_tokens_come_back(&cluster, "elastic").await;
+    flow_control_changes_while_the_store_runs(&cluster).await;
+    the_backlog_threshold_changes_while_the_store_runs(&cluster).await;
+    cluster.kill_and_check();
+}
+
+/// An operator changes the mode and the limits under load. No write is lost, and all tokens are returned.
+async fn flow_control_changes_while_the_store_runs(cluster: &Cluster) {
+    let leader = cluster.leader(&[0, 1, 2]).await;
+    let set = |flags: &[&str]| pontoon_at(cluster, leader, &[&["set-flow-control"], flags].concat());
     let mut kv = cluster.kv(leader).await;
     let writes = tokio::spawn(async move {
         for n in 0..300 {
@@ -93,20 +104,17 @@ async fn flow_control_changes_while_the_store_runs() {
     }
     writes.await.expect("no panic");
     retry("all tokens", || async {
-        let (code, out, err) = pontoon_at(&cluster, leader, &["status", "--output", "json"]);
+        let (code, out, err) = pontoon_at(cluster, leader, &["status", "--output", "json"]);
         assert_eq!(code, Some(0), "{err}");
         let status: Value = serde_json::from_str(&out).expect("one JSON document");
         assert_eq!(status["flow"]["elastic_limit_bytes"], 16 << 20);
         if is_full(&status) { Ok(()) } else { Err(status["flow"].to_string()) }
     })
     .await;
-    cluster.kill_and_check();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_backlog_threshold_changes_while_the_store_runs() {
-    let cluster = Cluster::start(1, &[]);
-    let set = |messages: &str, bytes: &str| pontoon(&cluster, &["set-backlog-threshold", messages, bytes]);
+async fn the_backlog_threshold_changes_while_the_store_runs(cluster: &Cluster) {
+    let set = |messages: &str, bytes: &str| pontoon(cluster, &["set-backlog-threshold", messages, bytes]);
     let (code, out, err) = set("50", "1MiB");
     let first = "the backlog threshold is 50 messages and 1048576 bytes, was 10000 and 8388608\n";
     assert_eq!((code, out.as_str()), (Some(0), first), "{err}");

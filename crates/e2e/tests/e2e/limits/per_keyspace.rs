@@ -46,14 +46,19 @@ async fn watch(channel: Channel, keyspace: &str) -> (Open, WatchResponse) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
+async fn each_limit_of_a_keyspace_holds() {
     let cluster = Cluster::start(3, &[KEEP_HISTORY]);
+    a_keyspace_is_held_to_its_limits_and_no_other_is(&cluster).await;
+    connections_and_traffic_have_limits(cluster).await;
+}
+
+async fn a_keyspace_is_held_to_its_limits_and_no_other_is(cluster: &Cluster) {
     cluster.leader(&[0, 1, 2]).await;
-    json(&cluster, &["keyspace", "create", "a", "--list", "64KiB", "--watches", "1", "--leases", "1"]);
-    let described = json(&cluster, &["keyspace", "describe", "a"]);
+    json(cluster, &["keyspace", "create", "a", "--list", "64KiB", "--watches", "1", "--leases", "1"]);
+    let described = json(cluster, &["keyspace", "describe", "a"]);
     assert_eq!(described["limits"]["list_bytes"], 64 << 10, "{described}");
     assert_eq!(described["limits"]["storage_bytes"], Value::Null, "{described}");
-    heard(&cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="leases"} 1"#).await;
+    heard(cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="leases"} 1"#).await;
 
     let mut kv = cluster.kv(0).await;
     for key in ["k1", "k2", "k3"] {
@@ -109,8 +114,8 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     .await;
 
     // At one request per second, some of these concurrent requests are rejected, however slow the machine is.
-    json(&cluster, &["keyspace", "limit", "a", "--requests", "1/s", "--requests-burst", "2"]);
-    heard(&cluster, 0, r#"of="requests_per_second"} 1"#).await;
+    json(cluster, &["keyspace", "limit", "a", "--requests", "1/s", "--requests-burst", "2"]);
+    heard(cluster, 0, r#"of="requests_per_second"} 1"#).await;
     let flood = |keyspace: &'static str| {
         let asked: Vec<_> = (0..200)
             .map(|_| {
@@ -132,16 +137,16 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     assert!(refusals.iter().all(|refused| refused.code() == Code::ResourceExhausted), "{refusals:?}");
     assert!(refused.message().contains("1 requests a second"), "{refused}");
     assert!(!refused.details().is_empty(), "google.rpc.RetryInfo");
-    let described = json(&cluster, &["keyspace", "describe", "a"]);
+    let described = json(cluster, &["keyspace", "describe", "a"]);
     assert!(described["use"]["refused"].as_u64() >= Some(refusals.len() as u64), "{described}");
 
-    let answer = json(&cluster, &["keyspace", "limit", "a", "--requests", "none", "--storage", "2MiB"]);
+    let answer = json(cluster, &["keyspace", "limit", "a", "--requests", "none", "--storage", "2MiB"]);
     let limits = json!({
         "storage_bytes": 2 << 20, "requests_per_second": null, "requests_burst": null, "bytes_per_second": null,
         "bytes_burst": null, "list_bytes": 64 << 10, "watches": 1, "leases": 1, "connections": null, "class": "standard",
     });
     assert_eq!(answer, json!({ "name": "a", "limits": limits }));
-    heard(&cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="storage_bytes"} 2097152"#).await;
+    heard(cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="storage_bytes"} 2097152"#).await;
     let status =
         MaintenanceClient::new(cluster.channel(0).await).status(addressed(StatusRequest {}, "a")).await;
     assert_eq!(status.expect("a status").get_ref().db_size_quota, 2 << 20);
@@ -159,38 +164,36 @@ async fn a_keyspace_is_held_to_its_limits_and_no_other_is() {
     kv.put(addressed(put_request("k", vec![b'x'; 300_000]), "default")).await.expect("others have room");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_and_traffic_have_limits() {
-    let mut cluster = Cluster::start(3, &[]);
+async fn connections_and_traffic_have_limits(mut cluster: Cluster) {
     cluster.leader(&[0, 1, 2]).await;
-    json(&cluster, &["keyspace", "create", "a", "--connections", "1"]);
+    json(&cluster, &["keyspace", "create", "b", "--connections", "1"]);
     heard(&cluster, 0, r#"of="connections"} 1"#).await;
     let mut first = cluster.kv(0).await;
-    first.range(addressed(range(0), "a")).await.expect("the first");
+    first.range(addressed(range(0), "b")).await.expect("the first");
     let mut second = cluster.kv(0).await;
-    let refused = second.range(addressed(range(0), "a")).await.expect_err("the second");
+    let refused = second.range(addressed(range(0), "b")).await.expect_err("the second");
     assert!(refused.message().contains("its limit is 1"), "{refused}");
     second.range(addressed(range(0), "default")).await.expect("it may be used for others");
-    first.range(addressed(range(0), "a")).await.expect("the first still");
+    first.range(addressed(range(0), "b")).await.expect("the first still");
     drop(first);
     retry("a place is free again", || {
         let mut second: KvClient<_> = second.clone();
-        async move { second.range(addressed(range(0), "a")).await.map_err(|e| e.to_string()) }
+        async move { second.range(addressed(range(0), "b")).await.map_err(|e| e.to_string()) }
     })
     .await;
 
-    json(&cluster, &["keyspace", "limit", "a", "--connections", "none", "--traffic", "1KiB/s"]);
+    json(&cluster, &["keyspace", "limit", "b", "--connections", "none", "--traffic", "1KiB/s"]);
     cluster.kill(0);
     cluster.restart(0);
     cluster.leader(&[0, 1, 2]).await;
     heard(&cluster, 0, r#"of="bytes_per_second"} 1024"#).await;
     let mut kv = cluster.kv(0).await;
     // This put overdraws the byte rate limit by so much that it takes a quarter of an hour to recover.
-    kv.put(addressed(put_request("k", vec![b'x'; 1 << 20]), "a")).await.expect("the first may be large");
-    let refused = kv.range(addressed(range(1), "a")).await.expect_err("it is not paid off");
+    kv.put(addressed(put_request("k", vec![b'x'; 1 << 20]), "b")).await.expect("the first may be large");
+    let refused = kv.range(addressed(range(1), "b")).await.expect_err("it is not paid off");
     assert!(refused.message().contains("1024 bytes a second"), "{refused}");
-    let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "a", "--traffic", "ten/s"]);
+    let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "b", "--traffic", "ten/s"]);
     assert!(code == Some(2) && err.contains("--traffic"), "{err}");
-    let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "a"]);
+    let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "b"]);
     assert!(code == Some(2) && err.contains("--requests 500/s"), "{err}");
 }

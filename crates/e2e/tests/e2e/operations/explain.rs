@@ -34,8 +34,13 @@ async fn first_problem(cluster: &Cluster, name: Option<&str>) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cause_is_found_whatever_happens() {
-    let mut cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
+async fn status_and_explain_name_each_cause() {
+    let cluster = Cluster::start(3, &[KEEP_HISTORY, "--quota-backend-bytes", "4MiB"]);
+    suspended_stores_are_named(&cluster).await;
+    the_cause_is_found_whatever_happens(cluster).await;
+}
+
+async fn the_cause_is_found_whatever_happens(mut cluster: Cluster) {
     cluster.leader(&[0, 1, 2]).await;
     first_problem(&cluster, None).await;
     let (_, page) = pontoon(&cluster, &["status"]);
@@ -93,17 +98,15 @@ async fn the_cause_is_found_whatever_happens() {
 }
 
 /// Two stores are suspended. Their connections stay open, but they do not acknowledge their latest messages.
-#[tokio::test(flavor = "multi_thread")]
-async fn suspended_stores_are_named() {
-    let cluster = Cluster::start(3, &[]);
+async fn suspended_stores_are_named(cluster: &Cluster) {
     cluster.leader(&[0, 1, 2]).await;
     cluster.signal(1, "STOP");
     cluster.signal(2, "STOP");
-    let said = becomes(&cluster, &["explain", "default"], 0, "default takes no writes").await;
+    let said = becomes(cluster, &["explain", "default"], 0, "default takes no writes").await;
     for part in ["n2", "n3"] {
         assert!(said.contains(part), "no {part:?} in\n{said}");
     }
     cluster.signal(1, "CONT");
     cluster.signal(2, "CONT");
-    first_problem(&cluster, None).await;
+    first_problem(cluster, None).await;
 }

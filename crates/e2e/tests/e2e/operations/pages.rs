@@ -108,8 +108,13 @@ async fn the_page_on_disasters_recovers_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work() {
-    let mut cluster = Cluster::start(3, &[]);
+async fn the_troubleshooting_commands_work() {
+    let cluster = Cluster::start(3, &[]);
+    top_in_a_pipe_is_one_page_with_stores_links_and_groups(&cluster);
+    the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work(cluster).await;
+}
+
+async fn the_commands_of_the_page_on_stuck_groups_and_of_the_one_on_logs_work(mut cluster: Cluster) {
     cluster.leader(&[0, 1, 2]).await;
     let endpoint = cluster.endpoint(0);
     let mut log_id = String::new();
@@ -163,18 +168,16 @@ async fn the_commands_of_the_page_on_backups_work() {
     assert_eq!(seen, ["backup", "restore", "keyspace"], "the page's commands");
 }
 
-#[test]
-fn top_in_a_pipe_is_one_page_with_stores_links_and_groups() {
-    let cluster = Cluster::start(3, &[]);
+fn top_in_a_pipe_is_one_page_with_stores_links_and_groups(cluster: &Cluster) {
     let args =
         ["top", "--interval", "300ms", "--rows", "1", "--endpoints", &cluster.endpoint(1)].map(str::to_owned);
-    let out = done(&cluster, &args, &[]);
+    let out = done(cluster, &args, &[]);
     for part in ["seen from n2", "STORE", "LINK TO", "up/up", "GROUP", "... and 2 more"] {
         assert!(out.contains(part), "no {part:?} in\n{out}");
     }
     assert!(!out.contains('\x1b'), "no control sequences in a pipe");
     let json = [&args[..], &["--output".to_owned(), "json".to_owned()]].concat();
-    let page: serde_json::Value = serde_json::from_str(&done(&cluster, &json, &[])).expect("JSON");
+    let page: serde_json::Value = serde_json::from_str(&done(cluster, &json, &[])).expect("JSON");
     assert_eq!(page["stores"].as_array().map(Vec::len), Some(3));
     assert_eq!(page["groups_total"], 3);
 }

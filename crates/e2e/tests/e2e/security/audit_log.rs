@@ -15,9 +15,16 @@ use tonic::Code;
 const AUDIT: &str = "pontoon-audit";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_whose_caller_timed_out_is_recorded() {
+async fn the_audit_log_is_complete_and_protected() {
     let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
     let admin = Cli::at(&cluster.endpoint(0)).add_admin();
+    an_operator_reading_a_closed_keyspace_is_recorded(&cluster, &admin).await;
+    no_role_deletes_throttles_or_overwrites_the_audit_log(&cluster, &admin).await;
+    a_change_whose_caller_timed_out_is_recorded(&cluster, &admin).await;
+    anonymous_calls_do_not_displace_other_records(&cluster, &admin).await;
+}
+
+async fn a_change_whose_caller_timed_out_is_recorded(cluster: &Cluster, admin: &Cli) {
     let client = AdminClient::new(cluster.channel(0).await);
     // Use request deadlines from 0.1 ms to 1.6 s, so that some expire before the change commits and some
     // after it.
@@ -59,17 +66,14 @@ async fn a_bulk_change_is_recorded_with_every_name_and_outcome() {
     admin.record("CreateKeyspace", "after", "Ok").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_role_deletes_throttles_or_overwrites_the_audit_log() {
-    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let admin = Cli::at(&cluster.endpoint(0)).add_admin();
-    let operator = admin.login(&["operator", "add", "otto", "--role=operator"]);
-    admin.record("AddOperator", "otto", "Ok").await;
+async fn no_role_deletes_throttles_or_overwrites_the_audit_log(cluster: &Cluster, admin: &Cli) {
+    let operator = admin.login(&["operator", "add", "olga", "--role=operator"]);
+    admin.record("AddOperator", "olga", "Ok").await;
     let channel = cluster.channel(0).await;
     let described = admin.run(&["keyspace", "describe", AUDIT, "--output=json"]);
     let described: serde_json::Value = serde_json::from_str(&described).expect("JSON");
     let id = u64::from_str_radix(described["id"].as_str().expect("an id"), 16).expect("hex");
-    for cli in [&operator, &admin] {
+    for cli in [&operator, admin] {
         assert!(cli.fail(&["keyspace", "limit", AUDIT, "--storage=2MiB"]).contains("is the audit log"));
         let delete = cli.request(DeleteKeyspaceRequest { name: AUDIT.into(), id }, "");
         let refused = AdminClient::new(channel.clone()).delete_keyspace(delete).await.expect_err("protected");
@@ -84,14 +88,11 @@ async fn no_role_deletes_throttles_or_overwrites_the_audit_log() {
         let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
         KvClient::new(channel.clone()).delete_range(cli.request(all, AUDIT)).await.expect_err("read-only");
     }
-    admin.record("AddOperator", "otto", "Ok").await;
+    admin.record("AddOperator", "olga", "Ok").await;
     admin.record("DeleteKeyspace", AUDIT, "FailedPrecondition").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn anonymous_calls_do_not_displace_other_records() {
-    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let admin = Cli::at(&cluster.endpoint(0)).add_admin();
+async fn anonymous_calls_do_not_displace_other_records(cluster: &Cluster, admin: &Cli) {
     let viewer = admin.login(&["operator", "add", "eve", "--role=viewer"]);
     let channel = cluster.channel(0).await;
     let kick = async || {
@@ -113,10 +114,7 @@ async fn anonymous_calls_do_not_displace_other_records() {
     assert!(!changes.kvs.is_empty() && changes.kvs.iter().all(|kv| !text(&kv.value).contains("noise")));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_operator_reading_a_closed_keyspace_is_recorded() {
-    let cluster = Cluster::start_open(Open::OwnSecurity, 1, &[]);
-    let admin = Cli::at(&cluster.endpoint(0)).add_admin();
+async fn an_operator_reading_a_closed_keyspace_is_recorded(cluster: &Cluster, admin: &Cli) {
     admin.run(&["keyspace", "create", "--closed", "tenant-a"]);
     let owner = admin.login(&["operator", "add", "tess", "--role=owner", "--owns=tenant-a"]);
     let operator = admin.login(&["operator", "add", "otto", "--role=operator"]);

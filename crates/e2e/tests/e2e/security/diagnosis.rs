@@ -140,8 +140,13 @@ async fn different_settings_and_a_mistyped_zone_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_debug_bundle_has_every_store_and_no_data_or_secret() {
+async fn the_debug_bundle_and_the_console_reach_every_store() {
     let cluster = Cluster::start(3, &[]);
+    a_debug_bundle_has_every_store_and_no_data_or_secret(&cluster).await;
+    the_console_fails_over_when_its_store_hangs(&cluster);
+}
+
+async fn a_debug_bundle_has_every_store_and_no_data_or_secret(cluster: &Cluster) {
     cluster.put(0, "confidential-key", "confidential-value").await;
     let (file, out) = (cluster.beside("bundle.tar"), cluster.beside(""));
     retry("a complete bundle", || async {
@@ -229,9 +234,7 @@ async fn one_command_opens_the_console_of_a_secure_cluster() {
     assert!(status == 200 && page["activity"]["now"].is_object(), "{page}");
 }
 
-#[test]
-fn the_console_fails_over_when_its_store_hangs() {
-    let cluster = Cluster::start(3, &[]);
+fn the_console_fails_over_when_its_store_hangs(cluster: &Cluster) {
     let mut console = cluster.command();
     console.args(["console", "--no-browser", "--endpoints", &cluster.endpoint(0)]).stdout(Stdio::piped());
     let mut console = Process::spawn(&mut console).expect("starts");

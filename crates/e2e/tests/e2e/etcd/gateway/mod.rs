@@ -83,16 +83,18 @@ async fn answers_are_those_of_etcd() {
     assert!(compared >= 90, "only {compared} requests were compared");
 }
 
-fn store() -> Cluster {
-    Cluster::start_open(Open::Plaintext, 1, &[])
-}
-
 const PUT: &str = r#"{"key":"Zm9v","value":"YmFy"}"#;
 const GET: &str = r#"{"key":"Zm9v"}"#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_sends_each_message_as_one_chunk_and_stays_open() {
-    let store = store();
+async fn the_gateway_follows_the_rules_of_http() {
+    let store = Cluster::start_open(Open::Plaintext, 1, &[]);
+    a_watch_sends_each_message_as_one_chunk_and_stays_open(&store).await;
+    a_connection_serves_request_after_request_in_every_form_of_http(&store).await;
+    limits_and_deadlines_are_those_of_grpc(&store).await;
+}
+
+async fn a_watch_sends_each_message_as_one_chunk_and_stays_open(store: &Cluster) {
     store.leader(&[0]).await;
     let port = store.stores[0].client;
     let mut watch = Connection::open(port);
@@ -118,9 +120,7 @@ async fn a_watch_sends_each_message_as_one_chunk_and_stays_open() {
     assert_eq!(value(&deleted)["events"][0]["type"], "DELETE");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_connection_serves_request_after_request_in_every_form_of_http() {
-    let store = store();
+async fn a_connection_serves_request_after_request_in_every_form_of_http(store: &Cluster) {
     store.leader(&[0]).await;
     let mut connection = Connection::open(store.stores[0].client);
     assert_eq!(connection.post("/v3/kv/put", PUT).status, 200);
@@ -158,9 +158,7 @@ async fn a_connection_serves_request_after_request_in_every_form_of_http() {
     assert_eq!(connection.post("/v3/kv/range", GET).status, 200, "and the connection is used again");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn limits_and_deadlines_are_those_of_grpc() {
-    let store = store();
+async fn limits_and_deadlines_are_those_of_grpc(store: &Cluster) {
     store.leader(&[0]).await;
     let mut connection = Connection::open(store.stores[0].client);
     // `QUFB` is the base64 encoding of three bytes.

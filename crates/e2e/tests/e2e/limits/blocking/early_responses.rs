@@ -6,10 +6,15 @@ use pontoon_proto::etcdserverpb::{RequestOp, TxnRequest};
 use super::cap::MemoryCap;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_a_million_empty_operations_is_refused_undecoded() {
+async fn requests_are_refused_early() {
     let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
+    a_transaction_of_a_million_empty_operations_is_refused_undecoded(&cluster).await;
+    a_connection_stays_usable_after_an_early_refusal_or_says_that_it_closes(&cluster);
+}
+
+async fn a_transaction_of_a_million_empty_operations_is_refused_undecoded(cluster: &Cluster) {
     cluster.put(0, "k", "v").await;
-    let cap = MemoryCap::new(&cluster, 0, 48);
+    let cap = MemoryCap::new(cluster, 0, 48);
     let json = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(900_000));
     let answer = Connection::open(cluster.stores[0].client).post("/v3/kv/txn", &json);
     assert!(answer.body().contains("too many operations"), "{}", answer.body());
@@ -19,10 +24,8 @@ async fn a_transaction_of_a_million_empty_operations_is_refused_undecoded() {
     cap.check();
 }
 
-#[test]
-fn a_connection_stays_usable_after_an_early_refusal_or_says_that_it_closes() {
-    let cluster = Cluster::start_open(Open::Plaintext, 1, &[]);
-    assert_eq!(pontoon(&cluster, &["keyspace", "limit", "default", "--requests=1/s"]).0, Some(0));
+fn a_connection_stays_usable_after_an_early_refusal_or_says_that_it_closes(cluster: &Cluster) {
+    assert_eq!(pontoon(cluster, &["keyspace", "limit", "default", "--requests=1/s"]).0, Some(0));
     let (port, mut refusals) = (cluster.stores[0].client, 0);
     let mut connection = Connection::open(port);
     while refusals < 3 {
