@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use pontoon_harness::{program, repository};
+use pontoon_harness::{free_ports, program, repository};
 
 /// Runs the binary without any environment variable of this process that could configure it.
 fn pontoon(args: &[&str], env: &[(&str, &str)]) -> Output {
@@ -131,6 +131,22 @@ fn usage_errors_exit_with_2_on_one_line() {
     refused(&["dev", "--nodes", "7"], &[], 2, &["1..=6"]);
     refused(&["bench", "put", "--value-size", "2MiB"], &[], 2, &["1MiB"]);
     refused(&["status", "--log", "a=b=c"], &[], 2, &["log filter"]);
+}
+
+#[test]
+fn invalid_settings_are_refused_before_a_store_is_contacted() {
+    let closed = format!("127.0.0.1:{}", free_ports(1)[0]);
+    for (line, part) in [
+        ("change-election-timer default 99ms", "100ms to 10m"),
+        ("change-election-timer default 11m", "100ms to 10m"),
+        ("change-election-timer default 2", "with a unit"),
+        ("set-backlog-threshold 49 1MiB", "'49'"),
+        ("set-backlog-threshold x 1MiB", "'x'"),
+        ("keyspace limit a --traffic ten/s", "--traffic"),
+        ("keyspace limit a", "--requests 500/s"),
+    ] {
+        refused(&line.split(' ').collect::<Vec<_>>(), &[("PONTOON_ENDPOINTS", &closed)], 2, &[part]);
+    }
 }
 
 #[test]

@@ -44,11 +44,6 @@ async fn the_election_timeout_at_most_doubles_per_change_and_persists() {
         err.contains("may at most double per change: 2000 to 5000 ms") && err.lines().count() == 1,
         "{err}"
     );
-    // Invalid values are rejected without contacting a store.
-    for wrong in ["99ms", "11m", "2"] {
-        let (code, _, err) = change(&cluster, wrong);
-        assert_eq!(code, Some(2), "{err}");
-    }
     let (code, _, err) = pontoon(&cluster, &["change-election-timer", "nobody", "2s"]);
     assert_eq!(code, Some(1), "{err}");
     // The timeout can be lowered by any amount in one step, and repeating the change has no effect.

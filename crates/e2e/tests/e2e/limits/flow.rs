@@ -121,10 +121,8 @@ async fn the_backlog_threshold_changes_while_the_store_runs(cluster: &Cluster) {
     let (code, out, _) = set("20000", "64KiB");
     assert_eq!(code, Some(0));
     assert!(out.contains("was 50 and 1048576"), "{out}");
-    for (messages, bytes, expected) in
-        [("49", "1MiB", 2), ("50", "1", 1), ("50", "2GiB", 1), ("x", "1MiB", 2)]
-    {
+    for (messages, bytes) in [("50", "1"), ("50", "2GiB")] {
         let (code, _, err) = set(messages, bytes);
-        assert_eq!((code, err.lines().count()), (Some(expected), 1), "{messages} {bytes}: {err}");
+        assert_eq!((code, err.lines().count()), (Some(1), 1), "{messages} {bytes}: {err}");
     }
 }

@@ -1,6 +1,6 @@
 //! Per-keyspace limits: a tenant over its limit gets errors, and other tenants are not affected.
 
-use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, json, pontoon, put_request, retry};
+use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, json, put_request, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -192,8 +192,4 @@ async fn connections_and_traffic_have_limits(mut cluster: Cluster) {
     kv.put(addressed(put_request("k", vec![b'x'; 1 << 20]), "b")).await.expect("the first may be large");
     let refused = kv.range(addressed(range(1), "b")).await.expect_err("it is not paid off");
     assert!(refused.message().contains("1024 bytes a second"), "{refused}");
-    let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "b", "--traffic", "ten/s"]);
-    assert!(code == Some(2) && err.contains("--traffic"), "{err}");
-    let (code, _, err) = pontoon(&cluster, &["keyspace", "limit", "b"]);
-    assert!(code == Some(2) && err.contains("--requests 500/s"), "{err}");
 }
