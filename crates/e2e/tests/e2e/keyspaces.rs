@@ -6,4 +6,4 @@ mod deletion;
 mod dormant;
 mod keyspace_lists;
 mod logs;
-pub(crate) mod routing;
+mod routing;

@@ -17,7 +17,6 @@ use pontoon_testing::variant;
 use serde_json::Value;
 
 use crate::backups::killed_restore::kill_a_restore;
-use crate::keyspaces::routing;
 
 /// A scenario that executes some of the steps at which a process can be crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
