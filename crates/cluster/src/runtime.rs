@@ -163,6 +163,7 @@ impl Runtime {
             .context("cannot start the node")?;
         RegistryMachine::record_initial(node.log(), &known).context("cannot write to the log")?;
         node.trust_registry();
+        let enforce_version = crate::upgrade::enforce_version(&node, registry.clone());
         if settings.lease_reads {
             node.use_leases();
         }
@@ -210,6 +211,7 @@ impl Runtime {
             stop,
             settings,
         };
+        this.background(enforce_version);
         this.background(this.positions.clone().send_to_all());
         let (node, registry) = (this.node.clone(), this.registry.clone());
         this.background(alternate_addresses(node, registry, this.node.advertised(), address_book));

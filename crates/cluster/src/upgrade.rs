@@ -1,4 +1,4 @@
-//! Finalizes an upgrade, on request or after a delay. [`ClusterVersion`] explains what that changes.
+//! Finalizes an upgrade, on request or after a delay, and keeps earlier releases out. [`ClusterVersion`] explains what that changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use pontoon_node::meta::{ClusterVersion, ControlCommand, META_GROUP, Registry, S
 use pontoon_node::{Lacking, Node, ProposeError};
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
+use pontoon_transport::internal::require_release;
 use tokio::sync::watch;
 
 use crate::membership::driver::observed;
@@ -89,6 +90,29 @@ pub async fn finalize_after(node: Node, mut registry: watch::Receiver<Arc<Regist
         pontoon_platform::select! {
             changed = in_order(registry.changed()) => if changed.is_err() { return },
             () = tokio::time::sleep(wait.unwrap_or(delay).max(RETRY_INTERVAL)) => {}
+        }
+    }
+}
+
+/// Makes the transport refuse the releases before the cluster version. The version of the current registry applies at once, and
+/// the returned task applies later ones.
+pub(crate) fn enforce_version(
+    node: &Node,
+    mut registry: watch::Receiver<Arc<Registry>>,
+) -> impl Future<Output = ()> + Send + use<> {
+    let (transport, known) = (node.transport().clone(), Arc::clone(&registry.borrow_and_update()));
+    let mut version = known.version();
+    if version == ClusterVersion::V0_2 && !known.has_only_run_this_release() {
+        tracing::warn!(
+            "the upgrade to 0.3 was never finalized, so its features are off; roll back no further than 0.3, and run `pontoon \
+             upgrade finalize` once all stores run this release"
+        );
+    }
+    require_release(&transport, version as u32);
+    async move {
+        while version < ClusterVersion::LATEST && in_order(registry.changed()).await.is_ok() {
+            version = registry.borrow_and_update().version();
+            require_release(&transport, version as u32);
         }
     }
 }

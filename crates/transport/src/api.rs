@@ -167,8 +167,9 @@ pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
 pub const FEATURE_RECOVERY: u64 = 1 << 26;
 /// Bit of [`Inbound::features`]: the store receives several small snapshots at once.
 pub(crate) const FEATURE_SMALL_SNAPSHOTS: u64 = 1 << 31;
-/// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds one such bit for all its
-/// formats and commands; other bits only negotiate what two stores send each other.
+/// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds the next higher bit for
+/// all its formats and commands; other bits only negotiate what two stores send each other. The handshake refuses a store
+/// without this bit.
 pub const FEATURE_VERSION_0_3: u64 = 1 << 32;
 /// Bit of [`Inbound::features`]: the store supports the cluster version 0.4.
 pub const FEATURE_VERSION_0_4: u64 = 1 << 33;

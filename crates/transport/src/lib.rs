@@ -109,6 +109,7 @@ mod identity;
 mod inbound;
 mod link_reports;
 mod outbound;
+mod release;
 mod send_queue;
 mod shared;
 mod snapshot;
@@ -144,3 +145,9 @@ pub use status::{Direction, Lane, LinkErrorKind, LinkStatus, WaitsFor};
 pub use transport::Transport;
 #[doc(hidden)]
 pub use tunnel::TUNNEL_FIRST_BYTE;
+
+/// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::release::{check_release, require_release};
+}

@@ -1,7 +1,7 @@
 //! State that the tasks of one transport share.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::UNIX_EPOCH;
 
@@ -50,6 +50,8 @@ pub(crate) struct Shared {
     pub(crate) incarnation: u64,
     /// The feature bits that this store advertises.
     pub(crate) features: AtomicU64,
+    /// The minor number of the cluster version, or 0 if the host has set none; see `release.rs`.
+    pub(crate) cluster_version: AtomicU32,
     /// The number of handshakes that this process has started. It numbers the connection attempts.
     pub(crate) hellos: AtomicU64,
     /// The time at which the transport started, which is time zero of [`Self::now_ms`].
@@ -97,6 +99,8 @@ pub(crate) struct Peer {
     pub(crate) small_snapshot_sends: Arc<Semaphore>,
     pub(crate) address: RwLock<String>,
     pub(crate) stop: CancellationToken,
+    /// A child of `stop`, for the tunnels that the peer opens while it runs the previous release.
+    pub(crate) stop_previous_release: CancellationToken,
 }
 
 impl Shared {

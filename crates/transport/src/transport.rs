@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::hash::BuildHasher as _;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -65,6 +65,7 @@ impl Transport {
         let shared = Shared {
             incarnation: RandomState::new().hash_one(config.store.0),
             features: AtomicU64::new(FEATURES),
+            cluster_version: AtomicU32::new(0),
             hellos: AtomicU64::new(0),
             started: Instant::now(),
             fenced: AtomicBool::new(false),
@@ -122,13 +123,15 @@ impl Transport {
         }
         let lane =
             |lane| Arc::new(OutboundLane::new(&self.shared.queue_limits, store, lane, address.clone()));
+        let stop = self.shared.stop.child_token();
         let peer = Arc::new(Peer {
             control: lane(Lane::Control),
             log: lane(Lane::Log),
             snapshot_send: Arc::new(Semaphore::new(1)),
             small_snapshot_sends: Arc::new(Semaphore::new(SMALL_SNAPSHOTS_MAX)),
             address: RwLock::new(address.clone()),
-            stop: self.shared.stop.child_token(),
+            stop_previous_release: stop.child_token(),
+            stop,
         });
         for lane in [&peer.control, &peer.log] {
             self.shared.handle.spawn(lane_task::run(

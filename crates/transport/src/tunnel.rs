@@ -25,6 +25,7 @@ use crate::identity::Claim;
 use crate::inbound::handshake::{check_hello, check_no_duplicate};
 use crate::outbound::dial::{self, CONNECT_TIMEOUT, Connection, DialError};
 use crate::outbound::lane::lock;
+use crate::release::{OWN_RELEASE, release_of};
 use crate::shared::Shared;
 use crate::status::Lane;
 use crate::transport::Transport;
@@ -62,6 +63,12 @@ impl Shared {
 
     async fn socket(&self, store: StoreId) -> Result<Box<dyn Connection>, DialError> {
         let address = self.name_of(store).ok_or(DialError::NoPeer(store))?;
+        // These connections do not learn the peer's release, so they rely on the control lane's latest handshake.
+        if let Some(reason) =
+            self.peer(store).and_then(|peer| lock(&peer.control.published).refused_release.clone())
+        {
+            return Err(DialError::Release(reason));
+        }
         dial::socket(&address, self.config.tls.as_ref()).await
     }
 
@@ -122,7 +129,9 @@ impl Shared {
         let (store, claim) = (StoreId(hello.store), Claim::from_wire(hello.lineage, hello.incarnation));
         check_no_duplicate(self, store, claim).map_err(|(_, reason)| reason)?;
         self.meet(store, claim).await.map_err(|rejection| rejection.reason)?;
-        self.peer(store).map(|peer| peer.stop.clone()).ok_or_else(|| format!("store {store} was removed"))
+        let peer = self.peer(store).ok_or_else(|| format!("store {store} was removed"))?;
+        let is_previous = release_of(hello.features) < OWN_RELEASE;
+        Ok(if is_previous { peer.stop_previous_release.clone() } else { peer.stop.clone() })
     }
 }
 

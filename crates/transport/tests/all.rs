@@ -26,4 +26,5 @@ mod hello;
 mod large_messages;
 mod lineage;
 mod links;
+mod releases;
 mod snapshots;

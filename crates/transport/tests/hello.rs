@@ -21,7 +21,7 @@ on_both_servers!(
     shutdown_ends_the_streams_of_both_sides
 );
 
-fn hello(from: u64, to: u64) -> pb::Hello {
+pub(crate) fn hello(from: u64, to: u64) -> pb::Hello {
     pb::Hello {
         protocol_version: 1,
         cluster: CLUSTER,
@@ -29,13 +29,14 @@ fn hello(from: u64, to: u64) -> pb::Hello {
         to_store: to,
         name: "by hand".to_owned(),
         lane: pb::LaneKind::Log.into(),
+        features: pontoon_transport::FEATURE_VERSION_0_3,
         incarnation: 1,
         ..pb::Hello::default()
     }
 }
 
 /// A peer stream that the test drives through a raw gRPC client.
-struct RawStream {
+pub(crate) struct RawStream {
     frames: mpsc::Sender<pb::LaneFrame>,
     replies: tonic::Streaming<pb::LaneReply>,
 }
@@ -49,19 +50,19 @@ impl RawStream {
         Self { frames, replies }
     }
 
-    async fn greet(to: &Store, hello: pb::Hello) -> (Self, pb::HelloAck) {
+    pub(crate) async fn greet(to: &Store, hello: pb::Hello) -> (Self, pb::HelloAck) {
         let mut raw = Self::open(to, pb::LaneFrame { hello: Some(hello), ..Default::default() }).await;
         let ack = raw.replies.message().await.unwrap().unwrap().hello_ack.unwrap();
         (raw, ack)
     }
 
     /// Whether the store has ended the stream.
-    async fn over(&mut self) -> bool {
+    pub(crate) async fn over(&mut self) -> bool {
         matches!(self.replies.message().await, Ok(None) | Err(_))
     }
 }
 
-fn runtime() -> tokio::runtime::Runtime {
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
@@ -183,7 +184,7 @@ fn bad_frames_are_refused_and_the_stream_survives_some(server: Server) {
     assert!(b.host.with(|log| log.proposals.is_empty()));
 }
 
-/// A peer without credit-based flow control, such as an older version, is kept within the receive budget by
+/// A peer without credit-based flow control is kept within the receive budget by
 /// dropping its appends.
 fn a_peer_without_credits_is_held_to_the_budget(server: Server) {
     let mut config = config(0xb);

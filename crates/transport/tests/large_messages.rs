@@ -3,20 +3,15 @@
 use crate::common;
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
 use common::*;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_proto::peer::v1::peer_client::PeerClient;
-use pontoon_proto::peer::v1::peer_server::{Peer, PeerServer};
 use pontoon_raft_core::message::Message;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
-use pontoon_transport::{
-    Direction, FEATURE_CREDITS, FEATURE_FRAGMENTS, Lane, ProposalOutcome, incoming, server_builder,
-};
+use pontoon_transport::{Direction, FEATURE_CREDITS, FEATURE_VERSION_0_3, Lane, ProposalOutcome};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
 
 on_both_servers!(
     a_large_entry_stays_in_order_within_its_group,
@@ -140,86 +135,8 @@ fn a_stream_that_breaks_mid_message_is_reported(server: Server) {
     b.host.wait("whole", |log| log.received.iter().any(|r| is_large(&r.2)));
 }
 
-/// A peer of an earlier version, which advertises `features` and records the frames that it receives.
-struct OldPeer {
-    features: u64,
-    frames: Arc<Mutex<Vec<pb::LaneFrame>>>,
-}
-
-#[tonic::async_trait]
-impl Peer for OldPeer {
-    type LaneStream = ReceiverStream<Result<pb::LaneReply, Status>>;
-
-    async fn lane(
-        &self,
-        request: Request<Streaming<pb::LaneFrame>>,
-    ) -> Result<Response<Self::LaneStream>, Status> {
-        let (replies, stream) = mpsc::channel(16);
-        let (frames, mut requests) = (Arc::clone(&self.frames), request.into_inner());
-        let ack = pb::HelloAck {
-            protocol_version: 1,
-            cluster: CLUSTER,
-            store: 0xb,
-            features: self.features,
-            ..pb::HelloAck::default()
-        };
-        replies
-            .try_send(Ok(pb::LaneReply { hello_ack: Some(ack), ..pb::LaneReply::default() }))
-            .map_err(|e| Status::internal(e.to_string()))?;
-        tokio::spawn(async move {
-            let mut received_frames = 0;
-            while let Ok(Some(frame)) = requests.message().await {
-                received_frames += 1;
-                let reply = pb::LaneReply { received_frames, pong: frame.ping, ..pb::LaneReply::default() };
-                let _ = replies.send(Ok(reply)).await;
-                frames.lock().unwrap().push(frame);
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn snapshot(
-        &self,
-        _: Request<Streaming<pb::SnapshotFrame>>,
-    ) -> Result<Response<pb::SnapshotResult>, Status> {
-        Err(Status::unimplemented("not here"))
-    }
-}
-
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
-}
-
-#[test]
-fn a_store_without_fragment_support_gets_unfragmented_messages() {
-    let runtime = runtime();
-    for features in [0, FEATURE_FRAGMENTS] {
-        let frames = Arc::new(Mutex::new(Vec::new()));
-        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-        let address = listener.local_addr().unwrap();
-        let elder = OldPeer { features, frames: Arc::clone(&frames) };
-        let service = PeerServer::new(elder).max_decoding_message_size(64 << 20);
-        runtime.spawn(server_builder().add_service(service).serve_with_incoming(incoming(listener)));
-        let a = Store::start(Server::Tonic, 0xa);
-        let to = StoreId(0xb);
-        a.transport.set_peer(to, address.to_string());
-        a.wait_up(to);
-        a.host.set_entries(GroupId(1), 1, 3 << 20);
-        a.transport.send(to, GroupId(1), append(a.id, to, 0, 1));
-        let count =
-            |what: fn(&pb::LaneFrame) -> usize| frames.lock().unwrap().iter().map(what).sum::<usize>();
-        let (whole, pieces) = (
-            |frame: &pb::LaneFrame| frame.messages.len(),
-            |frame: &pb::LaneFrame| frame.pieces.iter().map(|piece| piece.data.len()).sum(),
-        );
-        if features == 0 {
-            eventually("one whole message", || count(whole) == 1);
-            assert_eq!(count(pieces), 0);
-        } else {
-            eventually("all fragments", || count(pieces) > 3 << 20);
-            assert_eq!(count(whole), 0);
-        }
-    }
 }
 
 /// Invalid fragments close the stream and free its other partial messages.
@@ -256,7 +173,7 @@ fn invalid_fragments_close_the_stream(server: Server) {
                 store: 0xa,
                 to_store: 0xb,
                 lane: lane.into(),
-                features,
+                features: features | FEATURE_VERSION_0_3,
                 incarnation: 1,
                 ..pb::Hello::default()
             };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_raft_core::types::{GroupId, LogIndex, StoreId};
 use pontoon_transport::calls::{CallService, Caller};
+use pontoon_transport::internal::check_release;
 use pontoon_transport::{Direction, Lane};
 use prost::Message as _;
 use tokio::sync::watch;
@@ -257,6 +258,7 @@ impl Managed {
     /// Admits a store that was added before. A repeated request gets the same response.
     async fn admit(&self, mut new: StoreRecord) -> Result<Roster, ClusterError> {
         let (registry, id) = (self.current().await?, new.store);
+        check_release(&new.name, new.features, registry.version() as u32).map_err(ClusterError::refused)?;
         let used = || {
             ClusterError::refused(format!(
                 "another data directory has had the id {id}; add the store with a new id"

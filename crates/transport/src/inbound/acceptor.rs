@@ -54,6 +54,8 @@ pub(crate) struct InboundLane {
     /// The connection attempt number from the handshake of the current or last stream. It orders the streams
     /// of one peer process.
     pub(crate) attempt: u64,
+    /// The feature bits of that process.
+    pub(crate) features: u64,
     /// Whether the peer process identified its data directory in the handshake.
     pub(crate) identified: bool,
     /// Cancelling this token closes all of the peer process's streams on this lane.

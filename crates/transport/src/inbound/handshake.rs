@@ -135,6 +135,8 @@ fn register_stream(
     // Check that the store is a peer while holding the lock. `remove_peer` closes the peer's streams under
     // the same lock, so it cannot miss this one.
     let peer = shared.peer(store).ok_or_else(|| unknown(store))?;
+    // The same holds for `require_release`.
+    check_release(shared, &hello)?;
     let claim = Claim::from_wire(hello.lineage, hello.incarnation);
     let identified = claim.is_some();
     if identified && acceptor.other_process(clocks(shared), &lanes, store, hello.incarnation).is_some() {
@@ -157,6 +159,7 @@ fn register_stream(
         advertise: String::new(),
         incarnation: 0,
         attempt: 0,
+        features: 0,
         identified: false,
         stop_all: shared.stop.child_token(),
         stop: CancellationToken::new(),
@@ -184,6 +187,7 @@ fn register_stream(
     }
     known.incarnation = hello.incarnation;
     known.attempt = hello.attempt;
+    known.features = hello.features;
     known.identified = identified;
     known.counters.heard(shared.now_ms());
     known.name = cut(hello.name);
@@ -300,5 +304,12 @@ pub(crate) fn check_hello(shared: &Shared, hello: &pb::Hello, lanes: &[Lane]) ->
             None => unknown(store),
         });
     }
+    check_release(shared, hello)?;
     Ok(lane)
+}
+
+fn check_release(shared: &Shared, hello: &pb::Hello) -> Result<(), Refusal> {
+    shared
+        .check_release(&cut(hello.name.clone()), hello.features)
+        .map_err(|reason| (pb::Refusal::Version, reason))
 }

@@ -89,6 +89,9 @@ pub(crate) enum DialError {
     /// The dialled process claims to be the expected store, but the local application did not accept it.
     #[error("the peer was not accepted as store {store}: {reason}")]
     NotAdmitted { store: StoreId, reason: String },
+    /// The peer's release cannot follow the cluster.
+    #[error("{0}")]
+    Release(String),
     #[error("reached store {found}, not {expected}")]
     OtherStore { expected: StoreId, found: StoreId },
     #[error("no response within {0:?}")]
@@ -108,6 +111,7 @@ impl DialError {
             | Self::Fenced { .. }
             | Self::Removed { .. }
             | Self::NotAdmitted { .. }
+            | Self::Release(_)
             | Self::OtherStore { .. } => LinkErrorKind::Rejected,
             Self::TimedOut(_) => LinkErrorKind::TimedOut,
             Self::Moved => LinkErrorKind::Replaced,

@@ -48,6 +48,8 @@ pub(crate) struct PublishedStatus {
     /// Total time for which this connection was up before its current stream.
     pub(crate) connected_before: Duration,
     pub(crate) last_error: Option<(LinkErrorKind, String)>,
+    /// The reason why the peer's release is refused, until a handshake succeeds.
+    pub(crate) refused_release: Option<String>,
     /// The round-trip time of the latest probe on the current stream.
     pub(crate) round_trip: Option<Duration>,
     /// The peer's wall clock in its latest report on the current stream, and the time at which that arrived.
@@ -94,6 +96,7 @@ impl OutboundLane {
                 probe_interval: Duration::ZERO,
                 connected_before: Duration::ZERO,
                 last_error: None,
+                refused_release: None,
                 round_trip: None,
                 clock: None,
             }),

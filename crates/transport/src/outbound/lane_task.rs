@@ -262,6 +262,7 @@ impl Driver {
     fn attempt_ended(&mut self, result: Result<Session, DialError>) {
         self.attempt = None;
         let now = self.now();
+        let result = result.and_then(|session| self.check_release(&session).map(|()| session));
         match result {
             Ok(session) => {
                 self.machine.connected(now);
@@ -294,6 +295,13 @@ impl Driver {
                 self.attempt_failed(&error);
             }
         }
+    }
+
+    /// Checks the peer's release, and publishes the result for the connections that have no handshake of their own.
+    fn check_release(&self, session: &Session) -> Result<(), DialError> {
+        let checked = self.shared.check_release(&session.name, session.features);
+        lock(&self.lane.published).refused_release = checked.clone().err();
+        checked.map_err(DialError::Release)
     }
 
     fn attempt_failed(&mut self, error: &DialError) {
@@ -412,6 +420,9 @@ impl Driver {
 
     fn requested(&mut self) {
         self.report();
+        if let Some(Err(error)) = self.session.as_ref().map(|session| self.check_release(session)) {
+            self.session_over(error.kind(), error.to_string());
+        }
         let Requests { address, heard, challenge } = std::mem::take(&mut *lock(&self.lane.requests));
         if let (Some(session), Some(Challenge { first, second })) = (&self.session, challenge)
             && session.incarnation == first

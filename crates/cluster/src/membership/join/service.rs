@@ -19,6 +19,7 @@ use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
 use pontoon_tls::{ConnectionInfo, ServerTls};
+use pontoon_transport::internal::check_release;
 use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
@@ -198,12 +199,10 @@ impl MembershipService {
         if !is_authorized() {
             return unauthorized();
         }
-        // Refuse a store whose release is older than the cluster version. It would skip the commands that it does not know,
-        // and its replicas would diverge.
-        if !self.registry.borrow().version().is_supported_by(features) {
-            let reason =
-                "this cluster uses features of a later release; join with the release that its stores run";
-            return answer(JoinOutcome::Refused, reason.to_owned());
+        // The peers would refuse this store's handshakes, so it must not become a member.
+        let version = self.registry.borrow().version();
+        if let Err(reason) = check_release(&request.name, features, version as u32) {
+            return answer(JoinOutcome::Refused, reason);
         }
         let token = token.as_ref().filter(|_| !needs_no_token()).map(OperatorToken::id);
         match self.add_store(&attempt, token).await {
