@@ -1,5 +1,9 @@
 //! The encoding of commands in the Raft log and of their replies: a format byte, a kind byte, then etcd's request
 //! message. The entry id is in the log entry, not in the command.
+//!
+//! A replica stops at a command that it cannot decode, so the services must propose none. It ignores unknown protobuf fields, and
+//! rejects the command or does nothing for an unknown enum value, because clients choose those. A change of behaviour therefore
+//! needs a new kind or step byte, behind the cluster version.
 
 mod deletions;
 
@@ -17,7 +21,7 @@ use crate::error::EtcdError;
 use crate::nesting;
 use crate::varint::{put_varint, take_varint};
 
-/// The first byte of every command and reply. A store responds to any other value with "unknown command".
+/// The first byte of every command and reply. Any other value comes from a later release.
 pub(crate) const FORMAT: u8 = 1;
 
 const KIND_PUT: u8 = 1;

@@ -24,6 +24,7 @@ pub(crate) mod migration;
 pub(crate) mod quarantine;
 pub(crate) mod slots;
 pub(crate) mod staging;
+pub(crate) mod stop;
 pub(crate) mod tables;
 pub(crate) mod usage;
 

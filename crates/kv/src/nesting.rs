@@ -16,7 +16,7 @@ use prost::{DecodeError, Message};
 /// must not depend on a store's settings.
 pub(crate) const DEPTH_MAX: usize = 128;
 
-/// The deepest nesting that prost decodes. It is the limit of older stores, which lack `FEATURE_DEEP_TXNS`.
+/// The deepest nesting that prost decodes.
 pub(crate) const PROST_DEPTH_MAX: usize = 49;
 
 const COMPARE_FIELD: u32 = 1;

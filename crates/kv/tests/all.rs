@@ -18,4 +18,5 @@ mod removed;
 mod retries;
 mod services;
 mod support;
+mod unknown_commands;
 mod watch;

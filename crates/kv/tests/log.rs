@@ -57,7 +57,7 @@ fn an_id_is_appended_once_and_prerequisites_are_checked_in_log_order() {
             entry(4, append(10, Some(0), "a")),
             entry(5, append(12, Some(10), "c")),
             entry(6, append(11, None, "other")),
-            entry(7, Some(Bytes::from_static(b"\xff"))),
+            entry(7, append(11, Some(10), "b")),
         ])
         .unwrap();
     let judged_all: Vec<_> = replies[1..].iter().map(judged).collect();
@@ -67,7 +67,7 @@ fn an_id_is_appended_once_and_prerequisites_are_checked_in_log_order() {
         Ok(Appended { index: LogIndex(2), repeated: true }),
         Err(AppendRefused::BadPrerequisite { last: EntryId(11) }),
         Err(AppendRefused::IdTaken { index: LogIndex(3) }),
-        Err(AppendRefused::Unknown),
+        Ok(Appended { index: LogIndex(3), repeated: true }),
     ];
     assert_eq!(judged_all, expected);
     // A duplicate append is also recognized in a later batch, and after a restart.

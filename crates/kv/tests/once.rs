@@ -146,13 +146,6 @@ fn a_position_in_the_future_is_rejected() {
     assert_eq!(version(&machine, "k"), 0);
     apply(&mut machine, id(3, 5).name(&put("k", "v")));
     assert_eq!(version(&machine, "k"), 1);
-    // An invalid command is deduplicated like any other.
-    assert_eq!(refusal(&apply(&mut machine, id(3, 6).name(b""))), EtcdError::UnknownCommand);
-    assert_eq!(
-        refusal(&apply(&mut machine, id(3, 7).name(&id(3, 8).name(&put("k", "v"))))),
-        EtcdError::UnknownCommand
-    );
-    assert_eq!(version(&machine, "k"), 1);
 }
 
 /// Large responses fill the deduplication window quickly. A key that has left the window is rejected and

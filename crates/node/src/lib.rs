@@ -123,6 +123,7 @@ pub mod state_machine;
 #[doc(hidden)]
 pub mod status;
 mod store;
+mod unknown_command;
 
 #[doc(inline)]
 pub use config::NodeConfig;
@@ -186,3 +187,9 @@ pub use pontoon_transport as transport;
 pub use pontoon_transport::TransportConfig;
 #[cfg(feature = "prometheus")]
 pub use prometheus_client;
+
+/// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::unknown_command::UnknownCommand;
+}

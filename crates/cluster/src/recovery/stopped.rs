@@ -105,7 +105,7 @@ fn registry(meta: &Path, records: &StoreRecords, all: bool) -> anyhow::Result<Re
             && (all || entry.index <= commit)
         {
             // Discard the reply, because no caller waits for a replayed command.
-            let _ = registry.apply(command);
+            registry.try_apply(command).ok_or(pontoon_node::internal::UnknownCommand(entry.index))?;
         }
     }
     Ok(registry)

@@ -294,9 +294,9 @@ impl Damage {
     }
 
     /// Asks for the replacement of a state whose state machine keeps failing, unless the last cause was a damaged page, which has
-    /// its own repair. Does not block.
+    /// its own repair, or an unknown command. Does not block.
     pub fn report_failing(&self, group: GroupId) {
-        if !self.tables().failed_on_page().remove(&group) {
+        if !self.tables().spared_from_replacement().remove(&group) {
             self.ledger().failing.insert(group);
         }
     }

@@ -99,7 +99,7 @@ pub(crate) struct Tables {
     /// The limits of keyspaces that have none of their own. Set when background maintenance starts.
     pub(crate) default_limits: OnceLock<Limits>,
     undecodable: Mutex<BTreeMap<GroupId, String>>,
-    failed_on_page: Mutex<BTreeSet<GroupId>>,
+    spared_from_replacement: Mutex<BTreeSet<GroupId>>,
     /// The lock on the engine's directory. It is declared after `db`, so that it is released after the last
     /// checkpoint.
     _lock: File,
@@ -138,7 +138,7 @@ impl Tables {
             skipped_progress: AtomicU64::new(0),
             default_limits: OnceLock::new(),
             undecodable: Mutex::default(),
-            failed_on_page: Mutex::default(),
+            spared_from_replacement: Mutex::default(),
             _lock: lock,
         })
     }
@@ -159,9 +159,9 @@ impl Tables {
         self.undecodable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The groups whose state machines a damaged page has stopped.
-    pub(crate) fn failed_on_page(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
-        self.failed_on_page.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The groups whose state machines have stopped at a damaged page or an unknown command.
+    pub(crate) fn spared_from_replacement(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
+        self.spared_from_replacement.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {

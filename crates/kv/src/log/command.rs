@@ -29,7 +29,8 @@ struct Record {
 }
 
 impl Append {
-    /// Encodes the append as a command for the log's Raft group.
+    /// Encodes the append as a command for the log's Raft group. The id must not be [`EntryId::NONE`]: the replicas stop at
+    /// such a command.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let bytes = |id: EntryId| Bytes::copy_from_slice(&id.0.to_be_bytes());
@@ -89,7 +90,7 @@ pub enum AppendRefused {
         /// The index of the existing entry that has this id.
         index: LogIndex,
     },
-    /// A command that this version does not know.
+    /// A command that the store does not know. Only releases before 0.4 reply so; a replica now stops at such a command.
     #[error("the command needs a newer version; upgrade this store")]
     Unknown,
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_node::internal::UnknownCommand;
 use pontoon_node::state_machine::{
     Committed, MachineError, SnapshotReader, SnapshotSink, StateMachine, SyncDone,
 };
@@ -18,6 +19,7 @@ use crate::db::{Batch, Table};
 use crate::engine::durable_index::DurableIndex;
 use crate::engine::slots;
 use crate::engine::staging::{SnapshotReceiver, StagingFlag};
+use crate::engine::stop::Stop;
 use crate::engine::{Engine, machine_error};
 use crate::error::StoreError;
 use crate::mvcc::slot::{self, SlotMeta};
@@ -95,7 +97,7 @@ impl LogMachine {
         Arc::clone(&self.shared)
     }
 
-    fn apply_batch(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, StoreError> {
+    fn apply_batch(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, Stop> {
         let mut replies = Vec::with_capacity(batch.len());
         let mut writes = Batch::default();
         for entry in batch {
@@ -106,7 +108,8 @@ impl LogMachine {
             let reply = match &entry.command {
                 None => Bytes::new(),
                 Some(command) => {
-                    let result = self.append(command, entry.index, &mut writes)?;
+                    let append = Append::decode(command).ok_or(UnknownCommand(entry.index))?;
+                    let result = self.append(append, entry.index, &mut writes)?;
                     if entry.wants_reply { encode_reply(&result) } else { Bytes::new() }
                 }
             };
@@ -126,11 +129,10 @@ impl LogMachine {
 
     fn append(
         &mut self,
-        command: &Bytes,
+        append: Append,
         index: LogIndex,
         writes: &mut Batch,
     ) -> Result<Result<Appended, AppendRefused>, StoreError> {
-        let Some(append) = Append::decode(command) else { return Ok(Err(AppendRefused::Unknown)) };
         if let Some((index, same)) = self.find(&append)? {
             // A retried append is recognized before its prerequisite (the expected last entry) is checked,
             // because the prerequisite held when the entry was first appended.
@@ -199,10 +201,9 @@ impl LogMachine {
         Ok(())
     }
 
-    fn fail(&mut self, e: StoreError) -> MachineError {
+    fn fail(&mut self, stop: impl Into<Stop>) -> MachineError {
         self.broken = true;
-        self.engine.tables().report(self.meta.group, &e);
-        machine_error(self.meta.group, e)
+        self.engine.stop_machine(self.meta.group, stop.into())
     }
 
     fn usable(&self) -> Result<(), MachineError> {

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use pontoon_node::internal::UnknownCommand;
 use pontoon_node::state_machine::{
     Admitted, Committed as Entry, MachineError, NonBlocking, SnapshotReader, SnapshotSink, StateMachine,
     SyncDone,
@@ -23,6 +24,7 @@ use crate::command::{Command, Deletions, RestoreStep, decode_wrapped, encode_rep
 use crate::db::is_page_error;
 use crate::engine::slots;
 use crate::engine::staging::{SnapshotReceiver, StagingFlag};
+use crate::engine::stop::Stop;
 use crate::engine::{Engine, machine_error};
 use crate::error::{EtcdError, Fault, StoreError};
 use crate::idempotency_key::IdempotencyKey;
@@ -153,7 +155,7 @@ impl KeyspaceMachine {
     }
 
     /// Executes a batch of log entries, and leaves the final database commit to the caller.
-    fn execute_batch(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, StoreError> {
+    fn execute_batch(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, Stop> {
         let mut replies = Vec::with_capacity(batch.len());
         for entry in batch {
             if !slots::is_next(&self.writer.meta, entry.index)? {
@@ -247,7 +249,7 @@ impl KeyspaceMachine {
     }
 
     /// Executes a command, unless its idempotency key shows that it was executed before.
-    fn execute_once(&mut self, command: &Bytes, entry: &Entry) -> Result<Bytes, StoreError> {
+    fn execute_once(&mut self, command: &Bytes, entry: &Entry) -> Result<Bytes, Stop> {
         let (id, command) = IdempotencyKey::split(command);
         let Some(id) = id else { return self.execute(&command, entry, entry.wants_reply) };
         match self.writer.check_duplicate(id, entry.index)? {
@@ -268,15 +270,13 @@ impl KeyspaceMachine {
         }
     }
 
-    fn execute(&mut self, command: &Bytes, entry: &Entry, wants_reply: bool) -> Result<Bytes, StoreError> {
+    fn execute(&mut self, command: &Bytes, entry: &Entry, wants_reply: bool) -> Result<Bytes, Stop> {
         if let Some(note) = LeaseNote::of_command(command) {
             self.lease_changes.push(LeaseChange::Note(note));
             return Ok(self.reply_done(wants_reply));
         }
-        match decode_wrapped(command) {
-            Ok(decoded) => self.execute_decoded(decoded, entry, wants_reply),
-            Err(e) => Ok(self.reply(wants_reply, &Err::<PutResponse, _>(e))),
-        }
+        let decoded = decode_wrapped(command).map_err(|_| UnknownCommand(entry.index))?;
+        Ok(self.execute_decoded(decoded, entry, wants_reply)?)
     }
 
     fn execute_decoded(
@@ -458,13 +458,13 @@ impl KeyspaceMachine {
         Ok(CompactionResponse { header: header(self.writer.meta.revision) })
     }
 
-    fn fail(&mut self, e: StoreError) -> MachineError {
+    fn fail(&mut self, stop: impl Into<Stop>) -> MachineError {
+        let (group, stop) = (self.writer.meta.group, stop.into());
         self.broken = true;
-        self.engine.tables().report(self.writer.meta.group, &e);
-        if is_page_error(&e) {
-            self.engine.tables().failed_on_page().insert(self.writer.meta.group);
+        if matches!(&stop, Stop::Store(e) if is_page_error(e)) {
+            self.engine.tables().spared_from_replacement().insert(group);
         }
-        machine_error(self.writer.meta.group, e)
+        self.engine.stop_machine(group, stop)
     }
 
     fn usable(&self) -> Result<(), MachineError> {
@@ -549,9 +549,9 @@ impl StateMachine for KeyspaceMachine {
 
     fn apply(&mut self, batch: &[Entry]) -> Result<Vec<Bytes>, MachineError> {
         self.usable()?;
-        self.execute_batch(batch)
-            .and_then(|replies| self.commit().map(|()| replies))
-            .map_err(|e| self.fail(e))
+        let replies = self.execute_batch(batch).map_err(|e| self.fail(e))?;
+        self.commit().map_err(|e| self.fail(e))?;
+        Ok(replies)
     }
 
     fn prepare(&mut self, batch: &[Entry]) -> Result<Option<Vec<Bytes>>, MachineError> {

@@ -20,6 +20,7 @@ pub(super) fn execute(w: &mut Writer, step: &RewindStep) -> Result<RewindState, 
     let RewindState { last_revision, last_to_revision, .. } = before;
     let idle = RewindState { last_revision, last_to_revision, ..RewindState::default() };
     let is_own = step.attempt == before.attempt;
+    // The client chooses the action, so an unknown one must not stop the replica.
     let after = match RewindAction::try_from(step.action).map_err(|_| EtcdError::UnknownCommand)? {
         _ if step.attempt == 0 => return Err(EtcdError::RestorePiece.into()),
         RewindAction::Stage if !is_own && step.chunks == 0 => {

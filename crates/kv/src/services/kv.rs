@@ -24,7 +24,7 @@ use crate::idempotency_key::IdempotencyKey;
 use crate::limits::responses::Meter;
 use crate::mvcc::state::Keyspace;
 use crate::mvcc::txn;
-use crate::nesting::{self, PROST_DEPTH_MAX, TxnReply};
+use crate::nesting::{self, DEPTH_MAX, TxnReply};
 
 /// Authorizes a read-only transaction. It attaches no key to a lease, so no lease is looked up.
 fn authorize_read_only(session: &Session, r: &TxnRequest) -> Result<(), Status> {
@@ -94,12 +94,9 @@ impl<C: Consensus> EtcdServices<C> {
             }
             return Ok(response);
         }
-        if nesting::depth(&r) > PROST_DEPTH_MAX {
-            self.consensus().all_decode_deep_txns().map_err(|lacking| {
-                Status::failed_precondition(format!(
-                    "pontoon: the transaction is nested more than {PROST_DEPTH_MAX} levels deep; {lacking}"
-                ))
-            })?;
+        // The replicas could not decode a deeper one. Only a caller in this process can have bypassed the request's decoder.
+        if nesting::depth(&r) > DEPTH_MAX {
+            return Err(EtcdError::TooManyOps.status());
         }
         if txn::puts(&r) {
             self.check_quota(keyspace, id, r.encoded_len()).await?;

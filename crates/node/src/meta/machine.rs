@@ -25,6 +25,7 @@ use crate::state_machine::{
     CheckpointFiles, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink,
     StateMachine,
 };
+use crate::unknown_command::UnknownCommand;
 
 /// The first bytes of a checkpoint. The format's version follows.
 const MAGIC: &[u8; 7] = b"PNTNREG";
@@ -151,16 +152,20 @@ impl StateMachine for RegistryMachine {
 
     fn apply(&mut self, batch: &[Committed]) -> Result<Vec<Bytes>, MachineError> {
         let mut replies = Vec::with_capacity(batch.len());
-        let mut changed = false;
+        let (mut changed, mut unknown) = (false, None);
         for entry in batch {
-            self.applied = entry.index;
-            replies.push(match &entry.command {
-                Some(command) => {
+            match entry.command.as_ref().map(|command| self.registry.try_apply(command)) {
+                None => replies.push(Bytes::new()),
+                Some(Some(reply)) => {
                     changed = true;
-                    self.registry.apply(command).encode_to_vec().into()
+                    replies.push(reply.encode_to_vec().into());
                 }
-                None => Bytes::new(),
-            });
+                Some(None) => {
+                    unknown = Some(UnknownCommand(entry.index));
+                    break;
+                }
+            }
+            self.applied = entry.index;
         }
         if changed {
             let before = self.publish.send_replace(Arc::new(self.registry.clone()));
@@ -175,7 +180,7 @@ impl StateMachine for RegistryMachine {
                 self.sync()?;
             }
         }
-        Ok(replies)
+        unknown.map_or(Ok(replies), |unknown| Err(MachineError::with_source("the registry", unknown)))
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
@@ -458,6 +463,7 @@ mod tests {
     use pontoon_raft_core::types::{EntryId, Term};
 
     use super::super::commands::{MetaCommand, meta_command};
+    use super::super::control::{ControlCommand, Step};
     use super::super::records::{GroupKind, StoreRecord};
     use super::*;
 
@@ -505,6 +511,38 @@ mod tests {
         assert_eq!(other.registry, machine.registry);
         let (again, _) = RegistryMachine::open(there.path(), bootstrap()).expect("opens");
         assert_eq!((again.applied(), &again.registry), (LogIndex(3), &machine.registry));
+    }
+
+    #[test]
+    fn the_registry_stops_at_an_unknown_command() {
+        use meta_command::{Change, CreateGroup, CreatePlaced, MoveReplica};
+        let encoded = |change| MetaCommand { change: Some(change) }.to_bytes();
+        // An empty message in the field 999.
+        let later_command = Bytes::from_static(&[0xba, 0x3e, 0]);
+        for command in [
+            later_command.clone(),
+            Bytes::from_static(b"\xff"),
+            ControlCommand { step: Some(Step::Finalize(ClusterVersion::LATEST as u32 + 1)) }.to_bytes(),
+            encoded(Change::MoveReplica(MoveReplica { step: 99, ..MoveReplica::default() })),
+            encoded(Change::CreateGroup(CreateGroup {
+                name: "b".into(),
+                kind: 99,
+                ..CreateGroup::default()
+            })),
+            encoded(Change::CreatePlaced(CreatePlaced {
+                command: later_command.into(),
+                ..Default::default()
+            })),
+        ] {
+            let directory = tempfile::tempdir().expect("a directory");
+            let (mut machine, watch) = RegistryMachine::open(directory.path(), bootstrap()).expect("opens");
+            let batch =
+                [create(1, "a"), Committed { command: Some(command), ..create(2, "b") }, create(3, "c")];
+            let source = machine.apply(&batch).expect_err("stops").source.expect("a cause");
+            assert_eq!(source.downcast_ref(), Some(&UnknownCommand(LogIndex(2))));
+            assert_eq!(machine.sync().expect("syncs"), LogIndex(1));
+            assert!(watch.borrow().group_named("a").is_some() && watch.borrow().group_named("c").is_none());
+        }
     }
 
     #[test]

@@ -38,6 +38,16 @@ pub fn check_group_name(name: &str) -> Result<(), String> {
     ))
 }
 
+/// Returns whether this release knows the step, the kind of group and the enclosed command that `change` names.
+fn is_known(change: &meta_command::Change) -> bool {
+    match change {
+        meta_command::Change::MoveReplica(step) => meta_command::Step::try_from(step.step).is_ok(),
+        meta_command::Change::CreatePlaced(placed) => MetaCommand::decode(&placed.command[..])
+            .is_ok_and(|enclosed| enclosed.change.is_some_and(|change| is_known(&change))),
+        change => change.creates().is_none_or(|create| GroupKind::try_from(create.kind).is_ok()),
+    }
+}
+
 impl Registry {
     /// The registry of a new cluster: its stores, and the keyspace `default` on them.
     #[must_use]
@@ -81,15 +91,21 @@ impl Registry {
 
     /// Applies one command deterministically. An invalid command changes nothing, and its reply has the reason.
     pub fn apply(&mut self, command: &[u8]) -> MetaReply {
+        self.try_apply(command).unwrap_or_else(|| {
+            MetaReply::refused("a registry command of a newer version; upgrade this store")
+        })
+    }
+
+    /// Like [`apply`](Self::apply), but returns `None` for a command that this release does not know. A caller that replays
+    /// the log must stop there.
+    pub fn try_apply(&mut self, command: &[u8]) -> Option<MetaReply> {
         use meta_command::Change;
-        match MetaCommand::decode(command) {
-            Err(error) => MetaReply::refused(format!("not a registry command: {error}")),
-            Ok(MetaCommand { change: None }) => self
-                .apply_restore_command(command)
-                .or_else(|| self.apply_control_command(command))
-                .unwrap_or_else(|| {
-                    MetaReply::refused("a registry command of a newer version; upgrade this store")
-                }),
+        Some(match MetaCommand::decode(command) {
+            Err(_) => return None,
+            Ok(MetaCommand { change: None }) => {
+                self.apply_restore_command(command).or_else(|| self.apply_control_command(command))?
+            }
+            Ok(MetaCommand { change: Some(change) }) if !is_known(&change) => return None,
             Ok(MetaCommand { change: Some(change) }) => match change {
                 Change::AnnounceStore(store) => self.announce(store),
                 Change::CreateGroup(create) => self.create(&create),
@@ -121,13 +137,13 @@ impl Registry {
                 Change::ConfigureGroup(configure) => self.configure(&configure),
                 Change::CreatePlaced(placed) => self.create_placed(&placed),
             },
-        }
+        })
     }
 
-    /// Returns `None` if the bytes are not a [`ControlCommand`].
+    /// Returns `None` if the bytes are not a known [`ControlCommand`].
     fn apply_control_command(&mut self, command: &[u8]) -> Option<MetaReply> {
         Some(match ControlCommand::decode(command).ok()?.step? {
-            Step::Finalize(minor) => self.finalize(minor),
+            Step::Finalize(minor) => self.finalize(ClusterVersion::finalized(minor)?),
             Step::Grant(grant) => self.grant(grant),
             Step::Release(id) => self.release(id),
         })

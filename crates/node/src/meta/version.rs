@@ -113,10 +113,7 @@ impl Registry {
         started.find(|store| !version.is_supported_by(store.features))
     }
 
-    pub(super) fn finalize(&mut self, minor: u32) -> MetaReply {
-        let Some(version) = ClusterVersion::finalized(minor) else {
-            return MetaReply::refused(format!("this store does not know the cluster version 0.{minor}"));
-        };
+    pub(super) fn finalize(&mut self, version: ClusterVersion) -> MetaReply {
         if version <= self.version() {
             return MetaReply::default();
         }
@@ -127,7 +124,7 @@ impl Registry {
                 store.name
             ));
         }
-        self.groups.control.version = minor;
+        self.groups.control.version = version as u32;
         MetaReply::default()
     }
 }

@@ -10,7 +10,7 @@
 //! | a request to hash the state | `PNSH` |
 //!
 //! Pontoon 0.2.0 knows only the first kind. The others are written only after every store has confirmed that it knows
-//! them (`versions.rs`).
+//! them (`versions.rs`). The tags `PNS` with any other digit or capital letter are reserved for later releases.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_raft_core::types::LogIndex;
@@ -127,6 +127,11 @@ impl Entry {
     /// Returns whether the entry is the store's own, rather than the application's.
     pub(super) fn is_control(entry: &Committed) -> bool {
         entry.command.as_ref().is_some_and(|bytes| bytes.ends_with(VERSION) || bytes.ends_with(HASH))
+    }
+
+    /// Returns whether the command of a [`Plain`](Self::Plain) entry has the tag of a later release's entry.
+    pub(super) fn has_reserved_tag(command: &[u8]) -> bool {
+        matches!(command, [.., b'P', b'N', b'S', b'0'..=b'9' | b'A'..=b'Z'])
     }
 
     /// Returns the application's command, if the entry has exactly one.

@@ -31,6 +31,7 @@ use crate::state_machine::{
     Admitted, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink, StateMachine,
     SyncDone,
 };
+use crate::unknown_command::UnknownCommand;
 
 /// The number of clients that a group remembers. Beyond it, the least recently active quarter is evicted. Replicas
 /// must agree on this value.
@@ -296,6 +297,15 @@ impl Deduplicated {
                         (false, _) => {}
                     }
                     if is_executed { Outcome::Executed { id, is_batch } } else { Outcome::Skipped(id) }
+                }
+                // Only a group with a version gets new kinds of entries.
+                Entry::Plain(Some(command))
+                    if self.table.summary.version.is_some() && Entry::has_reserved_tag(&command) =>
+                {
+                    return Err(MachineError::with_source(
+                        format!("group {}", self.group),
+                        UnknownCommand(entry.index),
+                    ));
                 }
                 Entry::Plain(command @ Some(_)) if is_new => {
                     entries.push(unwrapped(command));

@@ -284,7 +284,10 @@ async fn a_store_of_an_earlier_release_cannot_join_once_zones_are_in_use() {
     };
     let mut membership = MembershipClient::connect(peer).await.expect("connects");
     let reply = membership.join(request).await.expect("a reply").into_inner();
-    assert!(reply.outcome() == JoinOutcome::Refused && reply.reason.contains("runs release 0.2 or earlier"), "{reply:?}");
+    assert!(
+        reply.outcome() == JoinOutcome::Refused && reply.reason.contains("runs release 0.2 or earlier"),
+        "{reply:?}"
+    );
 }
 
 fn dial(cluster: &Cluster, host: &str) -> Channel {

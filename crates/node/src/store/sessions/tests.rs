@@ -146,6 +146,15 @@ fn a_build_stops_at_a_version_that_it_does_not_support() {
 }
 
 #[test]
+fn a_group_with_a_version_stops_at_an_unknown_kind_of_entry() {
+    let (dir, later) = (tempfile::tempdir().unwrap(), Bytes::from_static(b"a command, PNS3"));
+    let mut machine = open(dir.path());
+    machine.apply(&batch(1, [later.clone(), version_entry(0), "plain".into()])).unwrap();
+    let cause = machine.apply(&batch(4, [later])).unwrap_err().source.unwrap();
+    assert_eq!((cause.downcast_ref(), machine.applied()), (Some(&UnknownCommand(LogIndex(4))), LogIndex(3)));
+}
+
+#[test]
 fn the_formats_of_a_group_with_a_version_are_stable() {
     let dir = tempfile::tempdir().unwrap();
     let mut machine = open(dir.path());
