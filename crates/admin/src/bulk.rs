@@ -69,9 +69,6 @@ impl AdminService {
     ) -> Result<api::CreateManyResponse, Status> {
         check_count(request.keyspaces.len())?;
         let keyspaces: Vec<_> = request.keyspaces.into_iter().map(stored_definition).collect();
-        for keyspace in &keyspaces {
-            self.require_support(keyspace.limits.as_ref(), keyspace.settings.is_some(), keyspace.closed)?;
-        }
         self.catch_up().await;
         let made = stream::iter(keyspaces).map(|keyspace| self.create_one(keyspace, leniency));
         let made: Vec<_> = made.buffered(CHANGES_IN_FLIGHT_MAX).collect().await;
@@ -144,7 +141,7 @@ impl AdminService {
     ) -> Result<api::RetireManyResponse, Status> {
         check_count(request.names.len())?;
         self.catch_up().await;
-        let grace_ms = self.grace(request.grace_ms)?;
+        let grace_ms = Self::grace(request.grace_ms)?;
         let at_ms = self.node.time_not_passed_ms(&self.registry());
         let retirement =
             (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });

@@ -2,9 +2,7 @@
 
 use pontoon_gateway::Caller;
 use pontoon_node::meta::meta_command::{AddToken, Change};
-use pontoon_node::meta::{
-    CertificateRecord, ClusterVersion, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates,
-};
+use pontoon_node::meta::{CertificateRecord, GroupKind, KEYSPACE_CERTIFICATES_MAX, PutCertificates};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::credentials_server::Credentials;
 use pontoon_tls::Summary;
@@ -25,9 +23,6 @@ impl AdminService {
             return Err(Status::invalid_argument(format!(
                 "a keyspace lists at most {KEYSPACE_CERTIFICATES_MAX} certificates"
             )));
-        }
-        if !certificates.is_empty() {
-            self.require(ClusterVersion::V0_2)?;
         }
         certificates.iter().map(|certificate| self.certificate_record(certificate.clone())).collect()
     }
@@ -137,7 +132,6 @@ impl Credentials for AdminService {
         let operator = request.extensions().get::<Caller>().map(|it| it.name.to_string()).unwrap_or_default();
         let api::NewToken { id, sha256, ends_ms } =
             request.into_inner().token.ok_or_else(|| Status::invalid_argument("the request has no token"))?;
-        self.require(ClusterVersion::V0_2)?;
         let token = AddToken { operator, id, sha256: sha256.into(), ends_ms, at_ms: self.time_ms() };
         self.change_operators(Change::AddJoinToken(token)).await?;
         Ok(Response::new(api::AddJoinTokenResponse {}))

@@ -24,7 +24,7 @@ use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::ConnectionLimit;
 use tokio::sync::Semaphore;
-use tonic::{Code, Extensions, Status};
+use tonic::{Extensions, Status};
 
 use self::merge::merged;
 use super::{AdminService, owners};
@@ -197,22 +197,19 @@ impl AdminService {
         other: &StoreRecord,
         query: &api::HealthRequest,
     ) -> Result<api::StoreHealth, api::SilentStore> {
-        let silent = |reason: String, older| api::SilentStore { store: other.store, reason, older };
+        let silent = |reason: String| api::SilentStore { store: other.store, reason, older: false };
         let channel = self.channel_to(other.store);
-        let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
+        let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned()))?);
         let mut client = client.max_decoding_message_size(DEBUG_BYTES_MAX);
         let timeout = if query.debug || query.readiness { SLOW_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
         let (began, asked_at) = (Instant::now(), now_ms());
         let query = self.relay.own(query.clone()).await;
         match tokio::time::timeout(timeout, client.health(query)).await {
-            Err(_) => Err(silent(format!("no answer within {timeout:?}"), false)),
-            Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
-                Err(silent("its version does not support health reports".to_owned(), true))
-            }
-            Ok(Err(refused)) => Err(silent(cause(&refused), false)),
+            Err(_) => Err(silent(format!("no answer within {timeout:?}"))),
+            Ok(Err(refused)) => Err(silent(cause(&refused))),
             Ok(Ok(answer)) => {
                 let report = answer.into_inner().reports.pop();
-                let mut report = report.ok_or_else(|| silent("it answered nothing".to_owned(), false))?;
+                let mut report = report.ok_or_else(|| silent("it answered nothing".to_owned()))?;
                 // Assume that the peer read its clock halfway through the round trip.
                 let way = millis(began.elapsed()).div_ceil(2);
                 report.clock_ahead_ms = report.clock_ms.wrapping_sub(asked_at + way).cast_signed();

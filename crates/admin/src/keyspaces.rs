@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
+use pontoon_node::meta::{GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
 use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
@@ -29,22 +29,13 @@ fn millis(duration: Duration) -> u64 {
 impl AdminService {
     /// Returns how long a keyspace that is being deleted is kept for undeletion (its grace period), in
     /// milliseconds.
-    pub(super) fn grace(&self, asked_ms: Option<u64>) -> Result<u64, Status> {
-        if asked_ms == Some(0) {
-            return Ok(0);
-        }
+    pub(super) fn grace(asked_ms: Option<u64>) -> Result<u64, Status> {
         if asked_ms.is_some_and(|asked| asked > millis(GRACE_MAX)) {
             return Err(Status::invalid_argument(
                 "a deleted keyspace is kept for a year at most; to keep it longer, save it to a file",
             ));
         }
-        match (self.node.require(&self.registry(), ClusterVersion::V0_2), asked_ms) {
-            (Ok(()), asked) => Ok(asked.unwrap_or_else(|| millis(GRACE))),
-            (Err(_), None) => Ok(0),
-            (Err(lacking), Some(_)) => Err(Status::failed_precondition(format!(
-                "a deleted keyspace cannot be kept now: {lacking}; or delete it with all its data at once, with a grace of 0"
-            ))),
-        }
+        Ok(asked_ms.unwrap_or_else(|| millis(GRACE)))
     }
 
     /// Returns the soft-deleted keyspaces with this name, or all of them if `name` is empty.
@@ -116,7 +107,7 @@ impl Keyspaces for AdminService {
     ) -> Result<Response<api::RetireResponse>, Status> {
         let api::RetireRequest { name, id, grace_ms } = request.into_inner();
         self.catch_up().await;
-        let grace_ms = self.grace(grace_ms)?;
+        let grace_ms = Self::grace(grace_ms)?;
         if grace_ms == 0 {
             self.delete_group(GroupKind::Kv, name, id).await?;
             return Ok(Response::new(api::RetireResponse { until_ms: None }));

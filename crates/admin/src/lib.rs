@@ -11,8 +11,8 @@ use pontoon_gateway::{Caller, Exposure, Relay, StoreDialer};
 use pontoon_kv::outcome;
 use pontoon_kv::{Engine, EtcdServices, Keyspace as KvKeyspace};
 use pontoon_node::meta::{
-    ClusterVersion, GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry,
-    StoreRecord, StoreState, meta_command,
+    GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry, StoreRecord, StoreState,
+    meta_command,
 };
 use pontoon_node::{Injection, Node, ProposeError};
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -110,12 +110,6 @@ impl AdminService {
     /// Returns the time by which the registry drops expired tokens, in milliseconds since 1970.
     fn time_ms(&self) -> u64 {
         self.node.time_ms(&self.registry())
-    }
-
-    /// Fails unless the cluster may use the commands of `version`.
-    fn require(&self, version: ClusterVersion) -> Result<(), Status> {
-        let known = self.node.require(&self.registry(), version);
-        known.map_err(|lacking| Status::failed_precondition(lacking.to_string()))
     }
 
     /// Returns the id and kind of the named group, if it is visible to the caller. Opens its local replica if

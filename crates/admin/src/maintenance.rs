@@ -3,7 +3,7 @@
 use pontoon_cluster::maintenance::{Stop, Verdict, check_stop};
 use pontoon_cluster::observed;
 use pontoon_node::meta::meta_command::{Change, DrainStore};
-use pontoon_node::meta::{ClusterVersion, KeyspaceChange, Registry, movable_replicas};
+use pontoon_node::meta::{KeyspaceChange, Registry, movable_replicas};
 use pontoon_proto::v1::placement_server::Placement;
 use pontoon_proto::v1::{self as api};
 use tonic::{Request, Response, Status};
@@ -14,7 +14,7 @@ impl AdminService {
     /// If `change` creates a group, adds the information that places its replicas on reachable stores and
     /// spreads them over zones. Other registry commands are returned unchanged.
     pub(super) fn with_placement(&self, change: Change) -> Change {
-        if change.creates().is_none() || self.require(ClusterVersion::V0_2).is_err() {
+        if change.creates().is_none() {
             return change;
         }
         let (registry, alive) = (self.registry(), observed(&self.node).alive);
@@ -51,7 +51,6 @@ impl Placement for AdminService {
         let api::DrainStoreRequest { store, undo } = request.into_inner();
         self.catch_up().await;
         let store = self.resolve_store(&store)?;
-        self.require(ClusterVersion::V0_2)?;
         let reply = self.change(Change::DrainStore(DrainStore { store: store.store, undo })).await?;
         if !reply.is_done() {
             return Err(Status::not_found(reply.error));

@@ -2,7 +2,7 @@
 //! each role's permissions.
 
 use pontoon_node::meta::{
-    AUDIT_NAME, ClusterVersion, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
+    AUDIT_NAME, GroupKind, KeyspaceChange, MetaReply, OperatorRecord, OperatorRole, Registry,
     check_operator_name, meta_command,
 };
 use pontoon_proto::v1 as api;
@@ -92,7 +92,6 @@ impl AdminService {
         if create.kind() != GroupKind::Kv {
             return Ok(None);
         }
-        self.require(ClusterVersion::V0_2)?;
         let reply = self.propose(Change::CreateClosedGroup(create.clone())).await?;
         match limits.filter(|_| reply.is_done()) {
             Some(change) => {
@@ -105,7 +104,6 @@ impl AdminService {
     }
 
     pub(super) async fn change_operators(&self, change: meta_command::Change) -> Result<(), Status> {
-        self.require(ClusterVersion::V0_2)?;
         match self.change(change).await? {
             reply if reply.is_done() => Ok(()),
             MetaReply { exists: true, error, .. } => Err(Status::already_exists(error)),

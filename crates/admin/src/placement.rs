@@ -2,7 +2,7 @@
 
 use pontoon_cluster::observed;
 use pontoon_node::meta::meta_command::{Change, MoveReplica, Step};
-use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, ReplicaState, StoreRecord};
+use pontoon_node::meta::{GroupKind, GroupRecord, ReplicaState, StoreRecord};
 use pontoon_proto::v1 as api;
 use tonic::{Extensions, Status};
 
@@ -19,9 +19,6 @@ impl AdminService {
         request: api::MoveRequest,
     ) -> Result<api::MoveResponse, Status> {
         let api::MoveRequest { name, to, from } = request;
-        self.node.require(&self.registry(), ClusterVersion::V0_2).map_err(|lacking| {
-            Status::failed_precondition(format!("cannot move a replica now: {lacking}"))
-        })?;
         let mut refused = String::new();
         for _ in 0..TRIES {
             let record = self.group_of(caller, GroupKind::Kv, &name).await?;

@@ -1,7 +1,7 @@
 //! `pontoon.v1.DisasterRecovery`: announced restores, revocations from backups, and requests to promote a standby.
 
 use pontoon_cluster::{change_restores, now_ms};
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, RestoreCommand};
+use pontoon_node::meta::{AUDIT_NAME, RestoreCommand};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::disaster_recovery_server::DisasterRecovery;
 use tonic::{Request, Response, Status};
@@ -10,7 +10,6 @@ use super::AdminService;
 
 impl AdminService {
     async fn change_restores<T: Default>(&self, command: RestoreCommand) -> Result<Response<T>, Status> {
-        self.require(ClusterVersion::V0_2)?;
         match change_restores(&self.node, &command).await {
             Ok(reply) if reply.is_done() => Ok(Response::new(T::default())),
             Ok(reply) => Err(Status::failed_precondition(reply.error)),

@@ -25,7 +25,7 @@ use pontoon_cluster::{change_restores, one_line, random_id};
 use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
-use pontoon_node::meta::{ClusterVersion, META_GROUP, Registry, RestoreCommand, Standby};
+use pontoon_node::meta::{META_GROUP, Registry, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::PromotionCheck;
 use serde::Serialize;
@@ -161,7 +161,6 @@ impl StandbyTask {
     }
 
     async fn choose(&self, registry: &Registry) -> anyhow::Result<()> {
-        self.node.require(registry, ClusterVersion::V0_2)?;
         let own = own_lineages(&self.node, registry);
         let mut all = histories(&self.root).await?;
         all.retain(|history| !history.is_one_off() && !history.is_written_by(&own));

@@ -211,14 +211,6 @@ impl Consensus for NodeConsensus {
         may_go.inspect_err(|why| tracing::info!(%store, %why, "refusing to remove a member")).is_ok()
     }
 
-    fn all_follow(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
-    }
-
-    fn all_replay(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
-    }
-
     fn all_run_0_3(&self) -> Result<(), Lacking> {
         self.node.require(&self.registry.borrow(), ClusterVersion::V0_3)
     }
@@ -228,14 +220,6 @@ impl Consensus for NodeConsensus {
         let is_first_copy =
             self.is_standby && group == DEFAULT_GROUP && !registry.standby().is_some_and(|it| it.is_complete);
         registry.restore_source(group.0).or_else(|| is_first_copy.then_some(RestoreCommand::STANDBY_SOURCE))
-    }
-
-    fn all_decode_deep_txns(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
-    }
-
-    fn all_know_authors(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), ClusterVersion::V0_2)
     }
 
     async fn require_authors(&self, group: GroupId) -> Result<(), tonic::Status> {

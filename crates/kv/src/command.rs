@@ -43,8 +43,7 @@ const KIND_RESTORE: u8 = 14;
 /// See `leases/note.rs`.
 pub(crate) const KIND_LEASE_NOTE: u8 = 15;
 /// A wrapper: the writer's identity and time (`mvcc/author.rs`) with a length prefix, followed by a complete
-/// command, which may itself be wrapped in [`KIND_OF_USER`]. Proposed only if all stores can decode it
-/// (`FEATURE_AUTHORS`).
+/// command, which may itself be wrapped in [`KIND_OF_USER`].
 const KIND_AUTHORED: u8 = 20;
 
 /// The first byte of [`RestoreStep::Rewind`].
@@ -219,7 +218,7 @@ pub enum RestoreStep {
         pieces: u64,
     },
     /// Marks the end of the snapshot chunks in a live import, which then replicates the ongoing changes of
-    /// its source. This step and `Follow` need all stores to support live imports (`FEATURE_FOLLOWS`).
+    /// its source.
     GoOn {
         /// The total number of chunks in the import's initial snapshot.
         pieces: u64,

@@ -174,6 +174,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_follow(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -182,6 +183,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_replay(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -205,6 +207,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_decode_deep_txns(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -213,6 +216,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_know_authors(&self) -> Result<(), Lacking> {
         Ok(())
     }

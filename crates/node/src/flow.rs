@@ -15,7 +15,7 @@ pub(crate) mod wait_queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pontoon_flow::{
@@ -28,7 +28,7 @@ use pontoon_raft_core::status::FollowerState as Sends;
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex, ReplicaId, StoreId, Term};
 use pontoon_storage::background::BackgroundBudget;
 use pontoon_storage::{GroupLog, LogStore};
-use pontoon_transport::{FEATURE_REPORTS, Report};
+use pontoon_transport::Report;
 
 use self::wait_queue::WaitQueue;
 use crate::monitoring::rejections::Rejections;
@@ -61,9 +61,6 @@ pub(crate) struct Flow {
     /// The time by which `pass` must next update the rate limit of background writes, or `u64::MAX` for
     /// never. Copied from `pools`, to be read without the lock.
     next_pass: AtomicU64,
-    /// The peer stores that support flow control, and so report how much of a leader's log they have
-    /// absorbed.
-    reporting: RwLock<BTreeSet<StoreId>>,
     /// The wait queue of commands that lack flow-control tokens.
     pub(crate) queue: WaitQueue,
     pub(crate) rejections: Rejections,
@@ -81,7 +78,6 @@ impl Flow {
             passed_micros: AtomicU64::new(0),
             passed_at: AtomicU64::new(u64::MAX),
             next_pass: AtomicU64::new(u64::MAX),
-            reporting: RwLock::default(),
             queue: WaitQueue::default(),
             rejections: Rejections::default(),
             background,
@@ -146,23 +142,10 @@ impl Flow {
         Some(self.next_pass.load(Ordering::Relaxed)).filter(|at| *at != u64::MAX)
     }
 
-    pub(crate) fn note_features(&self, store: StoreId, features: u64) {
-        let mut reporting = self.reporting.write().unwrap_or_else(PoisonError::into_inner);
-        if features & FEATURE_REPORTS == 0 {
-            reporting.remove(&store);
-        } else {
-            reporting.insert(store);
-        }
-    }
-
     /// Records whether a peer's disk is stalled. Groups that waited for tokens from that peer are processed
     /// again in the next event-loop iteration.
     pub(crate) fn note_disk(&self, store: StoreId, hangs: bool) {
         self.lock().set_stalled(store, hangs);
-    }
-
-    fn reports(&self, store: StoreId) -> bool {
-        self.reporting.read().unwrap_or_else(PoisonError::into_inner).contains(&store)
     }
 
     pub(crate) fn view(&self) -> FlowView {
@@ -407,9 +390,7 @@ impl GroupFlow {
         });
         let configured_at = core.configuration_index();
         self.is_unchanged = self.configured_at == configured_at && {
-            // Take the fast path if no follower's state has changed. A group with a follower that is exempt
-            // from flow control never takes it: the states listed here never equal that follower's state,
-            // `Uncontrolled`.
+            // Take the fast path if no follower's state has changed.
             let followers = core.followers().map(|follower| match follower.state {
                 Sends::Replicate => (follower.id, FollowerState::Replicate { next: follower.next_index }),
                 Sends::Probe | Sends::Snapshot => (follower.id, FollowerState::Probe),
@@ -425,7 +406,6 @@ impl GroupFlow {
         controller.set_configuration(&mut pools, core.configuration());
         for follower in core.followers() {
             let state = match follower.state {
-                Sends::Replicate if !flow.reports(follower.id.store) => FollowerState::Uncontrolled,
                 Sends::Replicate => FollowerState::Replicate { next: follower.next_index },
                 Sends::Probe => FollowerState::Probe,
                 Sends::Snapshot => FollowerState::Snapshot,

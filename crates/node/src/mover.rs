@@ -28,8 +28,7 @@ use crate::error::{ChangeMembersError, ProposeError};
 use crate::failure::crash_points::DriverStep;
 use crate::meta::meta_command::{Change, MoveReplica, Step};
 use crate::meta::{
-    ClusterVersion, GroupRecord, META_GROUP, MetaCommand, MetaReply, Registry, ReplicaRecord, ReplicaState,
-    StoreState,
+    GroupRecord, META_GROUP, MetaCommand, MetaReply, Registry, ReplicaRecord, ReplicaState, StoreState,
 };
 use crate::monitoring::log_digest::LogDigest;
 use crate::node::Node;
@@ -105,8 +104,6 @@ struct StepOptions {
     is_repair: bool,
     /// See [`kept_before_placement`].
     lacks_voter: bool,
-    /// Whether every store could complete a swap of voters as the group's next leader.
-    may_swap: bool,
     /// The pending swap, if the group is the meta group.
     meta_swap: Option<MetaSwap>,
 }
@@ -142,7 +139,6 @@ impl Mover {
         pace: &mut StepThrottle,
     ) {
         pace.forget_removed(registry);
-        let may_swap = self.node.require(registry, ClusterVersion::V0_2).is_ok();
         let goes = registry.stores.get(&self.node.store().0).is_some_and(|own| own.goes());
         let with_extra_members = with_extra_members.iter().filter_map(|id| registry.group(*id));
         let groups: Vec<_> = if goes {
@@ -175,7 +171,7 @@ impl Mover {
             }
             let meta_swap = MetaSwap::pending(registry, group, &status.core.configuration, alive);
             let (is_repair, lacks_voter) = (is_repair(group, alive), kept.is_some());
-            let options = StepOptions { is_repair, lacks_voter, may_swap, meta_swap };
+            let options = StepOptions { is_repair, lacks_voter, meta_swap };
             for replica in group.replicas.iter().filter(|r| !is_settled(r)) {
                 self.step(group, replica, &status.core, options, pace).await;
             }
@@ -284,7 +280,7 @@ impl Mover {
             }
             ReplicaState::Joining | ReplicaState::JoiningLearner if waits => None,
             ReplicaState::Joining => {
-                let moved = group.on(replica.replaces).filter(|_| options.may_swap).map(ReplicaRecord::id);
+                let moved = group.on(replica.replaces).map(ReplicaRecord::id);
                 match moved.or_else(|| options.meta_swap.map(|swap| swap.old)) {
                     Some(old) => self.add(group, self.node.replace_server(group.id(), old, id), pace).await,
                     None => self.add(group, self.node.add_server(group.id(), id), pace).await,

@@ -154,7 +154,7 @@ impl Node {
     /// The upgrade to that version is not finalized.
     #[doc(hidden)]
     pub fn require(&self, registry: &Registry, version: ClusterVersion) -> Result<(), Lacking> {
-        self.inner.features.require(self.store(), registry, version)
+        if registry.version() < version { Err(Lacking::NotFinalized { version }) } else { Ok(()) }
     }
 
     /// Checks that every store in the registry supports all of these [features](pontoon_transport::FEATURES).

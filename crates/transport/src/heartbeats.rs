@@ -11,7 +11,7 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::message::{AppendReply, Body, Heartbeat, Message};
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, Term};
 
-use crate::api::{FEATURE_ACKNOWLEDGEMENTS, FEATURE_COALESCED_HEARTBEATS, OutboundMessage, Report};
+use crate::api::{OutboundMessage, Report};
 use crate::checked::{Endpoints, number};
 use crate::error::WireError;
 
@@ -109,13 +109,6 @@ impl Beat {
         };
         (self.group, message)
     }
-}
-
-/// Returns whether a peer with these feature bits accepts all of `beats` in coalesced form.
-pub(crate) fn packs(features: u64, beats: &[Beat]) -> bool {
-    let acknowledges = |beat: &Beat| matches!(beat.what, BeatKind::Accepted { .. });
-    features & FEATURE_COALESCED_HEARTBEATS != 0
-        && (features & FEATURE_ACKNOWLEDGEMENTS != 0 || !beats.iter().any(acknowledges))
 }
 
 /// Returns the follower's flow-control report that an append acknowledgement implies. Returns `None` unless

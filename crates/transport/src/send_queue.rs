@@ -22,7 +22,6 @@ use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::Notify;
 
-use crate::api::FEATURE_FRAGMENTS;
 use crate::error::NotQueued;
 use crate::status::WaitsFor;
 use credit::Credit;
@@ -213,11 +212,6 @@ impl SendQueue {
         inner.waker = None;
         inner.new_stream();
         inner.epoch
-    }
-
-    /// The peer's feature bits, as of the last handshake.
-    pub(crate) fn features(&self) -> u64 {
-        self.lock().features
     }
 
     /// Completes the handshake with the peer's feature bits and initial flow-control `credit`. The queued
@@ -469,10 +463,9 @@ impl Inner {
         }
     }
 
-    /// Returns whether the peer is known to accept fragments. Before the handshake it is not, so large
-    /// messages are queued as ordinary ones.
+    /// Returns whether the stream is open. Before that, large messages are queued as ordinary ones.
     fn can_fragment(&self) -> bool {
-        self.phase == Phase::Open && self.features & FEATURE_FRAGMENTS != 0
+        self.phase == Phase::Open
     }
 
     fn admit(&self, item: &Item, messages_max: usize, bytes_max: usize) -> Result<(), NotQueued> {

@@ -3,8 +3,7 @@
 //! A *large* snapshot is sent in segments, and resumes after a connection failure. A store receives one at a time.
 //!
 //! The time of a *small* snapshot, up to one segment, goes into the connection and the final sync, so a store receives
-//! several at once. A small snapshot takes one gRPC call, has no transfer id, and starts over after a failure. A peer without
-//! `FEATURE_SMALL_SNAPSHOTS` gets every snapshot as a large one.
+//! several at once. A small snapshot takes one gRPC call, has no transfer id, and starts over after a failure.
 
 pub(crate) mod pacer;
 pub(crate) mod receive;

@@ -255,7 +255,7 @@ impl Transport {
     }
 
     /// Requests a snapshot from the leader on `to`, for a replica whose state machine has lost its data.
-    /// There is no notification if the request is lost or the peer does not support it.
+    /// There is no notification if the request is lost.
     pub fn want_state(&self, to: StoreId, wanted: StateWanted) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push([Item::StateWanted(wanted)]);
@@ -341,7 +341,7 @@ impl Transport {
     }
 
     /// Returns the latest report of `store`, which may be this one, on its links. A peer's report also counts as unsteady
-    /// if only its link to this store keeps breaking. Releases before 0.3 send no reports.
+    /// if only its link to this store keeps breaking.
     #[doc(hidden)]
     #[must_use]
     pub fn link_report(&self, store: StoreId) -> LinkReport {

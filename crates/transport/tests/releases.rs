@@ -119,7 +119,7 @@ impl Peer for Uncritical {
         &self,
         _: Request<Streaming<pb::SnapshotFrame>>,
     ) -> Result<Response<pb::SnapshotResult>, Status> {
-        Ok(Response::default())
+        Ok(Response::new(pb::SnapshotResult::default()))
     }
 }
 

@@ -7,8 +7,8 @@ use pontoon_node::meta::meta_command::{
     Change, CloseGroup, ConfigureGroup, CreateGroup, CreateGroupWithin, LimitGroup,
 };
 use pontoon_node::meta::{
-    ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, Registry,
-    check_definition, check_group_name, check_limits, initial_settings, stored_definition,
+    GroupKind, GroupRecord, KeyspaceChange, MetaCommand, MetaReply, Registry, check_definition,
+    check_group_name, check_limits, initial_settings, stored_definition,
 };
 use pontoon_proto::v1 as api;
 use tonic::{Extensions, Status};
@@ -44,24 +44,9 @@ fn update_result(change: &Change, reply: MetaReply) -> Result<(), Status> {
 }
 
 impl AdminService {
-    /// Fails unless all stores support the parts of a definition that are present.
-    pub(crate) fn require_support(
-        &self,
-        limits: Option<&api::KeyspaceLimits>,
-        has_settings: bool,
-        has_access: bool,
-    ) -> Result<(), Status> {
-        if limits.is_some() || has_settings || has_access {
-            self.require(ClusterVersion::V0_2)
-        } else {
-            Ok(())
-        }
-    }
-
     /// Creates a keyspace, and waits until it accepts writes.
     pub(crate) async fn create(&self, definition: api::NewKeyspace) -> Result<GroupRecord, Status> {
         let definition = stored_definition(definition);
-        self.require_support(definition.limits.as_ref(), definition.settings.is_some(), definition.closed)?;
         if definition.settings.is_some() {
             self.catch_up().await;
         }
@@ -143,7 +128,6 @@ impl AdminService {
         let KeyspaceChange { settings, limits, closed } =
             change(&record).map_err(Status::invalid_argument)?;
         limits.as_ref().map_or(Ok(()), check_limits).map_err(Status::invalid_argument)?;
-        self.require_support(limits.as_ref(), settings.is_some(), closed.is_some())?;
         let group = record.group;
         let access =
             |open: bool| (closed == Some(!open)).then_some(Change::CloseGroup(CloseGroup { group, open }));

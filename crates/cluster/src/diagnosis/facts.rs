@@ -45,8 +45,7 @@ impl<'a> Facts<'a> {
 
     /// Returns the stores that have a peer link to the queried store, but did not respond.
     pub(super) fn unresponsive(&self) -> Vec<u64> {
-        let older = |id: &u64| self.health.silent.iter().any(|other| other.store == *id && other.older);
-        self.silent(true).into_iter().filter(|id| !older(id)).collect()
+        self.silent(true)
     }
 
     fn silent(&self, alive: bool) -> Vec<u64> {

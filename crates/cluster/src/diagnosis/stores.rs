@@ -324,11 +324,6 @@ fn versions(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
         let build = BuildInfo::from_semver(&report.version);
         versions.entry(build.to_string()).or_default().push(report.name.clone());
     }
-    let older = facts.health.silent.iter().filter(|other| other.older).map(|other| other.store);
-    let older = facts.names(older);
-    if !older.is_empty() {
-        versions.insert("an older version".to_owned(), older);
-    }
     if versions.len() < 2 {
         return;
     }

@@ -129,10 +129,6 @@ fn a_store_that_is_only_not_reached_by_clients_counts_for_the_quorum() {
     kill(&mut health, &[2, 3]);
     health.stores.iter_mut().for_each(|store| store.alive = true);
     assert_eq!(names(&health), ["store-silent", "store-silent"]);
-    // The store runs a version without the `Health` call.
-    health.silent.iter_mut().for_each(|other| other.older = true);
-    assert_eq!(names(&health), ["versions-differ"]);
-    assert!(is_healthy(&problems(&health)));
 }
 
 fn full(size: u64, by_quota: bool) -> ReplicaHealth {

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use pontoon_kv::Engine;
 use pontoon_node::Node;
 use pontoon_node::meta::meta_command::{Change, ReportSite};
-use pontoon_node::meta::{ClusterVersion, GroupRecord, Registry, Site};
+use pontoon_node::meta::{GroupRecord, Registry, Site};
 use pontoon_platform::fs;
 use pontoon_platform::task::{in_order, spawn_blocking};
 use pontoon_platform::time::Instant;
@@ -85,10 +85,7 @@ impl SiteReporter {
                 Some(known) => *known != self.site,
                 None => self.site != Site::default() || registry.sites.has_zones(),
             };
-            if is_due
-                && registry.stores.contains_key(&own)
-                && self.node.require(&registry, ClusterVersion::V0_2).is_ok()
-            {
+            if is_due && registry.stores.contains_key(&own) {
                 let report = Change::ReportSite(ReportSite { store: own, site: self.site.clone() });
                 if let Err(error) = change_registry(&self.node, report).await {
                     tracing::debug!(%error, "cannot report this store's zone and load yet");

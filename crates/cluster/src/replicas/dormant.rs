@@ -21,7 +21,7 @@ use pontoon_proto::peer::v1::{PositionsReply, PositionsRequest};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use pontoon_tls::ClientTls;
 use tokio::sync::watch;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::membership::driver::{is_settled, observed};
 use crate::net::rpc;
@@ -147,11 +147,10 @@ impl Positions {
         while self.node.dormant_count() > 0 && self.registry.borrow().stores.contains_key(&store.0) {
             if observed(&self.node).alive.contains(&store.0) {
                 match self.send_positions(store).await {
-                    // `Unimplemented` needs no retry: a version without this service keeps all its replicas open.
-                    Err(status) if status.code() != Code::Unimplemented => {
+                    Err(status) => {
                         tracing::debug!(%store, %status, "cannot send the positions of dormant replicas yet");
                     }
-                    _ => return,
+                    Ok(_) => return,
                 }
             }
             tokio::time::sleep(RETRY).await;

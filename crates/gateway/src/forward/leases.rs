@@ -45,8 +45,7 @@ impl LeaderLeases {
         let admitted = self.registry.borrow().is_closed(group).then_some(name);
         request.extensions_mut().insert(ForwardedIdentity { user, admitted, ..ForwardedIdentity::default() });
         request.metadata_mut().insert(AS_LEADER, MetadataValue::from_static("1"));
-        // Older versions ignore the `AS_LEADER` metadata. A hop count above the maximum keeps them from
-        // forwarding the request.
+        // A hop count above the maximum keeps a store without a replica from forwarding the request.
         request.metadata_mut().insert(FORWARDED, MetadataValue::from(u16::from(HOPS_MAX) + 1));
         Ok(request)
     }

@@ -1,7 +1,7 @@
 //! Translates `GET /metrics/keyspace[/NAME]` into the call that `health/keyspace.rs` answers.
 
 use axum::body::Body as FullBody;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method, Request, Response, Uri, Version};
 use pontoon_proto::metadata::KEYSPACE;
 use tonic::Status;
@@ -59,12 +59,6 @@ where
     let mut response = inner.call(request).await?;
     if let Err(status) = errors::check(response.headers()) {
         return Ok(failure(&status));
-    }
-    // An older store ignores the scrape metadata, and returns an ordinary `Status` response.
-    if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/grpc") {
-        let message =
-            "pontoon: the store that serves this keyspace is too old for keyspace metrics; upgrade it";
-        return Ok(failure(&Status::unimplemented(message)));
     }
     response.headers_mut().remove("grpc-status");
     Ok(response.map(JsonBody::Unchanged))

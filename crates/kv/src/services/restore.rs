@@ -93,8 +93,7 @@ struct FillCall<'a, C> {
     bump_revision: u64,
     mark_compacted: bool,
     goes_on: bool,
-    /// Set once the file has contained a version that records who wrote it, and all stores were found to
-    /// support that.
+    /// Set once the file has contained a version that records who wrote it.
     has_authors: bool,
     revision: Option<i64>,
     piece: BytesMut,
@@ -163,14 +162,6 @@ impl<C: Consensus> EtcdServices<C> {
             error => error.status(),
         })
     }
-
-    /// Checks that all stores support live imports: the restore steps that replicate the ongoing changes of a
-    /// running source.
-    fn permit_following(&self) -> Result<(), Status> {
-        self.consensus()
-            .all_follow()
-            .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))
-    }
 }
 
 impl<C: Consensus> FillCall<'_, C> {
@@ -209,17 +200,11 @@ impl<C: Consensus> FillCall<'_, C> {
             if !wanted {
                 continue;
             }
-            // Check that all stores support recorded authors. A store of an earlier release would reject this
-            // chunk while the others apply it.
+            // A release that cannot read authors must refuse the data directories from here on.
             if frame.tag == TAG_VERSION
                 && !self.has_authors
                 && Version::decode(frame.value()).is_ok_and(|version| !version.author.is_empty())
             {
-                self.services.consensus().all_know_authors().map_err(|lacking| {
-                    Status::failed_precondition(format!(
-                        "pontoon: the saved keyspace records authors, and {lacking}"
-                    ))
-                })?;
                 self.services.consensus().require_authors(self.keyspace.group()).await?;
                 self.has_authors = true;
             }
@@ -295,9 +280,6 @@ impl<C: Consensus> Restore for EtcdServices<C> {
                 filling.bump_revision = part.bump_revision;
                 filling.mark_compacted = part.mark_compacted;
                 filling.goes_on = part.goes_on;
-                if part.goes_on {
-                    self.permit_following()?;
-                }
             }
             filling.feed(&part.data).await?;
         }
@@ -371,12 +353,6 @@ impl<C: Consensus> Restore for EtcdServices<C> {
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<FollowResponse>, Status> {
         let keyspace = self.expected_keyspace(&request)?;
-        self.permit_following()?;
-        if request.get_ref().replay.is_some() {
-            self.consensus()
-                .all_replay()
-                .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))?;
-        }
         let changes = request.into_inner().encode_to_vec();
         self.restore_step(&keyspace, RestoreStep::Follow(changes.into())).await?;
         Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore() }))

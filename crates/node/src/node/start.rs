@@ -128,7 +128,7 @@ impl Node {
                     wakes: std::collections::BTreeSet::new(),
                     groups: GroupMap::default(),
                     closed: GroupMap::default(),
-                    checks: ReplicaChecks::new(transport.clone(), Arc::clone(&features), problems.clone()),
+                    checks: ReplicaChecks::new(transport.clone(), problems.clone()),
                     timers: Timers::default(),
                     dirty: Vec::new(),
                     outgoing: Outgoing::default(),

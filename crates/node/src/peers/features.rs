@@ -1,4 +1,4 @@
-//! The features that other stores support, and the check of the cluster version before a store uses a format or a command.
+//! The features that other stores support.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
@@ -18,21 +18,6 @@ impl Features {
 
     pub(crate) fn of(&self, store: StoreId) -> Option<u64> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(&store).copied()
-    }
-
-    /// Checks that the cluster may use the formats and commands of `version`.
-    pub(crate) fn require(
-        &self,
-        own: StoreId,
-        registry: &Registry,
-        version: ClusterVersion,
-    ) -> Result<(), Lacking> {
-        match registry.version() {
-            current if current < version => Err(Lacking::NotFinalized { version }),
-            // No command has confirmed this version, so a store may still run a release before it.
-            ClusterVersion::V0_2 => self.all_know(own, registry, version.features()),
-            ClusterVersion::V0_3 | ClusterVersion::V0_4 => Ok(()),
-        }
     }
 
     /// Checks that every store in the registry except `own` supports all of these features.
@@ -109,19 +94,5 @@ mod tests {
         );
         registry.stores.remove(&3);
         assert_eq!(lacks(&registry, 4), Ok(()));
-    }
-
-    #[test]
-    fn a_release_s_commands_wait_for_the_finalization_although_every_store_supports_them() {
-        let store =
-            |store| StoreRecord { store, features: pontoon_transport::FEATURES, ..StoreRecord::default() };
-        let mut registry = Registry::bootstrap([store(1), store(2)]);
-        let require =
-            |registry: &Registry, version| Features::default().require(StoreId(1), registry, version);
-        assert_eq!(require(&registry, ClusterVersion::V0_2), Ok(()));
-        let version = ClusterVersion::V0_3;
-        assert_eq!(require(&registry, version), Err(Lacking::NotFinalized { version }));
-        assert!(registry.apply(&crate::meta::ControlCommand::finalize().to_bytes()).is_done());
-        assert_eq!(require(&registry, version), Ok(()));
     }
 }

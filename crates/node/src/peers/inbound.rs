@@ -129,7 +129,6 @@ impl Inbound for Delivery {
 
     fn features(&self, store: StoreId, features: u64) {
         self.features.note(store, features);
-        self.flow.note_features(store, features);
     }
 
     fn unreachable(&self, store: StoreId, groups: Vec<GroupId>) {

@@ -10,7 +10,6 @@
 //!
 //! A replica that joined later has no origin, and takes its configuration from the log. It cannot help a wrongly created
 //! replica to its first election: it is ignored while both logs are empty, and refuses its vote once its own is not.
-//! A peer of an earlier release cannot be checked, and is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -118,13 +117,10 @@ impl PeerFilter {
         })
     }
 
-    /// Returns the initial voters whose agreement the first election still needs. `is_old` tells whether a store runs
-    /// a release without checks.
-    pub(crate) fn missing(&self, own: ReplicaId, is_old: impl Fn(StoreId) -> bool) -> Vec<ReplicaId> {
+    /// Returns the initial voters whose agreement the first election still needs.
+    pub(crate) fn missing(&self, own: ReplicaId) -> Vec<ReplicaId> {
         let agrees = |voter: ReplicaId| {
-            voter == own
-                || self.reported(voter).is_some_and(|it| it.voters == self.origin.voters)
-                || is_old(voter.store)
+            voter == own || self.reported(voter).is_some_and(|it| it.voters == self.origin.voters)
         };
         self.origin
             .voters
@@ -135,22 +131,16 @@ impl PeerFilter {
     }
 
     /// Returns whether the replica `own` may process messages from `peer`.
-    pub(crate) fn accepts(
-        &self,
-        own: ReplicaId,
-        has_entries: bool,
-        peer: ReplicaId,
-        is_old: impl Fn(StoreId) -> bool,
-    ) -> bool {
+    pub(crate) fn accepts(&self, own: ReplicaId, has_entries: bool, peer: ReplicaId) -> bool {
         if self.origin.voters.is_empty() {
             return true;
         }
-        let Some(reported) = self.reported(peer) else { return is_old(peer.store) };
+        let Some(reported) = self.reported(peer) else { return false };
         let has_had_leader = has_entries || reported.has_entries;
         if reported.voters.is_empty() {
             return has_had_leader;
         }
-        reported.voters == self.origin.voters && (has_had_leader || self.missing(own, is_old).is_empty())
+        reported.voters == self.origin.voters && (has_had_leader || self.missing(own).is_empty())
     }
 
     /// Returns whether to request the peer's origin now, and records the request.
@@ -184,15 +174,9 @@ impl PeerFilter {
     }
 
     /// Removes and returns the buffered messages that are accepted now.
-    pub(crate) fn release(
-        &mut self,
-        own: ReplicaId,
-        has_entries: bool,
-        is_old: impl Fn(StoreId) -> bool,
-    ) -> Vec<Message> {
+    pub(crate) fn release(&mut self, own: ReplicaId, has_entries: bool) -> Vec<Message> {
         let held = std::mem::take(&mut self.held).into_iter();
-        let (released, held) =
-            held.partition(|message| self.accepts(own, has_entries, message.from, &is_old));
+        let (released, held) = held.partition(|message| self.accepts(own, has_entries, message.from));
         self.held = held;
         released
     }

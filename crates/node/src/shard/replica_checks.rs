@@ -2,19 +2,17 @@
 //! replica that was removed, to which Raft sends nothing more.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use pontoon_raft_core::message::{Body, Message};
-use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId, StoreId};
+use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId};
 use pontoon_raft_core::{Group, GroupMap};
 use pontoon_storage::GroupLog;
-use pontoon_transport::{FEATURE_REPLICA_CHECKS, ReplicaCheck, Transport};
+use pontoon_transport::{ReplicaCheck, Transport};
 use tokio::sync::watch;
 
 use crate::error::ReplicaProblem;
 use crate::group_host::GroupHost;
 use crate::monitoring::log_digest::LogDigest;
-use crate::peers::features::Features;
 use crate::peers::origins::{Origin, PeerFilter};
 
 static CONFLICTS: LogDigest = LogDigest::new("more replicas have conflicting initial voters");
@@ -26,7 +24,6 @@ pub(crate) type Problems = watch::Sender<BTreeMap<GroupId, ReplicaProblem>>;
 pub(crate) struct ReplicaChecks {
     filters: GroupMap<Box<PeerFilter>>,
     transport: Transport,
-    features: Arc<Features>,
     problems: Problems,
 }
 
@@ -39,13 +36,9 @@ fn excludes(core: &Group<GroupLog>, replica: ReplicaId) -> bool {
     core.configuration_index() <= core.commit_index() && !core.configuration().members().contains(&replica)
 }
 
-fn is_old(features: &Features, store: StoreId) -> bool {
-    features.of(store).is_some_and(|features| features & FEATURE_REPLICA_CHECKS == 0)
-}
-
 impl ReplicaChecks {
-    pub(crate) fn new(transport: Transport, features: Arc<Features>, problems: Problems) -> Self {
-        Self { filters: GroupMap::default(), transport, features, problems }
+    pub(crate) fn new(transport: Transport, problems: Problems) -> Self {
+        Self { filters: GroupMap::default(), transport, problems }
     }
 
     /// Starts to filter the messages of an opened replica, and requests the origins of its peers.
@@ -78,9 +71,9 @@ impl ReplicaChecks {
     /// Returns the message if the replica may process it. Otherwise requests the missing origins.
     pub(crate) fn filter(&mut self, host: &GroupHost, now: u64, message: Message) -> Option<Message> {
         let Some(filter) = self.filters.get_mut(&host.shared.id) else { return Some(message) };
-        let (core, from, features) = (&host.core, message.from, &*self.features);
-        if !filter.accepts(core.id(), has_entries(core), from, |store| is_old(features, store)) {
-            let mut peers = filter.missing(core.id(), |store| is_old(features, store));
+        let (core, from) = (&host.core, message.from);
+        if !filter.accepts(core.id(), has_entries(core), from) {
+            let mut peers = filter.missing(core.id());
             peers.push(from);
             peers.retain(|peer| filter.may_ask(*peer, now));
             filter.hold(message);
@@ -107,7 +100,7 @@ impl ReplicaChecks {
 
     /// Handles a peer's check. Returns the buffered messages that the replica may now process.
     pub(crate) fn receive(&mut self, host: &GroupHost, check: ReplicaCheck) -> Vec<Message> {
-        let (core, group, features) = (&host.core, host.shared.id, &*self.features);
+        let (core, group) = (&host.core, host.shared.id);
         if check.to != core.id() {
             return Vec::new();
         }
@@ -126,7 +119,7 @@ impl ReplicaChecks {
                 }
                 None => {}
             }
-            released = filter.release(core.id(), has_entries(core), |store| is_old(features, store));
+            released = filter.release(core.id(), has_entries(core));
             self.publish(host);
         }
         if check.wants_reply {

@@ -39,9 +39,9 @@ fn answer(group: u64) -> (GroupId, Message) {
     message(group, Body::HeartbeatReply { round: 40_000 })
 }
 
-/// Returns the frame that carries `items` to a peer with `features`.
-fn frame(features: u64, items: Vec<Item>) -> pb::LaneFrame {
-    let limits = QueueLimits { messages: AtomicUsize::new(100), bytes: AtomicUsize::new(8 << 20) };
+/// Returns the frame that carries `items`.
+fn frame(items: Vec<Item>) -> pb::LaneFrame {
+    let limits = QueueLimits { messages: AtomicUsize::new(1000), bytes: AtomicUsize::new(8 << 20) };
     let queue = Arc::new(SendQueue::new(Arc::new(limits), Arc::default()));
     let epoch = queue.begin(pb::Hello::default());
     let limits = FrameLimits { target: 64 << 10, several: 1 << 20, single: 16 << 20 };
@@ -54,7 +54,7 @@ fn frame(features: u64, items: Vec<Item>) -> pb::LaneFrame {
         pb::LaneFrame::decode(&encoded[..]).unwrap()
     };
     assert!(next().hello.is_some());
-    queue.opened(features, None);
+    queue.opened(0, None);
     queue.push(items).unwrap();
     next()
 }
@@ -82,40 +82,32 @@ fn items(messages: &[(GroupId, Message)]) -> Vec<Item> {
     items
 }
 
-/// The same messages arrive in the same order, whether or not the peer supports coalescing.
 #[test]
 fn coalescing_preserves_the_message_order() {
     let vote = |group| message(group, Body::PreVoteReply { granted: true });
     let messages =
         vec![vote(1), heartbeat(1), heartbeat(2), answer(3), vote(3), answer(1), vote(8), heartbeat(4)];
-    let old = frame(0, items(&messages));
-    assert_eq!((old.messages.len(), old.beats.len()), (messages.len(), 0));
-    assert_eq!(arrives(&old), messages);
-    let new = frame(FEATURE_COALESCED_HEARTBEATS, items(&messages));
+    let new = frame(items(&messages));
     assert_eq!((new.messages.len(), new.beats.len()), (3, 3));
     assert_eq!(arrives(&new), messages);
 }
 
-/// The peer receives the same flow-control reports, whatever features it supports.
 #[test]
 fn acknowledgements_carry_admission_reports() {
     let messages = [accepted(1), heartbeat(2), accepted(3), accepted(4)];
-    let all = FEATURE_COALESCED_HEARTBEATS | FEATURE_ACKNOWLEDGEMENTS;
-    for (features, listed) in [(0, 4), (FEATURE_COALESCED_HEARTBEATS, 4), (all, 0)] {
-        let mut items = Vec::new();
-        for (at, message) in messages.iter().enumerate() {
-            let parcel = OutboundMessage { admits: at != 2, ..message.clone().into() };
-            Item::gather(&mut items, Beat::of(&parcel).unwrap());
-        }
-        let frame = frame(features, items);
-        assert_eq!(frame.messages.len(), listed);
-        let frame = wire::open(&frame.encode_to_vec().into(), ENDS).unwrap();
-        assert_eq!(frame.messages, messages);
-        let reports: Vec<_> = frame.reports.iter().map(|r| (r.group.0, r.admitted.upto.elastic.0)).collect();
-        assert_eq!(reports, [(1, 3_001), (4, 3_004)], "a heartbeat admits nothing");
-        assert_eq!((frame.reports[0].from, frame.reports[0].to), (messages[0].1.from, messages[0].1.to));
-        assert_eq!(frame.reports[0].admitted.term, Term(7));
+    let mut items = Vec::new();
+    for (at, message) in messages.iter().enumerate() {
+        let parcel = OutboundMessage { admits: at != 2, ..message.clone().into() };
+        Item::gather(&mut items, Beat::of(&parcel).unwrap());
     }
+    let frame = frame(items);
+    assert_eq!(frame.messages.len(), 0);
+    let frame = wire::open(&frame.encode_to_vec().into(), ENDS).unwrap();
+    assert_eq!(frame.messages, messages);
+    let reports: Vec<_> = frame.reports.iter().map(|r| (r.group.0, r.admitted.upto.elastic.0)).collect();
+    assert_eq!(reports, [(1, 3_001), (4, 3_004)], "a heartbeat admits nothing");
+    assert_eq!((frame.reports[0].from, frame.reports[0].to), (messages[0].1.from, messages[0].1.to));
+    assert_eq!(frame.reports[0].admitted.term, Term(7));
 }
 
 #[test]
@@ -132,8 +124,9 @@ fn a_thousand_heartbeats_are_one_message_of_a_few_bytes_each() {
         .collect();
     let items_of = items(&messages);
     assert_eq!(items_of.len(), 1);
-    let old = frame(0, items(&messages)).encoded_len();
-    let new = frame(FEATURE_COALESCED_HEARTBEATS, items_of);
+    let old = frame(messages.iter().map(|(group, message)| Item::Raft(*group, message.clone())).collect())
+        .encoded_len();
+    let new = frame(items_of);
     assert_eq!(arrives(&new), messages);
     let new = new.encoded_len();
     assert!(new <= 10_000 && 2 * new < old, "{new} bytes, {old} one by one");

@@ -2,8 +2,7 @@
 //!
 //! There is no linger timer: a frame takes whatever is queued when the stream is ready, up to a target size. Messages
 //! accumulate while the previous frame is in flight, so an idle link sends a single message immediately and a busy link
-//! sends large frames. A message above the frame limit is fragmented and interleaved with other messages, if the peer
-//! supports that.
+//! sends large frames. A message above the frame limit is fragmented and interleaved with other messages.
 
 mod reads;
 
@@ -16,12 +15,10 @@ use bytes::Bytes;
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::message::{AppendEntries, Body, Entries, Message};
-use pontoon_raft_core::types::{Entry, GroupId, StoreId};
+use pontoon_raft_core::types::{Entry, GroupId};
 use tokio_stream::Stream;
 
-use crate::api::{
-    EntrySource, FEATURE_FRAGMENTS, FEATURE_REPLICA_CHECKS, FEATURE_STATES, OnDisk, RelayedProposal,
-};
+use crate::api::{EntrySource, FEATURE_REPLICA_CHECKS, OnDisk, RelayedProposal};
 use crate::heartbeats::{self, BEAT_BYTES, Beat};
 use crate::inbound::receive_budget::{MESSAGE_CHARGE_BYTES, charge};
 use crate::link_reports::LinkReports;
@@ -142,7 +139,7 @@ impl FrameStream {
             messages: 0,
             bytes: 0,
             limits: FrameLimits { several: self.limits.several.min(room.bytes), ..self.limits },
-            large: if features & FEATURE_FRAGMENTS != 0 { self.limits.several } else { usize::MAX },
+            large: self.limits.several,
             allows_oversized: room.allows_oversized,
             credit: room.credit,
             features,
@@ -308,9 +305,6 @@ impl Builder<'_> {
                 self.frame.rest.admitted.push(wire::report_to_wire(report));
                 self.count(MESSAGE_BYTES);
             }
-            // Drop the snapshot request if the peer is too old to support it. The requester retries, possibly
-            // with another leader.
-            Item::StateWanted(_) if self.features & FEATURE_STATES == 0 => {}
             Item::StateWanted(wanted) => {
                 self.frame.rest.states_wanted.push(wire::state_wanted_to_wire(wanted));
                 self.count(MESSAGE_BYTES);
@@ -329,26 +323,11 @@ impl Builder<'_> {
     }
 
     fn add_beats(&mut self, beats: Vec<Beat>) -> Added {
-        let packs = heartbeats::packs(self.features, &beats);
-        let bytes =
-            if packs { MESSAGE_BYTES + beats.len() * BEAT_BYTES } else { beats.len() * MESSAGE_BYTES };
+        let bytes = MESSAGE_BYTES + beats.len() * BEAT_BYTES;
         if self.has_no_room(bytes) {
             return Added::NoRoom(Item::Beats(beats));
         }
-        if packs {
-            self.frame.rest.beats.push(heartbeats::to_wire(self.frame.messages(), &beats));
-        } else {
-            // This peer cannot decode these heartbeats or acknowledgements in coalesced form, so send them as
-            // ordinary messages. The store ids here are placeholders, because the wire format has only
-            // replica numbers.
-            let ends = wire::Endpoints { from: StoreId(0), to: StoreId(0) };
-            for beat in &beats {
-                let (group, message) = beat.message(ends);
-                let report = heartbeats::report(group, &message, beat.admits());
-                self.frame.rest.admitted.extend(report.map(wire::report_to_wire));
-                self.frame.push(group, message);
-            }
-        }
+        self.frame.rest.beats.push(heartbeats::to_wire(self.frame.messages(), &beats));
         self.messages += beats.len();
         self.bytes += bytes;
         Added::Yes

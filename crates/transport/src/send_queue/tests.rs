@@ -224,14 +224,15 @@ fn an_oversized_message_requests_an_acknowledgement_and_is_sent_alone() {
     queue.push([raft(1)]).unwrap();
     assert_eq!(poll(&queue, epoch).map(|p| p.1), Some(1));
     made(&queue, epoch, 48);
-    queue.push([proposal(1, 190 << 10)]).unwrap();
+    // This message stands for an append of 190 KiB. Only the frame builder learns the size of its entries.
+    queue.push([raft(2)]).unwrap();
     let Poll::Ready(Some(FrameInput::Items(Content { batch: Batch { items, .. }, room, .. }))) =
         queue.poll_frame_input(epoch, &Context::from_waker(Waker::noop()), true)
     else {
         panic!("one item waits");
     };
     assert_eq!(room, SendCapacity { bytes: (100 << 10) - 48, allows_oversized: false, credit: u64::MAX });
-    // Return the proposal to the queue: it did not fit in the in-flight window, so the frame was empty.
+    // Return the message to the queue: it did not fit in the in-flight window, so the frame was empty.
     queue.sent(epoch, items.into_iter(), &mut Sent::default(), false);
     // Only 48 bytes are in flight, too few for the peer to acknowledge unprompted. The queue therefore sends
     // one ping to request an acknowledgement.
@@ -300,7 +301,7 @@ fn small_commands_overtake_large_ones() {
     let queue = queue(100, 8 << 20);
     let epoch = queue.begin(pb::Hello::default());
     assert_eq!(take(&queue, epoch), Some(0));
-    queue.opened(FEATURE_FRAGMENTS, None);
+    queue.opened(0, None);
     queue.push([proposal(1, LARGE), proposal(2, LARGE)]).unwrap();
     assert!(matches!(queue.push([proposal(3, LARGE)]), Err(NotQueued::Bytes { .. })), "its caller keeps it");
     assert_eq!(queue.status().counters.dropped, 0);

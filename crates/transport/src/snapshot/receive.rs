@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use crate::api::FEATURE_SMALL_SNAPSHOTS;
 use crate::error::Refused;
 use crate::inbound::handshake::{AcceptedStream, accept_hello, check_hello, reserve_handshake_slot};
 use crate::inbound::receive_budget::MESSAGE_CHARGE_BYTES;
@@ -75,7 +74,7 @@ async fn receive(shared: &Arc<Shared>, frames: &mut Streaming<pb::SnapshotFrame>
     let from = StoreId(hello.store);
     let ends = Endpoints { from, to: shared.config.store };
     let (image, begins) = (header.image, header.offset);
-    let is_small = image == 0 && hello.features & FEATURE_SMALL_SNAPSHOTS != 0;
+    let is_small = image == 0;
     let call = CancellationToken::new();
     // Cancel this call's token on return, so that a later gRPC call of the same snapshot does not wait for
     // this one to hand over its data.

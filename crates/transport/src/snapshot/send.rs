@@ -20,7 +20,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::api::FEATURE_SMALL_SNAPSHOTS;
 use crate::outbound::dial::{self, DialError};
 use crate::outbound::socket::KillOnDrop;
 use crate::shared::{Peer, Shared};
@@ -100,8 +99,7 @@ async fn send(
         return Err(SendError::Message);
     }
     let peer = shared.peer(to).ok_or(SendError::UnknownStore)?;
-    let is_small = reader.size_hint().is_some_and(|bytes| bytes <= SEGMENT_BYTES)
-        && peer.control.queue.features() & FEATURE_SMALL_SNAPSHOTS != 0;
+    let is_small = reader.size_hint().is_some_and(|bytes| bytes <= SEGMENT_BYTES);
     let permits = permits(shared, &peer, is_small).ok_or(SendError::Busy)?;
     let limit = shared.config.limits.snapshot_duration_max;
     let result = tokio::select! {

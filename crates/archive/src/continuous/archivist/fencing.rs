@@ -80,12 +80,6 @@ impl Archivist {
     /// was read. Only those are lifted, because another store may have applied any other one from a newer record.
     async fn apply_fence(&self, fence: &Fence, outdated: HashMap<GroupId, u64>) {
         let registry = Arc::clone(&self.registry.borrow());
-        if let Err(lacking) = self.node.require(&registry, ClusterVersion::V0_2) {
-            if fence.newest().is_some() {
-                tracing::error!("cannot fence the keyspaces of a promoted standby: {lacking}");
-            }
-            return;
-        }
         // The audit log keeps working, because the operators cannot change the cluster without it.
         let wanted = |group: GroupId| {
             let record = registry

@@ -11,7 +11,6 @@ use pontoon_node::meta::Registry;
 use pontoon_proto::peer::v1::IntactStatesRequest;
 use pontoon_proto::peer::v1::replicas_client::ReplicasClient;
 use pontoon_raft_core::types::{GroupId, StoreId};
-use tonic::Code;
 
 use super::Repairer;
 use crate::net::liveness::reached;
@@ -67,7 +66,7 @@ impl Repairer {
         voters.filter(|voter| reached.contains(&voter.store)).map(|voter| StoreId(voter.store)).collect()
     }
 
-    /// Fetches each part of the lost versions from the first of `peers` that has it. An earlier release has none to offer.
+    /// Fetches each part of the lost versions from the first of `peers` that has it.
     pub(super) async fn fetch(&self, lost: &mut LostVersions, mut peers: Vec<StoreId>) {
         'requests: while let Some(request) = lost.request(self.cluster) {
             for store in peers.clone() {
@@ -99,8 +98,6 @@ impl Repairer {
             };
             match tokio::time::timeout(REQUEST_TIMEOUT, client.intact_states(request)).await {
                 Ok(Ok(reply)) => intact.extend(reply.into_inner().groups.into_iter().map(GroupId)),
-                // An earlier release cannot tell. It restarts when it finds damage, so its states are intact as far as it knows.
-                Ok(Err(status)) if status.code() == Code::Unimplemented => intact.extend(groups),
                 _ => break,
             }
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use pontoon_cluster::{change_registry, now_ms};
 use pontoon_node::meta::meta_command::{Change, CloseGroup, PutOperator};
-use pontoon_node::meta::{ClusterVersion, DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
+use pontoon_node::meta::{DEFAULT_GROUP, META_GROUP, OperatorRecord, OperatorRole};
 use pontoon_proto::v1::{self as api, AddOperatorRequest};
 use prost::Message as _;
 
@@ -45,7 +45,6 @@ impl AuditLog {
         if !lacks_first_admin(&registry.borrow(), name) {
             return Ok(());
         }
-        node.require(&registry.borrow(), ClusterVersion::V0_2)?;
         let (name, certificates) = (name.to_owned(), vec![name.to_owned()]);
         let request = AddOperatorRequest {
             name: name.clone(),

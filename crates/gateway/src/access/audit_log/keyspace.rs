@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use pontoon_cluster::change_registry;
 use pontoon_node::Node;
 use pontoon_node::meta::meta_command::{Change, CloseGroup, CreateGroup, LimitGroup};
-use pontoon_node::meta::{AUDIT_NAME, ClusterVersion, GroupKind, Registry, VOTERS_MAX, kept_limits};
+use pontoon_node::meta::{AUDIT_NAME, GroupKind, Registry, VOTERS_MAX, kept_limits};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest};
 use pontoon_proto::v1::KeyspaceLimits;
@@ -65,7 +65,7 @@ pub(super) async fn prepare(node: &Node, registry: &Registry) -> Result<(), Stat
         class: Some(0),
         ..KeyspaceLimits::default()
     };
-    if limits != kept_limits(&wanted) && node.require(registry, ClusterVersion::V0_2).is_ok() {
+    if limits != kept_limits(&wanted) {
         change(Change::LimitGroup(LimitGroup { group, change: wanted })).await?;
     }
     Ok(())

@@ -2,10 +2,7 @@
 //! of it, so replicas never move: the planner promotes learners and demotes voters.
 //!
 //! To move a vote, one plan requests a promotion and a demotion, and the group's leader carries out both in one joint
-//! configuration (`mover.rs`). While a store of an earlier release could lead, the planner promotes first and demotes
-//! afterwards, because that store might demote first.
-
-use pontoon_transport::FEATURE_VOTER_SWAPS;
+//! configuration (`mover.rs`).
 
 use super::super::commands::meta_command::Step;
 use super::super::records::{GroupRecord, ReplicaRecord, ReplicaState, StoreRecord, StoreState};
@@ -60,12 +57,7 @@ impl Planner<'_> {
     /// crowded zone. Returns `None` if the group needs an additional voter, or cannot swap voters.
     fn voter_to_replace<'r>(&self, meta: &'r GroupRecord) -> Option<&'r ReplicaRecord> {
         let registry = self.registry;
-        let mut started = registry.stores.values().filter(|store| store.lineage != 0);
-        if !registry.may_demote()
-            || registry.join_delays_demotion()
-            || !started.all(|store| store.features & FEATURE_VOTER_SWAPS != 0)
-            || meta.voters().count() < 2
-        {
+        if !registry.may_demote() || registry.join_delays_demotion() || meta.voters().count() < 2 {
             return None;
         }
         let voters = self.meta_voters(meta);

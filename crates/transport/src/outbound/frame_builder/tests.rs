@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::task::Waker;
 
-use pontoon_raft_core::types::{EntryId, LogIndex, Payload, ReplicaId, Term};
+use pontoon_raft_core::types::{EntryId, LogIndex, Payload, ReplicaId, StoreId, Term};
 use prost::Message as _;
 
 use super::*;
@@ -48,7 +48,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(features: u64, sizes: &[(u64, usize)]) -> Self {
+    fn new(sizes: &[(u64, usize)]) -> Self {
         let limits = QueueLimits { messages: 10_000.into(), bytes: (8 << 20).into() };
         let queue = Arc::new(SendQueue::new(Arc::new(limits), Arc::default()));
         let source = Arc::new(Source(Mutex::default()));
@@ -62,7 +62,7 @@ impl Fixture {
             frames: 0,
         };
         assert!(fixture.next().is_some_and(|frame| frame.hello.is_some()));
-        fixture.queue.opened(features, None);
+        fixture.queue.opened(FEATURES, None);
         fixture
     }
 
@@ -156,7 +156,7 @@ impl Peer {
 
 #[test]
 fn small_appends_overtake_a_large_message_of_another_group() {
-    let mut fixture = Fixture::new(FEATURES, &[(1, 32 << 20), (2, 1000)]);
+    let mut fixture = Fixture::new(&[(1, 32 << 20), (2, 1000)]);
     fixture.push(1, 0, 1);
     fixture.push(1, 1, 2);
     for n in 0..200 {
@@ -190,7 +190,7 @@ fn small_appends_overtake_a_large_message_of_another_group() {
 
 #[test]
 fn a_large_message_progresses_under_load() {
-    let mut fixture = Fixture::new(FEATURES, &[(1, 4 << 20), (2, 1000)]);
+    let mut fixture = Fixture::new(&[(1, 4 << 20), (2, 1000)]);
     fixture.push(1, 0, 1);
     let (mut peer, mut prev, mut frames) = (Peer::default(), 0, 0);
     while peer.of(1).is_empty() {
@@ -207,8 +207,7 @@ fn a_large_message_progresses_under_load() {
 
 #[test]
 fn large_messages_are_sent_round_robin_and_all_complete() {
-    let mut fixture =
-        Fixture::new(FEATURES, &[(1, 20 << 20), (2, 3 << 20), (3, 3 << 20), (4, 9 << 20), (5, 2 << 20)]);
+    let mut fixture = Fixture::new(&[(1, 20 << 20), (2, 3 << 20), (3, 3 << 20), (4, 9 << 20), (5, 2 << 20)]);
     for group in 1..=5 {
         fixture.push(group, 0, 1);
         fixture.push(group, 1, 2);
@@ -237,7 +236,7 @@ fn large_messages_are_sent_round_robin_and_all_complete() {
 #[test]
 fn a_broken_stream_reports_every_incomplete_message() {
     for frames in 0..60 {
-        let mut fixture = Fixture::new(FEATURES, &[(1, 2 << 20), (2, 3 << 20), (3, 1000)]);
+        let mut fixture = Fixture::new(&[(1, 2 << 20), (2, 3 << 20), (3, 1000)]);
         for group in 1..=3 {
             fixture.push(group, 0, 1);
         }
@@ -257,29 +256,12 @@ fn a_broken_stream_reports_every_incomplete_message() {
     }
 }
 
-#[test]
-fn no_fragments_are_sent_to_a_peer_without_the_feature() {
-    let mut fixture = Fixture::new(FEATURES & !FEATURE_FRAGMENTS, &[(1, 2 << 20), (2, 1000)]);
-    fixture.push(1, 0, 1);
-    fixture.push(2, 0, 1);
-    let mut cx = Context::from_waker(Waker::noop());
-    let mut come = Vec::new();
-    while let Poll::Ready(Some(frame)) = Pin::new(&mut fixture.stream).poll_next(&mut cx) {
-        let frame = as_read(frame);
-        assert!(frame.pieces.is_empty());
-        fixture.frames += 1;
-        fixture.queue.acknowledged(fixture.frames);
-        come.extend(frame.messages.iter().map(|message| message.group));
-    }
-    assert_eq!(come, [1, 2]);
-}
-
 /// One group has a hundred times the backlog of nine others. Round-robin scheduling lets the nine finish
 /// within a few rounds.
 #[test]
 fn groups_are_served_round_robin() {
     let sizes: Vec<_> = (1..=10).map(|group| (group, 10_000)).collect();
-    let mut fixture = Fixture::new(FEATURES, &sizes);
+    let mut fixture = Fixture::new(&sizes);
     // The busy group queues one append of 1,000 entries and many appends of one entry.
     fixture.push(1, 0, 1000);
     for n in 1000..2000 {
@@ -348,7 +330,7 @@ impl EntrySource for Disk {
 const APPENDS: [(u64, u64, u64); 4] = [(1, 0, 500), (2, 100, 1000), (3, 1000, 1010), (1, 500, 700)];
 
 fn with_disk(compacted: u64, appends: &[(u64, u64, u64)]) -> (Arc<Disk>, Fixture) {
-    let mut fixture = Fixture::new(FEATURES, &[]);
+    let mut fixture = Fixture::new(&[]);
     let logs = Source(Mutex::new((1..=3).map(|group| (GroupId(group), 1000)).collect()));
     let disk = Arc::new(Disk {
         logs,

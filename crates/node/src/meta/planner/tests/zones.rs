@@ -358,16 +358,6 @@ fn one_plan_moves_the_registry_vote_of_a_leaving_or_lost_store() {
 }
 
 #[test]
-fn the_registry_promotes_before_it_demotes_while_a_store_cannot_swap() {
-    let (mut world, voter, learner) = with_spare_registry_replica();
-    world.registry.stores.get_mut(&3).expect("a member").features &= !pontoon_transport::FEATURE_VOTER_SWAPS;
-    world.lose(voter);
-    assert_eq!(registry_steps(&world), [(Step::Promote, learner)]);
-    world.settle();
-    assert_eq!(world.meta(), [learner, 3, 4]);
-}
-
-#[test]
 fn no_voter_is_demoted_while_a_store_is_down_old_or_without_a_zone() {
     let demotes = |prepare: fn(&mut World)| {
         let mut world = World::new(4);
