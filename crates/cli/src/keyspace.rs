@@ -243,12 +243,8 @@ async fn describe(name: String, global: &Global) -> anyhow::Result<()> {
     let request = DescribeKeyspaceRequest { name };
     let answer =
         ask(global, Retry::Always, async |client| client.describe_keyspace(request.clone()).await).await?;
-    let mut keyspace = answer.keyspace.unwrap_or_default();
-    // A store before 0.2.0 reports this setting only among the limits.
-    keyspace.settings.get_or_insert_default().record_authors |=
-        limits.limits.is_some_and(|limits| limits.record_authors());
     let description = Description {
-        keyspace: keyspace.into(),
+        keyspace: answer.keyspace.unwrap_or_default().into(),
         revision: answer.revision,
         compact_revision: answer.compact_revision,
         keys: answer.keys,

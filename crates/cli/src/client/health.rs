@@ -5,13 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_proto::v1::status_response::View;
-use pontoon_proto::v1::{
-    ClusterStatus, GroupHealth, HealthRequest, HealthResponse, ListStoresRequest, SilentStore, StatusRequest,
-    StoreState, StoreSummary,
-};
+use pontoon_proto::v1::{HealthRequest, HealthResponse, ListStoresRequest, StoreSummary};
 use tokio::time::timeout;
-use tonic::{Code, Response};
 
 use crate::Global;
 use crate::connect::{Dialer, Retry, ask, endpoint};
@@ -27,23 +22,9 @@ const ISOLATED_TIMEOUT: Duration = Duration::from_secs(1);
 /// No store responds, or there is no such group.
 pub(crate) async fn health(global: &Global, group: &str) -> anyhow::Result<HealthResponse> {
     let request = HealthRequest { group: group.to_owned(), ..HealthRequest::default() };
-    let answer = ask(global, Retry::Always, async |client| match client.health(request.clone()).await {
-        Ok(answer) => Ok(Response::new(Some(answer.into_inner()))),
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-        Err(status) => Err(status),
-    });
-    if let Some(mut health) = answer.await? {
-        add_isolated_stores(global, &request, &mut health).await?;
-        return Ok(health);
-    }
-    // The store is too old for the `Health` call, so build a reduced health report from its `Status`
-    // response.
-    let request = StatusRequest::default();
-    let answer = ask(global, Retry::Always, async |client| client.status(request.clone()).await).await?;
-    match answer.view {
-        Some(View::Cluster(status)) => Ok(of_status(status)),
-        _ => anyhow::bail!("unexpected response from the store; it probably runs a different version"),
-    }
+    let mut health = ask(global, Retry::Always, async |client| client.health(request.clone()).await).await?;
+    add_isolated_stores(global, &request, &mut health).await?;
+    Ok(health)
 }
 
 /// Asks the stores that the queried store cannot reach at their client addresses, and adds their reports. This tells a store that
@@ -76,35 +57,6 @@ async fn add_isolated_stores(
         health.reports.insert(at, report);
     }
     Ok(())
-}
-
-fn of_status(status: ClusterStatus) -> HealthResponse {
-    let is_member = |store: &&StoreSummary| matches!(store.state(), StoreState::Member | StoreState::Leaving);
-    let silent = |store: &StoreSummary| SilentStore {
-        store: store.store,
-        reason: if store.alive { "older" } else { "no connection" }.to_owned(),
-        older: store.alive,
-    };
-    let leaderless = status.groups.iter().filter(|group| group.leader.is_none() && group.applied.is_some());
-    let unwell: Vec<_> = leaderless
-        .map(|group| GroupHealth {
-            group: group.group.clone(),
-            group_id: group.group_id,
-            kind: group.kind,
-            stores: group.replicas.clone(),
-            ..GroupHealth::default()
-        })
-        .collect();
-    HealthResponse {
-        cluster: status.cluster,
-        silent: status.stores.iter().filter(is_member).map(silent).collect(),
-        groups: status.groups.len() as u64,
-        groups_without_leader: unwell.len() as u64,
-        unwell_total: unwell.len() as u64,
-        unwell,
-        stores: status.stores,
-        ..HealthResponse::default()
-    }
 }
 
 /// The stores' names by their ids.

@@ -7,12 +7,9 @@ use futures_util::{StreamExt as _, stream};
 use pontoon_cluster::Endpoint;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::{
-    CreateKeyspaceRequest, CreateManyRequest, DeleteKeyspaceRequest, KeyspaceOutcome, NewKeyspace,
-};
-use tonic::Code;
+use pontoon_proto::v1::{CreateManyRequest, DeleteKeyspaceRequest, KeyspaceOutcome, NewKeyspace};
 
-use crate::connect::{Dialer, StoreChannel, refusal};
+use crate::connect::{Dialer, refusal};
 use crate::progress::Progress;
 
 /// The number of keyspaces in each request of a bulk stream.
@@ -44,15 +41,8 @@ pub async fn create_keyspaces(
         .chunks(BATCH)
         .map(|batch| CreateManyRequest { keyspaces: batch.iter().map(new).collect() })
         .collect();
-    let responses = KeyspacesClient::new(channel.clone()).create_many(stream::iter(requests)).await;
-    let mut responses = match responses {
-        Ok(responses) => responses.into_inner(),
-        // The store is too old for `CreateMany`, so create each keyspace with a call of its own.
-        Err(status) if status.code() == Code::Unimplemented => {
-            return create_singly(dialer, address, channel, names).await;
-        }
-        Err(status) => return Err(refusal(dialer, address, &status)),
-    };
+    let responses = KeyspacesClient::new(channel).create_many(stream::iter(requests)).await;
+    let mut responses = responses.map_err(|status| refusal(dialer, address, &status))?.into_inner();
     let (mut progress, mut created, mut done) = (Progress::new(), Vec::new(), 0);
     while done < names.len() {
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, responses.message()).await;
@@ -76,43 +66,6 @@ pub async fn create_keyspaces(
             names.len() as u64,
             &format!("{done} of {} keyspaces are created", names.len()),
         );
-    }
-    Ok(created)
-}
-
-async fn create_singly(
-    dialer: &Dialer,
-    address: &Endpoint,
-    channel: StoreChannel,
-    names: &[String],
-) -> anyhow::Result<Vec<CreatedKeyspace>> {
-    let client = AdminClient::new(channel);
-    let create = |name: &String| {
-        let (mut client, name) = (client.clone(), name.clone());
-        async move {
-            let request = CreateKeyspaceRequest { name: name.clone(), replicas: 0 };
-            match tokio::time::timeout(dialer.timeout(), client.create_keyspace(request)).await {
-                Ok(Ok(created)) => {
-                    let id = created.into_inner().keyspace.map_or(0, |keyspace| keyspace.id);
-                    Ok(Some(CreatedKeyspace { name, id }))
-                }
-                Ok(Err(status)) if status.code() == Code::AlreadyExists => Ok(None),
-                Ok(Err(status)) => {
-                    Err(refusal(dialer, address, &status).context(format!("creating keyspace {name}")))
-                }
-                Err(elapsed) => {
-                    Err(elapsed).with_context(|| format!("creating keyspace {name} at {address}"))
-                }
-            }
-        }
-    };
-    let (mut progress, mut created) = (Progress::new(), Vec::new());
-    let mut responses = stream::iter(names).map(create).buffer_unordered(CONCURRENT_CALLS_MAX);
-    let mut done = 0;
-    while let Some(response) = responses.next().await {
-        created.extend(response?);
-        done += 1;
-        progress.at(done, names.len() as u64, &format!("{done} of {} keyspaces are created", names.len()));
     }
     Ok(created)
 }

@@ -12,7 +12,7 @@ use pontoon_proto::v1::{
 };
 use pontoon_tls::Summary;
 use serde::Serialize;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use crate::Global;
 use crate::access::operator::time;
@@ -152,12 +152,9 @@ fn rows(keyspace: &Described) -> Vec<Row> {
     rows
 }
 
-/// Returns the certificates of one keyspace; none if the store is too old to have `DescribeMany`.
+/// Returns the certificates of one keyspace.
 pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<Row>> {
-    let found = ask_any(global, Retry::Always, async |channel| match describe(channel, &[name]).await {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Vec::new())),
-        described => described,
-    });
+    let found = ask_any(global, Retry::Always, async |channel| describe(channel, &[name]).await);
     Ok(found.await?.iter().flat_map(rows).collect())
 }
 

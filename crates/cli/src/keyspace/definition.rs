@@ -1,27 +1,17 @@
-//! `pontoon keyspace create`, `set`, `limit`, `close` and `open`, and the two calls behind them. A store before 0.2.0 gets the older
-//! calls instead.
+//! `pontoon keyspace create`, `set`, `limit`, `close` and `open`, and the two calls behind them.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use pontoon_cluster::{UsageError, keyspace_name};
-use pontoon_node::meta::{KeyspaceChange, initial_settings, stored_definition};
-use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
-use pontoon_proto::v1::limits_client::LimitsClient;
-use pontoon_proto::v1::operators_client::OperatorsClient;
-use pontoon_proto::v1::placement_client::PlacementClient;
-use pontoon_proto::v1::{
-    CloseKeyspaceRequest, CreateClosedKeyspaceRequest, CreateKeyspaceRequest, DescribeKeyspaceRequest,
-    Keyspace, KeyspaceLimits, NewKeyspace, SetKeyspaceRequest, SetLimitsRequest, UpdateKeyspaceRequest,
-};
+use pontoon_proto::v1::{Keyspace, KeyspaceLimits, NewKeyspace, UpdateKeyspaceRequest};
 use serde::Serialize;
-use tonic::{Code, Response, Status};
 
 use super::setting_flags::{CREATE, SET, SettingFlags, Values};
 use super::{bulk, limits};
 use crate::Global;
-use crate::connect::{Retry, StoreChannel, ask_any};
+use crate::connect::{Retry, ask_any};
 use crate::placed::Placed;
 
 /// The arguments of `keyspace create`.
@@ -109,113 +99,18 @@ pub(crate) async fn run_close(name: String, closed: bool, global: &Global) -> an
     })
 }
 
-/// Returns whether a store has refused a call because it does not know it. Such a store demands the admin role for it first.
-fn is_unknown_call(status: &Status) -> bool {
-    status.code() == Code::Unimplemented
-        || (status.code() == Code::PermissionDenied && status.message().contains("needs an admin"))
-}
-
 /// Creates a keyspace, and waits until it accepts writes.
 pub(crate) async fn create(definition: NewKeyspace, global: &Global) -> anyhow::Result<Keyspace> {
-    ask_any(global, Retry::IfNotConnected, async |channel| {
-        match KeyspacesClient::new(channel.clone()).create_keyspace(definition.clone()).await {
-            Err(status) if is_unknown_call(&status) => {
-                create_on_older_store(channel, definition.clone()).await.map(Response::new)
-            }
-            created => Ok(created?.map(|created| created.keyspace.unwrap_or_default())),
-        }
-    })
-    .await
+    let created = ask_any(global, Retry::IfNotConnected, async |channel| {
+        KeyspacesClient::new(channel).create_keyspace(definition.clone()).await
+    });
+    Ok(created.await?.keyspace.unwrap_or_default())
 }
 
 /// Changes a keyspace's definition. If the update changes limits, returns all limits after it.
 async fn update(request: UpdateKeyspaceRequest, global: &Global) -> anyhow::Result<KeyspaceLimits> {
-    ask_any(global, Retry::Always, async |channel| {
-        match KeyspacesClient::new(channel.clone()).update_keyspace(request.clone()).await {
-            Err(status) if is_unknown_call(&status) => {
-                // No command replaces all aliases, so the current ones do not matter.
-                let change = KeyspaceChange::new(&request, &[]).map_err(Status::invalid_argument)?;
-                let name = request.definition.as_ref().map_or("", |definition| &definition.name);
-                update_on_older_store(channel, name, change).await.map(Response::new)
-            }
-            updated => Ok(updated?.map(|updated| updated.limits.unwrap_or_default())),
-        }
-    })
-    .await
-}
-
-async fn create_on_older_store(channel: StoreChannel, definition: NewKeyspace) -> Result<Keyspace, Status> {
-    let NewKeyspace { name, replicas, limits, closed, settings, certificates: _ } =
-        stored_definition(definition);
-    let mut admin = AdminClient::new(channel.clone());
-    let created = if closed {
-        let request = CreateClosedKeyspaceRequest { name: name.clone(), replicas };
-        OperatorsClient::new(channel.clone()).create_closed_keyspace(request).await?.into_inner().keyspace
-    } else {
-        admin
-            .create_keyspace(CreateKeyspaceRequest { name: name.clone(), replicas })
-            .await?
-            .into_inner()
-            .keyspace
-    };
-    let rest = KeyspaceChange { settings: settings.map(initial_settings), limits, closed: None };
-    if rest == KeyspaceChange::default() {
-        return Ok(created.unwrap_or_default());
-    }
-    if let Err(status) = update_on_older_store(channel, &name, rest).await {
-        let why = if status.code() == Code::Unimplemented {
-            "the store is too old for them"
-        } else {
-            status.message()
-        };
-        return Err(Status::failed_precondition(format!(
-            "{name:?} is created, but not all its settings are applied: {why}; apply them with `pontoon keyspace set`"
-        )));
-    }
-    Ok(admin
-        .describe_keyspace(DescribeKeyspaceRequest { name })
-        .await?
-        .into_inner()
-        .keyspace
-        .unwrap_or_default())
-}
-
-#[expect(deprecated, reason = "stores before 0.2.0 have only these calls")]
-async fn update_on_older_store(
-    channel: StoreChannel,
-    name: &str,
-    change: KeyspaceChange,
-) -> Result<KeyspaceLimits, Status> {
-    let KeyspaceChange { settings, limits, closed } = change;
-    let mut operators = OperatorsClient::new(channel.clone());
-    let access = |open| CloseKeyspaceRequest { name: name.to_owned(), open };
-    // Close first and open last, so that an interrupted update never exposes the keyspace.
-    if closed == Some(true) {
-        operators.close_keyspace(access(false)).await?;
-    }
-    let mut after = KeyspaceLimits::default();
-    if let Some(change) = limits {
-        let request = SetLimitsRequest { name: name.to_owned(), change: Some(change) };
-        after = LimitsClient::new(channel.clone())
-            .set_limits(request)
-            .await?
-            .into_inner()
-            .limits
-            .unwrap_or_default();
-        // A store from before `record_authors` ignores the field.
-        if change.record_authors() && !after.record_authors() {
-            return Err(Status::failed_precondition(
-                "the store is of an earlier version that cannot record authors; upgrade all stores",
-            ));
-        }
-    }
-    if let Some(settings) = settings {
-        PlacementClient::new(channel)
-            .set_keyspace(SetKeyspaceRequest { name: name.to_owned(), ..settings })
-            .await?;
-    }
-    if closed == Some(false) {
-        operators.close_keyspace(access(true)).await?;
-    }
-    Ok(after)
+    let updated = ask_any(global, Retry::Always, async |channel| {
+        KeyspacesClient::new(channel).update_keyspace(request.clone()).await
+    });
+    Ok(updated.await?.limits.unwrap_or_default())
 }

@@ -6,14 +6,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::bail;
 use clap::Args;
 use pontoon_cluster::{UsageError, keyspace_name};
-use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
-    DeleteKeyspaceRequest, DescribeKeyspaceRequest, DescribeKeyspaceResponse, ListRetiredRequest,
-    RetireRequest, RetireResponse, RetiredKeyspace, UndeleteRequest,
+    DescribeKeyspaceRequest, DescribeKeyspaceResponse, ListRetiredRequest, RetireRequest, RetireResponse,
+    RetiredKeyspace, UndeleteRequest,
 };
 use serde::Serialize;
-use tonic::Code;
 
 use crate::Global;
 use crate::connect::{Retry, ask, ask_any};
@@ -173,15 +171,7 @@ async fn retire(
     let grace_ms = grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
     ask_any(global, Retry::IfNotConnected, async |channel| {
         let request = RetireRequest { name: name.to_owned(), id, grace_ms };
-        let answer = KeyspacesClient::new(channel.clone()).retire(request).await;
-        let is_older = answer.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
-        if !is_older || grace_ms.is_some_and(|grace| grace > 0) {
-            return answer;
-        }
-        // Fall back to `DeleteKeyspace` for an older store that lacks `Retire`. It has no grace period.
-        let request = DeleteKeyspaceRequest { name: name.to_owned(), id };
-        let answer = AdminClient::new(channel).delete_keyspace(request).await;
-        answer.map(|answer| answer.map(|_| RetireResponse { until_ms: None }))
+        KeyspacesClient::new(channel).retire(request).await
     })
     .await
 }

@@ -5,7 +5,6 @@ use pontoon_proto::v1::limits_client::LimitsClient;
 use pontoon_proto::v1::{GetLimitsRequest, GetLimitsResponse, KeyspaceLimits, KeyspaceUse, ServiceClass};
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
-use tonic::Code;
 
 use crate::Global;
 use crate::connect::{Retry, ask_any};
@@ -116,16 +115,11 @@ impl Limits {
     }
 }
 
-/// Returns a keyspace's limits and usage. Both are empty if the store predates limits.
+/// Returns a keyspace's limits and usage.
 pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<GetLimitsResponse> {
     ask_any(global, Retry::Always, async |channel| {
         let request = GetLimitsRequest { name: name.to_owned() };
-        match LimitsClient::new(channel).get_limits(request).await {
-            Err(status) if status.code() == Code::Unimplemented => {
-                Ok(tonic::Response::new(GetLimitsResponse::default()))
-            }
-            answer => answer,
-        }
+        LimitsClient::new(channel).get_limits(request).await
     })
     .await
 }

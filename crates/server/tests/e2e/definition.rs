@@ -1,7 +1,5 @@
 //! A keyspace's definition: every way to create or change one has the same result, and an invalid one changes nothing.
 
-use std::convert::Infallible;
-
 use pontoon_proto::etcdserverpb::PutRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
@@ -10,10 +8,7 @@ use pontoon_proto::v1::{
     CreateWithinRequest, HealthRequest, KeyspaceLimits, KeyspaceSettings, NewKeyspace, UpdateKeyspaceRequest,
 };
 use serde_json::{Value, json};
-use tokio_stream::wrappers::TcpListenerStream;
-use tonic::body::Body;
-use tonic::{Code, Status};
-use tower::ServiceExt as _;
+use tonic::Code;
 
 use crate::cluster::{Cluster, Open, addressed, retry};
 
@@ -150,37 +145,6 @@ async fn create_set_and_lists_accept_the_same_settings_and_an_invalid_one_change
         [&kept["closed"], &kept["leader_zone"], &kept["limits"]["watches"]].iter().all(|it| it.is_null()),
         "{kept}"
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_commands_fall_back_on_a_store_without_the_new_calls() {
-    let mut scene = Scene::new().await;
-    let channel = scene.cluster.channel(0).await;
-    // An earlier release demands the admin role for a call that it does not know, and only then reports it as unimplemented.
-    let older_store = tower::service_fn(move |request: http::Request<Body>| {
-        let channel = channel.clone();
-        async move {
-            Ok::<_, Infallible>(match request.uri().path() {
-                "/pontoon.v1.Keyspaces/CreateKeyspace" => Status::unimplemented("").into_http(),
-                "/pontoon.v1.Keyspaces/UpdateKeyspace" => Status::permission_denied(
-                    "otto has the role operator, and this call needs an admin at least",
-                )
-                .into_http(),
-                _ => channel.oneshot(request).await.expect("the store responds"),
-            })
-        }
-    });
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    scene.endpoint = listener.local_addr().expect("bound").to_string();
-    tokio::spawn(
-        tonic::transport::Server::builder()
-            .serve_with_incoming(older_store, TcpListenerStream::new(listener)),
-    );
-    tokio::task::block_in_place(|| {
-        scene.define_in_every_way();
-        let refused = scene.run("keyspace create new --leader-zone=z2").expect_err("no such zone");
-        assert!(refused.contains("is created, but not all its settings are applied"), "{refused}");
-    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
