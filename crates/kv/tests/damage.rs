@@ -621,6 +621,31 @@ async fn a_write_that_reads_a_lost_value_is_rejected_before_it_is_proposed() {
     assert_eq!(kv.delete_range(removal).await.unwrap().into_inner().deleted, 1);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_list_over_a_damaged_page_fails_with_a_status_that_clients_retry() {
+    let (dir, random) = (tempfile::tempdir().unwrap(), &mut rng(1));
+    let values: Vec<_> = (0..40).map(|_| noise(random, 20_000)).collect();
+    let mut machine =
+        Engine::open(dir.path(), &EngineOptions::default()).unwrap().open_keyspace(GroupId(0)).unwrap();
+    for (at, value) in values.iter().enumerate() {
+        machine.apply(&entry(&machine, &put(&format!("k{at:02}"), value))).unwrap();
+    }
+    drop(machine);
+    flip_in(dir.path(), &values[25][..32]);
+    let running = Running::start_in(dir, Limits::default(), &EngineOptions::default()).await;
+    let mut kv = KvClient::new(running.channel().await);
+    for first in ["k00", "k25"] {
+        let list = RangeRequest { key: first.into(), range_end: "l".into(), ..RangeRequest::default() };
+        assert_eq!(kv.range(list).await.unwrap_err().code(), tonic::Code::Unavailable);
+    }
+    // Unlike tonic, gRPC-Go ignores the status of a call whose message is incomplete.
+    if pontoon_testing::require_command(&["etcdctl", "version"], "etcdctl (Debian package etcd-client)") {
+        let (success, text) =
+            crate::etcdctl::etcdctl(&running, &["get", "--prefix", "k", "--command-timeout=2s"], "").await;
+        assert!(!success && text.contains("code = Unavailable") && !text.contains("k00"), "{text}");
+    }
+}
+
 #[test]
 fn a_state_that_is_set_aside_survives_a_restart_and_can_be_taken_back() {
     let mut pair = with_a_lost_page();

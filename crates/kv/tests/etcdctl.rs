@@ -8,7 +8,7 @@ use support::Running;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-async fn etcdctl(server: &Running, args: &[&str], input: &str) -> (bool, String) {
+pub(crate) async fn etcdctl(server: &Running, args: &[&str], input: &str) -> (bool, String) {
     let mut child = Command::new("etcdctl")
         .env("ETCDCTL_API", "3")
         .arg(format!("--endpoints={}", server.address))

@@ -140,7 +140,9 @@ pub(crate) enum ResponseAborted {
     #[error("the client did not read the response")]
     NotTaken,
     /// The storage engine failed to read the rest of the response.
-    #[error("pontoon: the rest of the response could not be read")]
+    #[error(
+        "pontoon: this store cannot read the rest of the list; try another store, and see `pontoon status`"
+    )]
     NotRead,
 }
 

@@ -175,7 +175,7 @@ impl List {
     /// Reads the list's records, and passes them to `sink` encoded as the field `kvs`.
     ///
     /// # Errors
-    /// The records exceed the memory budget, or the engine fails.
+    /// The records exceed the memory budget, or the engine fails. The sink's last element is complete even then.
     pub(crate) fn read(&self, sink: &mut dyn Sink) -> Result<(), Fault> {
         let wanted = &self.wanted;
         let mut order: Vec<u32> = (0..u32::try_from(wanted.len()).unwrap_or(u32::MAX)).collect();
@@ -190,7 +190,7 @@ impl List {
         let mut turn = 0;
         let committed = Committed { snapshot: &self.snapshot, slot: self.slot };
         let mut read = 0;
-        fetch(committed, wanted, &order, &mut |place, record| {
+        let fetched = fetch(committed, wanted, &order, &mut |place, record| {
             read += 1;
             if read % RECORDS_PER_YIELD == 0 {
                 yield_cpu();
@@ -211,9 +211,9 @@ impl List {
                 turn += 1;
             }
             Ok(pieces.is_wanted)
-        })?;
+        });
         pieces.give(Vec::new());
-        Ok(())
+        fetched
     }
 }
 

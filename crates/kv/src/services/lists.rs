@@ -3,6 +3,9 @@
 //! tonic would copy the whole response into one growing buffer. The handler therefore returns an empty message with the
 //! real body in the response's extensions, and the [`Lists`] wrapper swaps that in. A long list is read while its
 //! beginning is sent.
+//!
+//! If that read fails, the response ends with UNAVAILABLE, so that the client retries. gRPC-Go reports a message that ends early
+//! as INTERNAL, whatever follows it. The message is therefore padded to its announced length before the trailers fail the call.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -20,8 +23,10 @@ use tonic::{Request, Response, Status};
 use tower::Service;
 
 use super::session::Session;
+use super::streams::trailers;
 use super::{EtcdServices, gather, success};
 use crate::auth::Access;
+use crate::cause::FailureCause;
 use crate::check;
 use crate::consensus::Consensus;
 use crate::error::outcome;
@@ -82,7 +87,7 @@ where
     }
 }
 
-/// An HTTP body that yields an encoded range response in chunks, then the trailers with the OK status.
+/// An HTTP body that yields an encoded range response in chunks, then the trailers with its status.
 struct EncodedBody {
     answer: Arc<RemainderGuard>,
     has_ended: bool,
@@ -105,8 +110,12 @@ impl http_body::Body for EncodedBody {
                 self.has_ended = true;
                 Ok(success())
             }
+            Err(why @ ResponseAborted::NotRead) => {
+                self.has_ended = true;
+                trailers(Err(Box::new(FailureCause::Internal.mark(Status::unavailable(why.to_string())))))
+            }
+            // A client that does not read gets a reset, as for every other large response.
             Err(why @ ResponseAborted::NotTaken) => Err(Status::cancelled(why.to_string())),
-            Err(why @ ResponseAborted::NotRead) => Err(Status::unavailable(why.to_string())),
         }))
     }
 
@@ -178,14 +187,29 @@ impl Drop for Streamer {
     fn drop(&mut self) {
         // The list must have exactly its announced length. It is shorter if the engine failed, or if its
         // tables disagree.
-        if self.left == Some(0) {
-            self.pieces.push(std::mem::take(&mut self.end));
-            self.rest.add(self.pieces.drain(..));
-            self.rest.end(Ok(()));
-        } else {
-            self.rest.end(Err(ResponseAborted::NotRead));
+        if let Some(left) = self.left {
+            let end = std::mem::take(&mut self.end);
+            self.rest.add(
+                self.pieces.drain(..).chain(padding(left)).chain(Some(end).filter(|end| !end.is_empty())),
+            );
         }
+        self.rest.end(if self.left == Some(0) { Ok(()) } else { Err(ResponseAborted::NotRead) });
     }
+}
+
+/// Returns the chunks of a protobuf field of `len` bytes that `RangeResponse` does not have, and that clients therefore skip.
+/// Returns none if `len` is less than any key and value need.
+fn padding(len: usize) -> Vec<Bytes> {
+    /// The tag of the length-delimited field 15.
+    const TAG: u8 = (15 << 3) | 2;
+    static ZEROS: [u8; 16 << 10] = [0; 16 << 10];
+    let Some(zeros) = len.checked_sub(6) else { return Vec::new() };
+    // The length is a varint that always takes five bytes.
+    let digit =
+        |place: usize| ((zeros >> (7 * place)) & 0x7f).to_le_bytes()[0] | if place < 4 { 0x80 } else { 0 };
+    let head = std::iter::once(TAG).chain((0..5).map(digit)).collect();
+    let chunk = |at: usize| Bytes::from_static(&ZEROS[..ZEROS.len().min(zeros - at)]);
+    std::iter::once(head).chain((0..zeros).step_by(ZEROS.len()).map(chunk)).collect()
 }
 
 /// A list that has been read, or is being read.

@@ -150,7 +150,8 @@ fn encode(part: &Part<impl Message>, owed_bytes: &mut usize, chunk: &mut Vec<u8>
     Ok(())
 }
 
-fn trailers(end: Result<(), Box<Status>>) -> Result<Frame<Bytes>, Status> {
+/// Returns the frame that ends a response with this outcome.
+pub(super) fn trailers(end: Result<(), Box<Status>>) -> Result<Frame<Bytes>, Status> {
     let Err(status) = end else { return Ok(success()) };
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;
