@@ -413,7 +413,7 @@ impl Runtime {
             node.shutdown().await;
             drop(peer_server);
             spawn_blocking(move || {
-                // Another thread, such as the backup's, may hold the engine until the process exits. It is then never closed.
+                // A task that has outlasted the drain may hold the engine until the process exits. It is then never closed.
                 if let Err(error) = engine.checkpoint() {
                     tracing::warn!(%error, "cannot write a last checkpoint; the next start replays the log");
                 }

@@ -205,8 +205,8 @@ impl Store {
             };
             // The backup hashes, compresses and encrypts objects of many megabytes.
             let backup = archivist.run_in_cluster(archive.interval, standby::ask_health(admin.clone()));
-            let backup = side_runtime::spawn("backup", backup);
-            runtime.background(backup.context("cannot start the thread of the continuous backup")?);
+            let backup = side_runtime::spawn("backup", backup, runtime.stop.clone());
+            runtime.spawn(backup.context("cannot start the thread of the continuous backup")?);
         }
         let own = ReportService::new(node.clone(), engine.clone(), runtime.registry.clone(), config.limits);
         runtime.background(own.watch(times.clone(), config.data_dir.join("log")));
