@@ -43,6 +43,12 @@ async fn etcdctl_works() {
         (&["del", "ab"], "", "1\n"),
         (&["del", "ab"], "", "0\n"),
         (&["txn"], "ver(\"a\") = \"1\"\n\nput a x\nget a\n\nput a y\n\n", "SUCCESS\n\nOK\n\na\nx\n"),
+        (&["txn"], "\nput t1 x\nput t2 x\nput t3 x\n\n\n", "SUCCESS"),
+        (
+            &["get", "--prefix", "t", "--keys-only", "--sort-by=MODIFY", "--order=DESCEND"],
+            "",
+            "t1\n\nt2\n\nt3\n",
+        ),
         (&["compact", "3", "--physical"], "", "compacted revision 3\n"),
         (&["member", "list"], "", "started, alone"),
         (&["endpoint", "health"], "", "is healthy"),

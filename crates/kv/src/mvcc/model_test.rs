@@ -101,16 +101,14 @@ impl Model {
         if limit > 0 && r.sort_order == 0 && !filtered {
             kvs.truncate(limit + 1);
         }
-        kvs.sort_by(|a, b| match r.sort_target {
+        let ascending = |a: &KeyValue, b: &KeyValue| match r.sort_target {
             1 => a.version.cmp(&b.version),
             2 => a.create_revision.cmp(&b.create_revision),
             3 => a.mod_revision.cmp(&b.mod_revision),
             4 => a.value.cmp(&b.value),
             _ => a.key.cmp(&b.key),
-        });
-        if r.sort_order == 2 {
-            kvs.reverse();
-        }
+        };
+        kvs.sort_by(|a, b| if r.sort_order == 2 { ascending(b, a) } else { ascending(a, b) });
         let more = limit > 0 && kvs.len() > limit;
         if more {
             kvs.truncate(limit);
@@ -340,8 +338,7 @@ fn range(revisions: std::ops::Range<i64>) -> impl Strategy<Value = RangeRequest>
                     limit,
                     revision,
                     sort_order: order,
-                    // The API leaves the order of ties unspecified, except when sorting by key.
-                    sort_target: if order == 2 && target != 0 { 3 } else { target },
+                    sort_target: target,
                     serializable: false,
                     keys_only,
                     count_only,

@@ -105,15 +105,21 @@ pub(crate) fn all(view: &impl View, range: KeyRange<'_>, meter: &mut Meter) -> R
     Ok(kvs)
 }
 
-/// Sorts the keys of a range response by `target`. The sort is stable, so ties stay in key order.
-fn sort(candidates: &mut [Candidate], target: SortTarget) {
-    match target {
-        SortTarget::Key => {}
-        SortTarget::Version => candidates.sort_by_key(|c| c.kv.version),
-        SortTarget::Create => candidates.sort_by_key(|c| c.kv.create_revision),
-        SortTarget::Mod => candidates.sort_by_key(|c| c.kv.mod_revision),
-        SortTarget::Value => candidates.sort_by(|a, b| a.kv.value.cmp(&b.kv.value)),
+/// Sorts the keys of a range response by `target`. As in etcd, ties stay in ascending key order, in both directions.
+fn sort(candidates: &mut [Candidate], target: SortTarget, order: SortOrder) {
+    if target == SortTarget::Key && order != SortOrder::Descend {
+        return;
     }
+    candidates.sort_by(|Candidate { kv: a, .. }, Candidate { kv: b, .. }| {
+        let ascending = match target {
+            SortTarget::Key => a.key.cmp(&b.key),
+            SortTarget::Version => a.version.cmp(&b.version),
+            SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+            SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+            SortTarget::Value => a.value.cmp(&b.value),
+        };
+        if order == SortOrder::Descend { ascending.reverse() } else { ascending }
+    });
 }
 
 /// Drops the collected keys that the request's limit will cut off, so that a short list from a long range
@@ -125,10 +131,8 @@ fn prune(
     order: SortOrder,
     meter: &mut Meter,
 ) {
-    sort(candidates, target);
-    let surplus = candidates.len().saturating_sub(keep);
-    let cut = if order == SortOrder::Descend { 0..surplus } else { keep..keep + surplus };
-    let bytes = candidates.drain(cut).map(|c| cost(&c.kv)).sum();
+    sort(candidates, target, order);
+    let bytes = candidates.drain(keep.min(candidates.len())..).map(|c| cost(&c.kv)).sum();
     meter.remove(bytes);
 }
 
@@ -214,10 +218,7 @@ pub(crate) fn evaluate(view: &impl View, r: &RangeRequest, meter: &mut Meter) ->
     })?;
     full?;
 
-    sort(&mut candidates, target);
-    if order == SortOrder::Descend {
-        candidates.reverse();
-    }
+    sort(&mut candidates, target, order);
     let more = limit > 0 && candidates.len() > limit;
     if more {
         candidates.truncate(limit);
