@@ -324,8 +324,10 @@ async fn a_large_range_comes_in_parts() {
     let future = RangeRequest { revision: 999, ..all.clone() };
     refused_stream(future, Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
         .await;
-    let sorted = RangeRequest { sort_order: 2, ..all.clone() };
-    refused_stream(sorted, Code::Unimplemented, "RangeStream does not support custom sort orders").await;
+    for (sort_order, sort_target) in [(2, 0), (1, 3), (0, 3)] {
+        let sorted = RangeRequest { sort_order, sort_target, ..all.clone() };
+        refused_stream(sorted, Code::Unimplemented, "RangeStream does not support custom sort orders").await;
+    }
     let filtered = RangeRequest { min_mod_revision: 3, ..all };
     refused_stream(filtered, Code::Unimplemented, "RangeStream does not support revision filters").await;
 }

@@ -33,10 +33,8 @@ const CHARGED_BYTES: usize = 2 * PART_BYTES;
 /// Rejects sorting and filtering, which need all keys at once.
 fn check_range_stream(r: &RangeRequest) -> Result<(), Status> {
     check::check_range(r).map_err(EtcdError::status)?;
-    // As in etcd, the sort target is ignored without an order.
-    let by_key = r.sort_order == i32::from(SortOrder::None)
-        || (r.sort_order == i32::from(SortOrder::Ascend) && r.sort_target == i32::from(SortTarget::Key));
-    if !by_key {
+    // `Range` takes a target without an order as ascending.
+    if r.sort_target != i32::from(SortTarget::Key) || r.sort_order == i32::from(SortOrder::Descend) {
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
     }
     let bounds = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
