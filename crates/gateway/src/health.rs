@@ -42,6 +42,7 @@ mod calls;
 mod damage;
 mod etcd;
 mod failures;
+pub(crate) mod grpc;
 mod keyspace;
 mod latency;
 mod limits;

@@ -3,13 +3,11 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::{HeaderValue, Request, Response};
-use pontoon_cluster::placement::probed_group;
 use pontoon_cluster::{KeyspaceDirectory, NodeConsensus};
 use pontoon_kv::keyspace::{AuthorityLayer, BoundKeyspace, BoundKeyspaceLayer};
 use pontoon_kv::{EtcdServices, Limits, Streams};
@@ -24,8 +22,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
+use tonic_health::pb::health_server::HealthServer;
 use tower::ServiceBuilder;
 use tower::util::{BoxCloneService, BoxCloneSyncService, option_layer};
 use tower_http::trace::TraceLayer;
@@ -41,6 +38,7 @@ use crate::admission::sending::SendingLayer;
 use crate::forward::ForwardLayer;
 use crate::forward::channels::Channels;
 use crate::forward::leases::LeaderLeases;
+use crate::health::grpc::GrpcHealth;
 use crate::health::{self, KeyspaceEndpoint};
 use crate::json::JsonLayer;
 use crate::listener::balance::OpenConnections;
@@ -58,9 +56,6 @@ use crate::telemetry::traces::{LogSpan, Traces};
 use crate::tenancy::legacy_throttle::Turns;
 use crate::tenancy::work_class::WorkClassLayer;
 use crate::tls::Tls;
-
-/// The polling interval of the gRPC health service.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The header with which `pontoon console` marks the requests that it passes on to a listener of the admin API.
 pub const CONSOLE_PROXY_HEADER: &str = "pontoon-console-proxy";
@@ -382,21 +377,20 @@ impl ClientServer {
         let etcd = self.etcd;
         // Allow twice the protobuf limit for JSON: base64 adds a third, and the text may contain a lot of white space.
         let json_bytes_max = 2 * etcd.message_bytes_max();
-        let (health, health_service) = tonic_health::server::health_reporter();
         let calls = Arc::clone(&self.times.calls);
         let metrics = KeyspaceEndpoint {
             node: self.node.clone(),
             calls: Arc::clone(&calls),
             limits: self.keyspace_metrics,
         };
-        let watching = tokio::spawn(report_health(health, self.node, self.stages, stop.clone()));
+        let health = GrpcHealth { node: self.node, stages: self.stages, stop: stop.clone() };
         let bound = bound.map(|name| BoundKeyspace(name.into()));
         let services = self
             .services
             .add_service(Streams::new(etcd.watch()))
             .add_service(etcd.lease())
             .add_service(TurnsServer::new(Turns::default()))
-            .add_service(health_service);
+            .add_service(HealthServer::new(health));
         let pages = if has_admin { self.pages.merge(self.console) } else { self.pages };
         let routes = Routes::from(services.into_axum_router().merge(pages));
         let guard = self.guard.at(has_admin);
@@ -438,33 +432,5 @@ impl ClientServer {
         state.is_for_stores = is_for_stores;
         state.open = (!is_for_stores).then_some(self.open);
         connections::serve(accepted, state, stop).await;
-        watching.abort();
-    }
-}
-
-/// Reports SERVING while the default keyspace has a leader and the disk works, and NOT_SERVING as soon as the store
-/// stops. It uses only local state: polling other stores every second would keep an idle group awake.
-async fn report_health(health: HealthReporter, node: Node, stages: Stages, stop: CancellationToken) {
-    let mut now = ServingStatus::Unknown;
-    loop {
-        let led = node.leadership(probed_group(&node)).is_some_and(|(_, leader)| leader.is_some());
-        let status = if led && stages.is_ready() && node.log().failed().is_none() && !stop.is_cancelled() {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
-        if status != now {
-            now = status;
-            for service in ["", "etcdserverpb.KV", "etcdserverpb.Maintenance", "etcdserverpb.Cluster"] {
-                health.set_service_status(service, status).await;
-            }
-        }
-        if stop.is_cancelled() {
-            return;
-        }
-        pontoon_platform::select! {
-            () = stop.cancelled() => {}
-            () = tokio::time::sleep(HEALTH_INTERVAL) => {}
-        }
     }
 }
