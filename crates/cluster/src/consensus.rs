@@ -211,6 +211,12 @@ impl Consensus for NodeConsensus {
         may_go.inspect_err(|why| tracing::info!(%store, %why, "refusing to remove a member")).is_ok()
     }
 
+    fn advertises_other_address(&self, store: StoreId, address: &str) -> bool {
+        let differs =
+            self.registry.borrow().stores.get(&store.0).is_some_and(|it| it.peer_address != address);
+        differs && observed(&self.node).alive.contains(&store.0)
+    }
+
     fn all_run_0_3(&self) -> Result<(), Lacking> {
         self.node.require(&self.registry.borrow(), ClusterVersion::V0_3)
     }

@@ -169,6 +169,12 @@ pub trait Consensus: Send + Sync + 'static {
         default
     }
 
+    /// Returns whether `store` is running and advertises a peer address other than `address`. It would then undo a change to
+    /// `address`.
+    fn advertises_other_address(&self, _store: StoreId, _address: &str) -> bool {
+        false
+    }
+
     /// Checks that every store of the cluster supports live imports: the restore steps that replicate the
     /// ongoing changes of a running source.
     ///

@@ -95,6 +95,11 @@ impl<C: Consensus> Cluster for EtcdServices<C> {
         let dialled = dialled(&request);
         let request = request.into_inner();
         let address = peer_address(&request.peer_ur_ls)?;
+        if self.consensus().advertises_other_address(StoreId(request.id), &address) {
+            return Err(Status::failed_precondition(
+                "pontoon: a running store advertises its own peer address; restart it with --advertise-peer instead",
+            ));
+        }
         self.change(MemberChange::Readdress(StoreId(request.id), address)).await?;
         let members = self.member_infos(&keyspace, dialled.as_deref()).await;
         Ok(Response::new(MemberUpdateResponse { header: self.header(&keyspace, 0), members }))

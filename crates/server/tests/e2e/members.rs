@@ -585,6 +585,11 @@ async fn etcdctl_adds_promotes_updates_and_removes_members() {
     etcdctl(&cluster, 0, &["member", "update", &id, &format!("--peer-urls={url}")]);
     cluster.spawn_existing(3);
     cluster.wait_ready(3);
+    // A running store would undo the change.
+    let update = ["member", "update", &id, "--peer-urls=https://127.0.0.1:1"];
+    let (ok, _, error) = crate::etcdctl::attempt(&cluster.admin(0), &update, None);
+    assert!(!ok && error.contains("--advertise-peer"), "{error}");
+    etcdctl(&cluster, 0, &["member", "update", &id, &format!("--peer-urls={url}")]);
     // Strip leading zeros from the store id, because etcdctl prints member ids without them.
     assert_eq!(text(&json(&cluster, 3, &["sid"])["store"]).trim_start_matches('0'), id);
     assert_eq!(etcdctl(&cluster, 3, &["get", "w/a", "--print-value-only"]), "1\n", "a learner passes it on");
