@@ -39,6 +39,7 @@ mod full_disk;
 #[path = "../gateway/mod.rs"]
 mod gateway;
 mod golden;
+mod grpc_health;
 mod grpc_rules;
 mod healing;
 mod health;
@@ -68,6 +69,7 @@ mod placement;
 mod quota;
 mod random_damage;
 mod recover;
+mod releases;
 mod restore_points;
 mod retries;
 mod saved;

@@ -293,7 +293,7 @@ async fn users_of_a_tenant_come_by_any_store(
     auth.auth_enable(AuthEnableRequest {}).await.expect("is enabled");
     let put = || PutRequest { key: b"k".to_vec().into(), ..PutRequest::default() };
     for i in 0..3 {
-        // A store cannot sign a forwarded identity until it has the cluster's secret, so retry.
+        // The store may not know yet where the keyspace is, so retry.
         let kv = KvClient::new(channel(i, root));
         retry("root's put", || {
             let mut kv = kv.clone();
