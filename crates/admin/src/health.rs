@@ -183,7 +183,10 @@ impl AdminService {
         answer.permits = registry.permits().map(described_permit).collect();
         let (current, latest) = (registry.version(), ClusterVersion::LATEST);
         answer.cluster_version = current.to_string();
-        if current < latest && !registry.is_new() && registry.store_without(latest).is_none() {
+        if current < latest
+            && !registry.has_only_run_this_release()
+            && registry.store_without(latest).is_none()
+        {
             answer.upgraded_to = latest.to_string();
         }
         answer

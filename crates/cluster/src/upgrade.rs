@@ -66,7 +66,7 @@ pub async fn finalize_after(node: Node, mut registry: watch::Receiver<Arc<Regist
         let mut remaining = |registry: &Registry| {
             let is_upgraded = registry.store_without(ClusterVersion::LATEST).is_none();
             upgraded_at = is_upgraded.then(|| upgraded_at.unwrap_or_else(Instant::now));
-            let delay = if registry.is_new() { Duration::ZERO } else { delay };
+            let delay = if registry.has_only_run_this_release() { Duration::ZERO } else { delay };
             upgraded_at.map(|at| delay.saturating_sub(at.elapsed()))
         };
         let known = Arc::clone(&registry.borrow_and_update());

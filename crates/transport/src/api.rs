@@ -170,8 +170,11 @@ pub(crate) const FEATURE_SMALL_SNAPSHOTS: u64 = 1 << 31;
 /// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds one such bit for all its
 /// formats and commands; other bits only negotiate what two stores send each other.
 pub const FEATURE_VERSION_0_3: u64 = 1 << 32;
+/// Bit of [`Inbound::features`]: the store supports the cluster version 0.4.
+pub const FEATURE_VERSION_0_4: u64 = 1 << 33;
 /// The features that this version always supports.
 pub const FEATURES: u64 = FEATURE_REPORTS
+    | FEATURE_VERSION_0_4
     | FEATURE_VERSION_0_3
     | FEATURE_SMALL_SNAPSHOTS
     | FEATURE_VOTER_SWAPS

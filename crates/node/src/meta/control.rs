@@ -12,12 +12,16 @@ pub(super) struct Control {
     /// The minor number of the finalized [`ClusterVersion`](super::ClusterVersion); 0 before the first finalization.
     #[prost(uint32, tag = "1")]
     pub(super) version: u32,
-    /// Whether no store has ever run an earlier release. Such a release clears the flag by not writing it.
+    /// Whether no store has ever run a release before 0.3. Such a release clears the flag by not writing it.
     #[prost(bool, tag = "2")]
     pub(super) is_new: bool,
     /// The permits by store id.
     #[prost(btree_map = "fixed64, message", tag = "3")]
     pub(super) permits: BTreeMap<u64, Permit>,
+    /// The minor number of the release that created the cluster, or 0 once a store has run an earlier one. Releases before
+    /// 0.4 clear it by not writing it.
+    #[prost(uint32, tag = "4")]
+    pub(super) only_release: u32,
 }
 
 /// The permission to stop one store once.

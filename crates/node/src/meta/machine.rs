@@ -44,6 +44,8 @@ const WITH_DEMOTIONS: u8 = 4;
 /// The format version once the [cluster version](ClusterVersion) is 0.3. Earlier releases must not start then, because the
 /// store's other files and logs may hold what they cannot read.
 const FINALIZED_0_3: u8 = 5;
+/// The format version once the cluster version is 0.4, for the same reason.
+const FINALIZED_0_4: u8 = 6;
 /// The checkpoint and its copy.
 const FILES: [&str; 2] = ["registry", "registry.copy"];
 /// The size of a checkpoint's header: the magic with the format version, the checksum and the applied index.
@@ -306,7 +308,9 @@ fn restore_files(directory: &Path, applied: LogIndex, registry: &Registry) {
 fn encode(applied: LogIndex, registry: &Registry) -> Bytes {
     let mut out = Vec::with_capacity(HEADER_BYTES);
     out.put_slice(MAGIC);
-    out.put_u8(if registry.version() >= ClusterVersion::V0_3 {
+    out.put_u8(if registry.version() >= ClusterVersion::V0_4 {
+        FINALIZED_0_4
+    } else if registry.version() >= ClusterVersion::V0_3 {
         FINALIZED_0_3
     } else if registry.sites.demotes {
         WITH_DEMOTIONS
@@ -354,7 +358,7 @@ fn verify(bytes: &[u8]) -> Result<LogIndex, Invalid> {
         return Err(Invalid::Damaged("not a registry checkpoint"));
     }
     let version = bytes[MAGIC.len()];
-    if !(PLAIN..=FINALIZED_0_3).contains(&version) {
+    if !(PLAIN..=FINALIZED_0_4).contains(&version) {
         return Err(Invalid::Version(version));
     }
     let mut header = &bytes[8..HEADER_BYTES];
@@ -384,7 +388,7 @@ fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
         Invalid::Damaged(what) => damaged(what),
         Invalid::Version(version) => {
             let what =
-                format!("format version {version} is not known (this build knows up to {FINALIZED_0_3})");
+                format!("format version {version} is not known (this build knows up to {FINALIZED_0_4})");
             let newer = io::Error::new(io::ErrorKind::Unsupported, what);
             MachineError::with_source(format!("{}: start a newer build", path.display()), newer)
         }

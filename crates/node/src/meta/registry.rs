@@ -10,6 +10,7 @@ use super::records::{
     GroupKind, GroupRecord, RECOVERIES_MAX, RecoveryRecord, Registry, StoreRecord, VOUCH_SECRET_BYTES,
     VOUCH_SECRETS_MAX, VouchSecret,
 };
+use super::version::ClusterVersion;
 use super::{DEFAULT_GROUP, DEFAULT_NAME};
 
 /// The longest name of a group: it has to fit into a DNS label, because clients name keyspaces by host name.
@@ -46,6 +47,7 @@ impl Registry {
             registry.stores.insert(store.store, store);
         }
         registry.groups.control.is_new = true;
+        registry.groups.control.only_release = ClusterVersion::LATEST as u32;
         registry.founders = registry.stores.values().cloned().collect();
         registry.meta = Some(Self::meta_of(registry.stores.keys().copied()));
         let all = registry.least_loaded(usize::MAX);

@@ -4,7 +4,6 @@ use super::commands::{MetaReply, meta_command};
 use super::records::{
     Registry, RemovedStore, ReplicaRecord, ReplicaState, StoreRecord, StoreState, VOTERS_MAX,
 };
-use super::version::ClusterVersion;
 
 /// The longest store name or address.
 const TEXT_BYTES_MAX: usize = 256;
@@ -40,7 +39,7 @@ impl Registry {
         // A store's announcement cannot change its lifecycle state or make it a voter, so keep the recorded
         // values.
         (store.state, store.learner) = (known.state, known.learner);
-        self.groups.control.is_new &= ClusterVersion::LATEST.is_supported_by(store.features);
+        self.record_release(store.features);
         self.stores.insert(id, store);
         self.end_used_permits();
         MetaReply::default()

@@ -8,7 +8,7 @@ use std::fmt;
 use pontoon_transport::{
     FEATURE_AUTHORS, FEATURE_CREDENTIALS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
     FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_RECOVERY,
-    FEATURE_RETIRED_GROUPS, FEATURE_VERSION_0_3, FEATURE_VOTER_SWAPS,
+    FEATURE_RETIRED_GROUPS, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4, FEATURE_VOTER_SWAPS,
 };
 
 use super::commands::MetaReply;
@@ -37,11 +37,18 @@ pub enum ClusterVersion {
     V0_2 = 2,
     /// Release 0.3.
     V0_3 = 3,
+    /// Release 0.4.
+    V0_4 = 4,
 }
 
 impl ClusterVersion {
     /// The version of this build.
-    pub const LATEST: Self = Self::V0_3;
+    pub const LATEST: Self = Self::V0_4;
+
+    /// Returns the version with this minor number, if a command can finalize it.
+    pub(super) fn finalized(minor: u32) -> Option<Self> {
+        [Self::V0_3, Self::V0_4].into_iter().find(|version| *version as u32 == minor)
+    }
 
     /// Returns the [feature bits](pontoon_transport::FEATURES) of a store that supports the version.
     #[doc(hidden)]
@@ -50,6 +57,7 @@ impl ClusterVersion {
         match self {
             Self::V0_2 => FEATURES_0_2,
             Self::V0_3 => FEATURES_0_2 | FEATURE_VERSION_0_3,
+            Self::V0_4 => FEATURES_0_2 | FEATURE_VERSION_0_3 | FEATURE_VERSION_0_4,
         }
     }
 
@@ -71,14 +79,30 @@ impl Registry {
     /// Returns the cluster version.
     #[must_use]
     pub fn version(&self) -> ClusterVersion {
-        if self.groups.control.version == 0 { ClusterVersion::V0_2 } else { ClusterVersion::V0_3 }
+        ClusterVersion::finalized(self.groups.control.version).unwrap_or(ClusterVersion::V0_2)
+    }
+
+    /// Returns whether no store has ever run a release before 0.3.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.groups.control.is_new
     }
 
     /// Returns whether the stores have only ever run this release, so that there is no upgrade to roll back.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_new(&self) -> bool {
-        self.groups.control.is_new
+    pub fn has_only_run_this_release(&self) -> bool {
+        self.groups.control.only_release == ClusterVersion::LATEST as u32
+    }
+
+    /// Records that a store runs a release with these feature bits.
+    pub(super) fn record_release(&mut self, features: u64) {
+        let control = &mut self.groups.control;
+        control.is_new &= ClusterVersion::V0_3.is_supported_by(features);
+        if !ClusterVersion::LATEST.is_supported_by(features) {
+            control.only_release = 0;
+        }
     }
 
     /// Returns a store that has not announced support for `version`.
@@ -90,12 +114,14 @@ impl Registry {
     }
 
     pub(super) fn finalize(&mut self, minor: u32) -> MetaReply {
-        let version = ClusterVersion::LATEST;
-        if minor != version as u32 {
+        let Some(version) = ClusterVersion::finalized(minor) else {
             return MetaReply::refused(format!("this store does not know the cluster version 0.{minor}"));
+        };
+        if version <= self.version() {
+            return MetaReply::default();
         }
         // The proposer has checked this too, but a store may have joined or been rolled back since.
-        if let Some(store) = self.store_without(version).filter(|_| self.version() < version) {
+        if let Some(store) = self.store_without(version) {
             return MetaReply::refused(format!(
                 "the store {} has not announced that it runs release {version}; upgrade it, and retry",
                 store.name
@@ -121,7 +147,7 @@ mod tests {
     use super::super::commands::{MetaCommand, meta_command::Change};
     use super::*;
 
-    const OLD: u64 = FEATURES & !FEATURE_VERSION_0_3;
+    const OLD: u64 = FEATURES & !FEATURE_VERSION_0_4;
 
     fn store(store: u64, features: u64) -> StoreRecord {
         let (name, peer_address) = (format!("n{store}"), format!("n{store}:1"));
@@ -154,18 +180,36 @@ mod tests {
         assert!(finalize(&mut registry).contains("n4"), "the release of a joining store is unknown");
         apply(&mut registry, Change::AnnounceStore(store(4, FEATURES)));
         assert_eq!(finalize(&mut registry), "");
-        assert_eq!(registry.version(), ClusterVersion::V0_3);
+        assert_eq!(registry.version(), ClusterVersion::V0_4);
         apply(&mut registry, Change::AddStore(store(5, 0)));
         assert_eq!(finalize(&mut registry), "", "a retry succeeds");
         assert_eq!(Registry::decode(&registry.encode_to_vec()), Ok(registry));
     }
 
     #[test]
+    fn the_finalization_of_the_previous_release_still_applies_and_never_lowers_the_version() {
+        let previous = ControlCommand { step: Some(Step::Finalize(3)) }.to_bytes();
+        let mut registry = cluster([OLD, FEATURES, OLD]);
+        assert!(registry.apply(&previous).is_done());
+        assert_eq!(registry.version(), ClusterVersion::V0_3);
+        for id in [1, 3] {
+            apply(&mut registry, Change::AnnounceStore(store(id, FEATURES)));
+        }
+        assert_eq!(finalize(&mut registry), "");
+        assert!(registry.apply(&previous).is_done());
+        assert_eq!(registry.version(), ClusterVersion::V0_4);
+    }
+
+    #[test]
     fn a_cluster_is_new_until_a_store_runs_an_earlier_release() {
-        let new = cluster([FEATURES; 3]);
-        assert!(Registry::decode(&new.encode_to_vec()).expect("decodes").is_new());
-        let mut upgraded = cluster([FEATURES, OLD, FEATURES]);
-        apply(&mut upgraded, Change::AnnounceStore(store(2, FEATURES)));
-        assert!(!upgraded.is_new());
+        let after = |features| {
+            let mut registry = cluster([FEATURES, features, FEATURES]);
+            apply(&mut registry, Change::AnnounceStore(store(2, FEATURES)));
+            let registry = Registry::decode(&registry.encode_to_vec()).expect("decodes");
+            (registry.is_new(), registry.has_only_run_this_release())
+        };
+        assert_eq!(after(FEATURES), (true, true));
+        assert_eq!(after(OLD), (true, false));
+        assert_eq!(after(FEATURES_0_2), (false, false));
     }
 }

@@ -226,7 +226,7 @@ mod tests {
         assert_eq!((&released.stores, &released.meta), (&registry.stores, &registry.meta));
         assert_eq!(Registry::decode(&registry.encode_to_vec()), Ok(registry.clone()));
         // A registry that an earlier release has written is that of an upgraded cluster.
-        registry.groups.control.is_new = false;
+        registry.record_release(0);
         assert_eq!(Registry::decode(&released.encode_to_vec()), Ok(registry));
         assert!(Registry::decode(b"\x12\x05\x08").is_err(), "cut short");
     }

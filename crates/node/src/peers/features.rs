@@ -31,7 +31,7 @@ impl Features {
             current if current < version => Err(Lacking::NotFinalized { version }),
             // No command has confirmed this version, so a store may still run a release before it.
             ClusterVersion::V0_2 => self.all_know(own, registry, version.features()),
-            ClusterVersion::V0_3 => Ok(()),
+            ClusterVersion::V0_3 | ClusterVersion::V0_4 => Ok(()),
         }
     }
 
