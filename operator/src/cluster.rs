@@ -196,9 +196,14 @@ impl Cluster {
         certificates: Vec<api::KeyspaceCertificate>,
         is_shared: bool,
     ) -> Result<()> {
-        // `from_backup` lets several keyspaces accept one key, and never lifts a revocation.
-        let request =
-            api::AddCertificatesRequest { name: name.to_owned(), certificates, from_backup: is_shared };
+        // `from_backup` lets several keyspaces accept one key, and never lifts a revocation. A store of release 0.4 or later
+        // checks that the keyspace is a shard, and records that.
+        let request = api::AddCertificatesRequest {
+            name: name.to_owned(),
+            certificates,
+            from_backup: is_shared,
+            ..Default::default()
+        };
         call!(self.admin, CredentialsClient.add_certificates, request)?;
         Ok(())
     }

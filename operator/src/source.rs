@@ -285,7 +285,8 @@ async fn clone(pass: &Pass<'_>, reference: &Reference) -> Result<Invocation> {
     if described.is_none_or(|described| id.is_some_and(|id| id != described.id())) {
         return Err(not_found(format!("the keyspace {original} was deleted or replaced")));
     }
-    let args = ["keyspace", "clone", &original, &pass.keyspace, "--closed"].map(str::to_owned).into();
+    let args = ["keyspace", "clone", &original, &pass.keyspace, "--closed", "--without-shards"];
+    let args = args.map(str::to_owned).into();
     Ok(Invocation { args, ..Invocation::default() })
 }
 
@@ -298,6 +299,7 @@ async fn restore(pass: &Pass<'_>, backup: &Backup) -> Result<Invocation> {
     let url = url.ok_or_else(|| not_found("the cluster has no backup; set the chart's backup.url".into()))?;
     let mut args =
         vec!["restore".into(), url, format!("--keyspace={original}"), format!("--as={}", pass.keyspace)];
+    args.push("--without-shards".into());
     if let Some(text) = &backup.time {
         let time: Timestamp =
             text.parse().map_err(|error| Failure::invalid(format!("source.backup.time: {error}")))?;

@@ -37,6 +37,10 @@ pub const KEYSPACE_ID: &str = "pontoon-keyspace-id";
 /// In an error response: another cluster has taken the keyspace over. The store then ends the client's connection.
 pub const FENCED: &str = "pontoon-fenced";
 
+/// In an error response: this cluster does not have the keyspace for the caller. The store then ends the client's connection,
+/// unless the request named its keyspace by [`KEYSPACE`].
+pub const NOT_SERVED: &str = "pontoon-not-served";
+
 /// Between stores: the request is only for the keyspace's leader. Any other store rejects it.
 pub const AS_LEADER: &str = "pontoon-as-leader";
 
@@ -67,3 +71,6 @@ pub const ALLOW_FEWER_STORES: &str = "pontoon-allow-fewer-stores";
 
 /// In a `Keyspaces.CreateMany` request: rejects a keyspace whose leader zone has no store or whose alias is taken.
 pub const STRICT_SETTINGS: &str = "pontoon-strict-settings";
+
+/// In a `Keyspaces.Retire` request: leaves the keyspace's shards as they are.
+pub const WITHOUT_SHARDS: &str = "pontoon-without-shards";

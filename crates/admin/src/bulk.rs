@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, meta_command, stored_definition};
+use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, stored_definition};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
 use tonic::{Extensions, Request, Response, Status, Streaming};
@@ -166,16 +166,7 @@ impl AdminService {
         if let Err(other) = self.check_kind(GroupKind::Kv, &name, group) {
             return Ok(outcome(&name, group, false, other.message()));
         }
-        let meant = name.clone();
-        let change = match retirement {
-            Some(retirement) => meta_command::Change::RetireGroup(meta_command::RetireGroup {
-                name: meant,
-                group,
-                retirement,
-            }),
-            None => meta_command::Change::DeleteGroup(meta_command::DeleteGroup { name: meant, group }),
-        };
-        let reply = self.change(change).await?;
+        let (reply, _) = self.delete_tenant(&name, group, retirement, true).await?;
         // Another caller may have deleted it concurrently.
         let is_gone = reply.missing && self.registry().group_named(&name).is_none();
         Ok(outcome(&name, group, is_gone, if is_gone { String::new() } else { reply.error }))

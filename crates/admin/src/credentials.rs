@@ -10,7 +10,7 @@ use pontoon_proto::v1::credentials_server::Credentials;
 use pontoon_tls::Summary;
 use tonic::{Request, Response, Status};
 
-use super::AdminService;
+use super::{AdminService, operators};
 
 /// The size limit of a CA certificate. One with an RSA key of 4096 bits takes about 1.5 KiB.
 const CA_BYTES_MAX: usize = 8 << 10;
@@ -86,10 +86,12 @@ impl AdminService {
         if records.is_empty() {
             return Ok(());
         }
+        self.change_operators(Change::PutCertificates(self.put_command(group, records, from_backup))).await
+    }
+
+    fn put_command(&self, group: u64, records: Vec<CertificateRecord>, from_backup: bool) -> PutCertificates {
         // The registry drops the certificates and revocations that have expired by this time.
-        let at_ms = self.node.time_reached_ms(&self.registry());
-        let put = PutCertificates { group, records, from_backup, at_ms };
-        self.change_operators(Change::PutCertificates(put)).await
+        PutCertificates { group, records, from_backup, at_ms: self.node.time_reached_ms(&self.registry()) }
     }
 }
 
@@ -99,8 +101,9 @@ impl Credentials for AdminService {
         &self,
         request: Request<api::AddCertificatesRequest>,
     ) -> Result<Response<api::AddCertificatesResponse>, Status> {
-        let group = self.group_of(request.extensions(), GroupKind::Kv, &request.get_ref().name).await?.group;
-        let api::AddCertificatesRequest { certificates, from_backup, .. } = request.into_inner();
+        let (_, caller, api::AddCertificatesRequest { name, certificates, from_backup, shards }) =
+            request.into_parts();
+        let keyspace = self.group_of(&caller, GroupKind::Kv, &name).await?;
         let records = self.certificate_records(&certificates)?;
         if !from_backup && !self.sees_certificates {
             return Err(Status::failed_precondition(
@@ -112,8 +115,24 @@ impl Credentials for AdminService {
                 "the certificate has expired; renew it, or check the clocks",
             ));
         }
-        self.put_certificates(group, records, from_backup).await?;
-        Ok(Response::new(api::AddCertificatesResponse {}))
+        if from_backup && !shards.is_empty() {
+            return Err(Status::invalid_argument("`from_backup` excludes `shards`"));
+        }
+        let mut claimed = Vec::new();
+        for shard in &shards {
+            claimed.push(self.group_of(&caller, GroupKind::Kv, shard).await?);
+        }
+        let put = self.put_command(keyspace.group, records, from_backup);
+        let batch = if from_backup && !put.records.is_empty() {
+            Some(self.restoration(&keyspace, put).await?)
+        } else {
+            self.certification(&keyspace, &claimed, put).await?
+        };
+        if let Some(batch) = batch {
+            operators::access_result(self.change_all(batch).await?)?;
+        }
+        let records_shards = Some(self.require(ClusterVersion::V0_4).is_ok());
+        Ok(Response::new(api::AddCertificatesResponse { records_shards }))
     }
 
     async fn revoke_certificate(

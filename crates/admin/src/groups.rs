@@ -91,8 +91,8 @@ impl AdminService {
         self.catch_up().await;
         let group = self.id_or_named(kind, &name, group)?;
         self.check_kind(kind, &name, group)?;
-        let delete = meta_command::DeleteGroup { name, group };
-        let reply = self.change(meta_command::Change::DeleteGroup(delete)).await?;
+        let with_shards = self.is_deleted_with_shards(group).await?;
+        let (reply, _) = self.delete_tenant(&name, group, None, with_shards).await?;
         if reply.error.is_empty() { Ok(()) } else { Err(Status::failed_precondition(reply.error)) }
     }
 

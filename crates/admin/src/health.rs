@@ -14,6 +14,7 @@ use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
     ClusterVersion, GroupRecord, OperatorRole, Permit, Registry, StoreRecord, StoreState,
 };
@@ -41,6 +42,8 @@ const DEBUG_REPLICAS_MAX: usize = 10_000;
 /// The maximum numbers of unhealthy replicas and busiest keyspaces that `Health` lists.
 const REPLICAS_MAX: usize = 1000;
 const BUSIEST_MAX: usize = 20;
+/// The maximum number of problems of shards that `Health` lists.
+const SHARD_PROBLEMS_MAX: usize = 100;
 /// How long the health report mentions a connection that this store's listener refused. That gives the
 /// client's user time to look up why.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
@@ -139,7 +142,14 @@ impl AdminService {
             name => Some(self.group_named(caller, name).await?.0),
         };
         let answer = self.collect_health(named, request).await;
-        let answer = if is_owner { owners::health(answer) } else { answer };
+        let mut answer = if is_owner { owners::health(answer) } else { answer };
+        let registry = self.registry();
+        if let Some(record) = named.and_then(|group| registry.group(group)) {
+            let shards = Tenants(&registry).shards(record).into_iter();
+            answer.shards = shards.filter(|it| Caller::sees(caller, it)).map(|it| it.name.clone()).collect();
+        } else if !request.backups_only {
+            answer.shard_problems = Tenants(&registry).problems(self.time_ms(), SHARD_PROBLEMS_MAX);
+        }
         Ok(api::HealthResponse { diagnosis: diagnosis(&answer), ..answer })
     }
 

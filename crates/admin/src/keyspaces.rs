@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, Retirement, meta_command};
-use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS};
+use pontoon_node::meta::internal::Tenants;
+use pontoon_node::meta::{ClusterVersion, GroupKind, GroupRecord, KeyspaceChange, Retirement};
+use pontoon_proto::metadata::{ALLOW_FEWER_STORES, STRICT_SETTINGS, WITHOUT_SHARDS};
 use pontoon_proto::v1::keyspaces_server::Keyspaces;
 use pontoon_proto::v1::{self as api};
 use pontoon_raft_core::types::GroupId;
@@ -114,23 +115,20 @@ impl Keyspaces for AdminService {
         &self,
         request: Request<api::RetireRequest>,
     ) -> Result<Response<api::RetireResponse>, Status> {
+        let with_shards = !request.metadata().contains_key(WITHOUT_SHARDS);
         let api::RetireRequest { name, id, grace_ms } = request.into_inner();
         self.catch_up().await;
         let grace_ms = self.grace(grace_ms)?;
-        if grace_ms == 0 {
-            self.delete_group(GroupKind::Kv, name, id).await?;
-            return Ok(Response::new(api::RetireResponse { until_ms: None }));
-        }
         let id = self.id_or_named(GroupKind::Kv, &name, id)?;
         self.check_kind(GroupKind::Kv, &name, id)?;
         let at_ms = self.node.time_not_passed_ms(&self.registry());
-        let retirement = Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) };
-        let retire = meta_command::RetireGroup { name, group: id, retirement };
-        let reply = self.change(meta_command::Change::RetireGroup(retire)).await?;
+        let retirement =
+            (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
+        let (reply, shards) = self.delete_tenant(&name, id, retirement, with_shards).await?;
         if !reply.is_done() {
             return Err(Status::failed_precondition(reply.error));
         }
-        Ok(Response::new(api::RetireResponse { until_ms: Some(retirement.until_ms) }))
+        Ok(Response::new(api::RetireResponse { until_ms: retirement.map(|it| it.until_ms), shards }))
     }
 
     async fn undelete(
@@ -143,8 +141,11 @@ impl Keyspaces for AdminService {
         // The keyspace may already be undeleted, if this request is a retry after a lost response.
         let is_back = self.registry().group_named(&new_name).is_some_and(|group| group.group == id);
         let group = if is_back { GroupId(id) } else { self.retired_one(&name, id)? };
-        let undelete = meta_command::UndeleteGroup { group: group.0, name: new_name.clone() };
-        let reply = self.change(meta_command::Change::UndeleteGroup(undelete)).await?;
+        let registry = self.registry();
+        let record = registry.groups.get(&group.0);
+        let record = record.ok_or_else(|| Status::not_found("it is permanently deleted"))?;
+        let batch = Tenants(&registry).undeletion(record, &new_name).map_err(Status::already_exists)?;
+        let reply = self.change_all(batch).await?;
         match reply {
             reply if reply.is_done() => {}
             reply if reply.exists => return Err(Status::already_exists(reply.error)),
@@ -152,9 +153,13 @@ impl Keyspaces for AdminService {
             reply => return Err(Status::invalid_argument(reply.error)),
         }
         self.wait_until_it_serves(&new_name, group).await?;
-        let record = self.registry().groups.get(&group.0).cloned();
+        let registry = self.registry();
+        let record = registry.groups.get(&group.0);
         let record = record.ok_or_else(|| Status::aborted("it was deleted by a concurrent request"))?;
-        Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(&record).await) }))
+        for shard in Tenants(&registry).shards(record) {
+            self.wait_until_it_serves(&shard.name, shard.id()).await?;
+        }
+        Ok(Response::new(api::UndeleteResponse { keyspace: Some(self.keyspace(record).await) }))
     }
 
     async fn list_retired(

@@ -10,6 +10,7 @@ use pontoon_gateway::files::Files;
 use pontoon_gateway::{Caller, Exposure, Relay, StoreDialer};
 use pontoon_kv::outcome;
 use pontoon_kv::{Engine, EtcdServices, Keyspace as KvKeyspace};
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
     ClusterVersion, GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry,
     StoreRecord, StoreState, meta_command,
@@ -50,6 +51,7 @@ mod reflection;
 mod remote;
 mod staleness;
 mod status;
+mod tenants;
 
 pub use health::HealthFacts;
 use remote::{Position, Positions};
@@ -199,6 +201,7 @@ impl AdminService {
         remote: &Positions,
     ) -> api::Keyspace {
         let Position { term, leader, .. } = self.position(record.id(), remote);
+        let registry = self.registry();
         api::Keyspace {
             name: record.name.clone(),
             id: record.group,
@@ -206,8 +209,9 @@ impl AdminService {
             replicas: record.replicas.iter().map(|r| r.store).collect(),
             leader,
             term,
-            closed: self.registry().is_closed(record.id()),
-            settings: record.reported_settings(),
+            closed: registry.is_closed(record.id()),
+            settings: Tenants(&registry).with_parent(record, record.reported_settings()),
+            shards: Tenants(&registry).shard_names(record),
             replicas_live: u32::try_from(record.live_voters(alive)).ok(),
         }
     }
@@ -225,19 +229,23 @@ impl AdminService {
     }
 
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
-        let reply = change_registry(&self.node, self.with_placement(change)).await;
-        // Applying its own change has brought this store's registry up to date.
-        reply.inspect(|_| staleness::record(false)).map_err(|error| match error {
-            ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
-                Status::resource_exhausted(error.to_string())
-            }
-            ProposeError::TimedOut => Status::unavailable(format!(
-                "the registry (group meta) did not answer in time: {error}; retry; `keyspace list` shows \
-                 the outcome"
-            )),
-            _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
-        })
+        registry_result(change_registry(&self.node, self.with_placement(change)).await)
     }
+}
+
+/// Converts the failure of a proposal to the registry into the call's error.
+fn registry_result<T>(reply: Result<T, ProposeError>) -> Result<T, Status> {
+    // Applying its own change has brought this store's registry up to date.
+    reply.inspect(|_| staleness::record(false)).map_err(|error| match error {
+        ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
+            Status::resource_exhausted(error.to_string())
+        }
+        ProposeError::TimedOut => Status::unavailable(format!(
+            "the registry (group meta) did not answer in time: {error}; retry; `keyspace list` shows \
+             the outcome"
+        )),
+        _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
+    })
 }
 
 /// Returns the routes of the admin services, the rarely used etcd services, and gRPC reflection.

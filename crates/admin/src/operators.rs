@@ -106,12 +106,17 @@ impl AdminService {
 
     pub(super) async fn change_operators(&self, change: meta_command::Change) -> Result<(), Status> {
         self.require(ClusterVersion::V0_2)?;
-        match self.change(change).await? {
-            reply if reply.is_done() => Ok(()),
-            MetaReply { exists: true, error, .. } => Err(Status::already_exists(error)),
-            MetaReply { missing: true, error, .. } => Err(Status::not_found(error)),
-            MetaReply { error, .. } => Err(Status::failed_precondition(error)),
-        }
+        access_result(self.change(change).await?)
+    }
+}
+
+/// Converts the registry's reply to a change of operators or certificates into the call's result.
+pub(super) fn access_result(reply: MetaReply) -> Result<(), Status> {
+    match reply {
+        reply if reply.is_done() => Ok(()),
+        MetaReply { exists: true, error, .. } => Err(Status::already_exists(error)),
+        MetaReply { missing: true, error, .. } => Err(Status::not_found(error)),
+        MetaReply { error, .. } => Err(Status::failed_precondition(error)),
     }
 }
 

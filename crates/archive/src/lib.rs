@@ -89,6 +89,11 @@ pub use snapshot::definition::{KeyspaceSpec, Overrides};
 pub use snapshot::download::{SavedKeyspace, SnapshotFormat, save_keyspace};
 pub use standby::{LiftedFence, StandbyTask, lift_fence};
 
+/// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
+pub mod internal {
+    pub use crate::restore::keyspace::clone_without_shards;
+}
+
 use std::time::{Duration, UNIX_EPOCH};
 
 use clock::now_ms;

@@ -3,6 +3,9 @@
 //! The caller drives the move, and the two clusters hold all of its state. After any failure the command reads that state again
 //! and takes the next step, as a new run of it would.
 //!
+//! Each shard of the keyspace has a move of its own. All copies are verified before the first keyspace is fenced. The parent is
+//! handed over last, so a parent that has moved has left no shard behind.
+//!
 //! | file | job |
 //! |---|---|
 //! | `moves/state.rs` | reads the state of both clusters, and recognises a move's copy |
@@ -16,18 +19,21 @@ use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::AUDIT_NAME;
 use pontoon_platform::time::Instant;
+use pontoon_proto::metadata::WITHOUT_SHARDS;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::restore_client::RestoreClient;
 use pontoon_proto::v1::{DeleteKeyspaceRequest, HandOverAction, HandOverRequest, MoveState, RetireRequest};
 use serde::Serialize;
-use tonic::Code;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request};
 
 use crate::copy::KeyspaceCopy;
 use crate::error::Error;
 use crate::format::Hex;
 use crate::restore::keyspace::RevisionBump;
+use crate::restore::shards;
 use crate::session::{Retry, Session, Store, addressed_by_id};
-use state::{MoveId, Original, Target};
+use state::{MoveId, Original, Target, find};
 use transfer::Transfer;
 
 mod state;
@@ -75,10 +81,13 @@ pub struct MoveReport {
     pub revision: i64,
     /// The time for which neither cluster served the keyspace; `None` unless this call both fenced and opened it.
     pub pause_ms: Option<u64>,
+    /// The results for the keyspace's shards.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<MoveReport>,
 }
 
-/// Copies a keyspace with its revisions, leases, users, definition and owners to another cluster, and hands it over. The source
-/// keeps the old data, and sends its clients away. A repeated call continues an interrupted move.
+/// Copies a keyspace with its revisions, leases, users, definition, owners and shards to another cluster, and hands it over.
+/// The source keeps the old data, and sends its clients away. A repeated call continues an interrupted move.
 ///
 /// # Errors
 /// The target has another keyspace of that name, or could not serve the keyspace's clients. A cluster rejects a call, or does not
@@ -99,13 +108,33 @@ pub async fn move_keyspace(
                 "--to names the cluster that has the keyspace; name another cluster, or a store".to_owned(),
             );
         }
-        let mut fenced_at = None;
-        mover.retry(async |mover| mover.advance(options, &mut fenced_at).await).await
+        let shards = mover.shards().await?;
+        if shards.is_empty() {
+            mover.check_not_a_shard().await?;
+            return mover.run(options).await;
+        }
+        let shards: Vec<_> = shards.iter().map(|shard| mover.of(shard)).collect();
+        // The parent is copied first, because the target may have another tenant of that name.
+        let mut reports = Vec::new();
+        for member in [&mover].into_iter().chain(&shards) {
+            if options.copy_only || !member.is_fenced_by_move().await? {
+                reports.push(member.run(MoveOptions { copy_only: true }).await?);
+            }
+        }
+        if options.copy_only {
+            let parent = reports.remove(0);
+            return Ok(MoveReport { shards: reports, ..parent });
+        }
+        reports.clear();
+        for shard in &shards {
+            reports.push(shard.run(options).await?);
+        }
+        Ok(MoveReport { shards: reports, ..mover.run(options).await? })
     };
     Ok(moved.await?)
 }
 
-/// Deletes the copy of an unfinished move, and lets the source serve the keyspace again.
+/// Deletes the copy of an unfinished move, and lets the source serve the keyspace and its shards again.
 ///
 /// With `force`, the source does so even if the target cannot confirm that it never served the keyspace. The source then raises
 /// its revision, and compacts.
@@ -114,7 +143,16 @@ pub async fn move_keyspace(
 /// The target serves the keyspace. A cluster rejects a call, or does not respond.
 pub async fn cancel_move(from: &Session, to: &Session, name: &str, force: bool) -> Result<MoveReport, Error> {
     let mover = Mover::new(from, to, name).await?;
-    Ok(mover.retry(async |mover| mover.cancel(force).await).await?)
+    let mut report = mover.retry(async |mover| mover.cancel(force).await).await?;
+    // A shard that the target serves already must not keep the other shards fenced.
+    let mut failure = None;
+    for shard in mover.shards().await? {
+        match mover.of(&shard).retry(async |mover| mover.cancel(force).await).await {
+            Ok(cancelled) => report.shards.push(cancelled),
+            Err(error) => _ = failure.get_or_insert(error),
+        }
+    }
+    failure.map_or(Ok(report), |error| Err(error.into()))
 }
 
 /// Returns an error that is not retried.
@@ -144,11 +182,56 @@ impl<'a> Mover<'a> {
         Ok(Self { from, to, name, lineages })
     }
 
-    /// Calls `step` until it returns a report, or keeps failing.
-    async fn retry(
+    /// Returns the mover of another keyspace of the same source.
+    fn of<'b>(&'b self, name: &'b str) -> Mover<'b> {
+        Mover { from: self.from, to: self.to, name, lineages: self.lineages.clone() }
+    }
+
+    async fn shards(&self) -> anyhow::Result<Vec<String>> {
+        let describe = async |mover: &Mover<'_>| {
+            Ok(Some(shards::describe(mover.from, mover.name).await?.unwrap_or_default().shards))
+        };
+        self.retry(describe).await
+    }
+
+    async fn is_fenced_by_move(&self) -> anyhow::Result<bool> {
+        let read = async |mover: &Mover<'_>| {
+            Ok(Some(Original::read(mover.from, mover.name, &mover.lineages).await?.fence().is_some()))
+        };
+        self.retry(read).await
+    }
+
+    /// Fails for a shard whose parent this cluster serves. Any other shard may move alone, to rejoin its parent.
+    async fn check_not_a_shard(&self) -> anyhow::Result<()> {
+        let check = async |mover: &Mover<'_>| {
+            let described = shards::describe(mover.from, mover.name).await?;
+            let parent = described.and_then(|it| it.settings).unwrap_or_default().shard_of;
+            if !parent.is_empty()
+                && find(mover.from, &parent)
+                    .await?
+                    .is_some_and(|it| it.state.restore.is_none() && !it.state.fenced)
+            {
+                return refuse(format!(
+                    "{} is a shard of {parent}; move {parent}, which takes it along",
+                    mover.name
+                ));
+            }
+            Ok(Some(()))
+        };
+        self.retry(check).await
+    }
+
+    /// Moves this keyspace alone.
+    async fn run(&self, options: MoveOptions) -> anyhow::Result<MoveReport> {
+        let mut fenced_at = None;
+        Box::pin(self.retry(async |mover| mover.advance(options, &mut fenced_at).await)).await
+    }
+
+    /// Calls `step` until it returns a value, or keeps failing.
+    async fn retry<T>(
         &self,
-        mut step: impl AsyncFnMut(&Mover<'_>) -> anyhow::Result<Option<MoveReport>>,
-    ) -> anyhow::Result<MoveReport> {
+        mut step: impl AsyncFnMut(&Mover<'_>) -> anyhow::Result<Option<T>>,
+    ) -> anyhow::Result<T> {
         let (mut steps, mut attempts, mut failing_since) = (0, 0, None::<Instant>);
         loop {
             let begun = Instant::now();
@@ -202,7 +285,7 @@ impl<'a> Mover<'a> {
 
     fn report(&self, stage: MoveStage, revision: i64, pause: Option<Duration>) -> Option<MoveReport> {
         let pause_ms = pause.map(|pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
-        Some(MoveReport { keyspace: self.name.to_owned(), stage, revision, pause_ms })
+        Some(MoveReport { keyspace: self.name.to_owned(), stage, revision, pause_ms, shards: Vec::new() })
     }
 
     /// Takes the next step of the move. `fenced_at` is the time at which this command first asked for the fence.
@@ -235,8 +318,13 @@ impl<'a> Mover<'a> {
                 self.create_copy(&original).await?;
             }
             Target::MovedAway(id) => {
-                let request = RetireRequest { name: name.to_owned(), id, grace_ms: None };
-                let retire = async |channel| KeyspacesClient::new(channel).retire(request.clone()).await;
+                let retire = async |channel| {
+                    let mut request =
+                        Request::new(RetireRequest { name: name.to_owned(), id, grace_ms: None });
+                    // A shard may have stayed at the target, and serve clients there.
+                    request.metadata_mut().insert(WITHOUT_SHARDS, MetadataValue::from_static("true"));
+                    KeyspacesClient::new(channel).retire(request).await
+                };
                 self.to.call(Retry::Idempotent, retire).await.context("the target")?;
                 self.to.note(&format!(
                     "deleted the data that {name} had left at the target; `keyspace list --deleted` shows it"

@@ -34,6 +34,7 @@ pub(crate) mod keyspace;
 mod log;
 pub(crate) mod operators;
 pub(crate) mod owners;
+pub(crate) mod shards;
 
 /// The most revocations in one call.
 const REVOCATIONS_PER_CALL: usize = 1000;
@@ -56,13 +57,16 @@ pub struct RestoreMode {
     pub bump: Option<RevisionBump>,
     /// Lets a copy under another name accept the original's client certificates and CAs. Revoking one then revokes it for both.
     pub with_credentials: bool,
+    /// Restores a single keyspace of a backup without its shards.
+    pub without_shards: bool,
 }
 
 impl RestoreMode {
     /// Returns the keyspace to create from a saved definition, and the change of its revision. `age_ms` is the age of its data.
+    /// `parent` is the keyspace with which a shard is restored.
     fn resolve(
         self,
-        name: &str,
+        (name, parent): (&str, Option<&str>),
         saved: NewKeyspace,
         overrides: &Overrides,
         age_ms: u64,
@@ -72,9 +76,12 @@ impl RestoreMode {
         let (is_copy, may_replace) = (saved.name != name, saved.name == name || saved.name.is_empty());
         let certificates = saved.certificates.clone();
         let mut wanted = overrides.apply(name, Some(saved));
+        if let Some(parent) = parent {
+            wanted.set_parent(parent);
+        }
         if self.with_credentials {
             wanted.definition.certificates = certificates;
-        } else if is_copy && certificates.iter().any(|certificate| !certificate.revoked) {
+        } else if is_copy && parent.is_none() && certificates.iter().any(|certificate| !certificate.revoked) {
             session.note(&format!(
                 "keyspace {name} does not get the saved client certificates and CAs; issue its own with `pontoon keyspace \
                  credentials {name}`, or restore with --with-credentials"
@@ -88,7 +95,7 @@ impl RestoreMode {
 /// The options of [`restore`]. The default restores the latest state of everything.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// Restores only this keyspace, and no operators.
+    /// Restores only this keyspace and its shards, and no operators.
     pub keyspace: Option<String>,
     /// The new name of [`Self::keyspace`].
     pub rename: Option<String>,
@@ -292,6 +299,7 @@ async fn run(
         until: args.at,
         history: args.history.as_deref(),
         keyspace: args.keyspace.as_deref(),
+        with_shards: !mode.without_shards,
         ..Query::default()
     };
     let mut backup = select_for(session, from, query).await?;
@@ -329,12 +337,15 @@ async fn run(
         let _space = budget.acquire_many(data.bytes().clamp(1, CONCURRENT_BYTES_MAX.into()) as u32).await?;
         let noun = GroupKind::of(group).noun();
         session.note(&format!("{} of {total}: {noun} {}", n + 1, group.name));
+        // A single keyspace comes first, and its shards follow.
+        let parent = args.rename.as_deref().or(args.keyspace.as_deref()).filter(|_| n > 0);
         let name = match &args.rename {
+            Some(parent) if n > 0 => shards::renamed(&group.name, parent)?,
             Some(name) => name.clone(),
             None if group.name == AUDIT_NAME => audit_name(backup.groups.iter().map(|(group, _)| group)),
             None => group.name.clone(),
         };
-        let restored = restore_group(&connected, (group, data), &name, args.user.as_deref(), mode);
+        let restored = restore_group(&connected, (group, data), (&name, parent), args.user.as_deref(), mode);
         match session.failures.around_async(DriverStep::RestoreGroup, restored).await {
             // Each further group would wait for the same timeout if the whole cluster is unavailable.
             Err(error) if args.keyspace.is_some() || session.lineages().await.is_err() => Err(error.context(
@@ -343,10 +354,12 @@ async fn run(
             restored => Ok((group, restored)),
         }
     };
-    let (mut groups, mut names, mut done) = (Vec::new(), std::collections::HashMap::new(), 0);
+    let (mut groups, mut names, mut done) = (Vec::<Reached>::new(), std::collections::HashMap::new(), 0);
     task.at(done, total as u64, "keyspaces");
     {
-        let concurrency = (total / GROUPS_PER_JOB).clamp(1, CONCURRENT_GROUPS_MAX);
+        // A keyspace that cannot be restored may be another tenant's, so it must not get the shards.
+        let jobs_max = if args.keyspace.is_some() { 1 } else { CONCURRENT_GROUPS_MAX };
+        let concurrency = (total / GROUPS_PER_JOB).clamp(1, jobs_max);
         let mut results = stream::iter(0..total).map(restore).buffered(concurrency);
         while let Some((group, restored)) = results.try_next().await? {
             match restored {
@@ -362,6 +375,10 @@ async fn run(
     }
     if !mode.dry_run {
         operators.add_owners(&names, session).await?;
+        if let (Some(_), [parent, rest @ ..]) = (&args.keyspace, &groups[..]) {
+            let rest: Vec<_> = rest.iter().map(|shard: &Reached| shard.name.clone()).collect();
+            shards::check_recorded(session, &parent.name, &rest).await?;
+        }
     }
     let logs = groups.iter().filter(|group| group.kind == GroupKind::Log).count();
     let (keyspaces, kept) = (groups.len() - logs, groups.iter().filter(|group| group.kept).count());
@@ -379,11 +396,12 @@ async fn run(
     })
 }
 
-/// Downloads and verifies one group, and restores it under the name `name`.
+/// Downloads and verifies one group, and restores it under the name `name`. `parent` is the keyspace with which a shard is
+/// restored.
 pub(crate) async fn restore_group(
     session: &Session,
     (group, data): (&SavedGroup, &Data),
-    name: &str,
+    (name, parent): (&str, Option<&str>),
     user: Option<&str>,
     mode: RestoreMode,
 ) -> anyhow::Result<Reached> {
@@ -395,7 +413,8 @@ pub(crate) async fn restore_group(
     // The saved audit log is restored under another name, and has no clients.
     let mode = RestoreMode { bump: mode.bump.filter(|_| group.name != AUDIT_NAME), ..mode };
     let age_ms = now_ms().saturating_sub(data.at_ms());
-    let (wanted, bump) = mode.resolve(name, group.definition(), &Overrides::default(), age_ms, session);
+    let (wanted, bump) =
+        mode.resolve((name, parent), group.definition(), &Overrides::default(), age_ms, session);
     let restored = keyspace(&wanted, data.source(&file)?, bump, user, mode.dry_run, session).await?;
     let reached = Reached::new(group, name, data, restored.is_none());
     Ok(Reached { bumped_revision: restored.filter(|revision| *revision > reached.revision), ..reached })
@@ -418,7 +437,8 @@ pub struct KeyspaceRestoreOptions {
     pub bump: RevisionBump,
 }
 
-/// Creates the keyspace `name` from one keyspace of a backup. Unlike [`restore`], it can change the definition and the revision.
+/// Creates the keyspace `name` from one keyspace of a backup, with its shards. Unlike [`restore`], it can change the definition and
+/// the revision.
 ///
 /// # Errors
 /// The backup is damaged or lacks the keyspace at that point, or as for [`crate::restore_keyspace`].
@@ -443,9 +463,17 @@ pub async fn restore_keyspace_from_backup_with(
     mode: RestoreMode,
 ) -> Result<RestoredKeyspace, Error> {
     let keyspace = Some(options.saved_name.as_deref().unwrap_or(name));
-    let query =
-        Query { until: options.at, history: options.history.as_deref(), keyspace, ..Query::default() };
+    let (history, with_shards) = (options.history.as_deref(), !mode.without_shards);
+    let query = Query { until: options.at, history, keyspace, with_shards, ..Query::default() };
     let backup = select_for(session, from, query).await?;
+    let omitted = backup.empty.iter().map(|shard| (shard, "the backup has nothing of it at that point"));
+    if let Some((shard, why)) =
+        backup.failed.iter().map(|(shard, why)| (&shard.name, why.as_str())).chain(omitted).next()
+    {
+        let why =
+            format!("the shard {shard} cannot be restored: {why}; --without-shards leaves the shards out");
+        return Err(Error::Usage(UsageError::new(why)));
+    }
     let (group, data) = &backup.groups[0];
     if let Some(last) = data.uncertain_until() {
         session.note(&format!(
@@ -457,10 +485,34 @@ pub async fn restore_keyspace_from_backup_with(
         revoke(&backup.revoked, session).await?;
     }
     let own_bump = Some(options.bump).filter(|bump| bump.bump_revision > 0 || bump.mark_compacted);
-    let (mode, age_ms) =
-        (RestoreMode { bump: mode.bump.or(own_bump), ..mode }, now_ms().saturating_sub(data.at_ms()));
-    let (wanted, bump) = mode.resolve(name, group.definition(), &options.overrides, age_ms, session);
-    Ok(restore_one(&wanted, data.source(&file)?, bump, mode.dry_run, session).await?)
+    let mode = RestoreMode { bump: mode.bump.or(own_bump), ..mode };
+    let age_ms = |data: &Data| now_ms().saturating_sub(data.at_ms());
+    let copies = backup.groups[1..].iter().map(|(shard, _)| shards::renamed(&shard.name, name));
+    let copies = copies.collect::<anyhow::Result<Vec<_>>>()?;
+    if !copies.is_empty() {
+        shards::check_unused(session, name).await?;
+    }
+    for ((shard, data), copy) in backup.groups[1..].iter().zip(&copies) {
+        let (id, revision) = (shard.id.to_le_bytes(), data.position().0.to_le_bytes());
+        let source = fingerprint(&[backup.cluster.as_bytes(), &id, &revision]);
+        let restore = async {
+            let (file, overrides) =
+                (data.copy_to(shard, Scratch::new()?).await?, shards::overrides(&options.overrides));
+            let (wanted, bump) =
+                mode.resolve((copy, Some(name)), shard.definition(), &overrides, age_ms(data), session);
+            let attempt = Attempt { source, ..Attempt::new(bump, None) };
+            restore_one(&wanted, data.source(&file)?, attempt, mode.dry_run, session).await
+        };
+        shards::copy_once(session, copy, source, restore).await?;
+    }
+    let (wanted, bump) =
+        mode.resolve((name, None), group.definition(), &options.overrides, age_ms(data), session);
+    let restored =
+        restore_one(&wanted, data.source(&file)?, Attempt::new(bump, None), mode.dry_run, session).await?;
+    if !mode.dry_run {
+        shards::check_recorded(session, name, &copies).await?;
+    }
+    Ok(RestoredKeyspace { shards: copies, ..restored })
 }
 
 /// Creates the keyspace `name` from a saved file or an etcd's database. The latter keeps its revisions by default, as with
@@ -489,14 +541,14 @@ pub async fn restore_keyspace_from_file(
         std::fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
     let age_ms = age.map_or(0, |age| age.as_millis() as u64);
     let (wanted, bump) =
-        mode.resolve(name, from.definition().unwrap_or_default(), overrides, age_ms, session);
-    Ok(restore_one(&wanted, from, bump, mode.dry_run, session).await?)
+        mode.resolve((name, None), from.definition().unwrap_or_default(), overrides, age_ms, session);
+    Ok(restore_one(&wanted, from, Attempt::new(bump, None), mode.dry_run, session).await?)
 }
 
 async fn restore_one(
     wanted: &KeyspaceSpec,
     from: Source,
-    bump: RevisionBump,
+    attempt: Attempt,
     dry_run: bool,
     session: &Session,
 ) -> anyhow::Result<RestoredKeyspace> {
@@ -505,20 +557,18 @@ async fn restore_one(
         (if dry_run { "would restore" } else { "restoring" }, session.describe_target().await?);
     session.note(&format!("{verb} revision {saved} as the keyspace {name} of {target}"));
     if !dry_run {
-        return restore_from(wanted, from, Attempt::new(bump, None), session).await;
+        return restore_from(wanted, from, attempt, session).await;
     }
-    if session.connect().await?.look(name).await?.is_some_and(|found| found.restore.is_none() && !found.empty)
-    {
-        bail!("{name:?} exists already; choose another name");
-    }
+    shards::check_unused(session, name).await?;
     Ok(RestoredKeyspace {
         keyspace: name.clone(),
         id: String::new(),
-        revision: saved.saturating_add_unsigned(bump.bump_revision),
+        revision: saved.saturating_add_unsigned(attempt.bump.bump_revision),
         bytes: from.length(),
         etcd_hash: from.etcd_hash(),
         closed: wanted.definition.closed,
         dry_run,
+        shards: Vec::new(),
     })
 }
 

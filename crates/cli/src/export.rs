@@ -13,7 +13,7 @@ use super::etcd::{Access, Member, member};
 pub(crate) struct ExportArgs {
     /// The keyspace's name
     #[arg(value_parser = keyspace_name)]
-    name: String,
+    pub(super) name: String,
 
     /// Client URLs of the etcd's members; no other client may write to it
     #[arg(long, value_name = "URL,..", value_delimiter = ',', required = true, value_parser = member)]

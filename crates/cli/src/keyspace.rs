@@ -11,11 +11,12 @@ mod move_replica;
 mod moves;
 pub(crate) mod setting_flags;
 pub(crate) mod settings;
-mod shard;
+pub(crate) mod shard;
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use pontoon_archive::internal::clone_without_shards;
 use pontoon_cluster::keyspace_name;
 use pontoon_proto::v1::{DescribeKeyspaceRequest, ListKeyspacesRequest, UnfinishedRestore};
 use serde::Serialize;
@@ -101,7 +102,7 @@ pub(crate) enum KeyspaceCommand {
     },
     /// Create a keyspace from a Pontoon or etcd snapshot, or from a backup; run it again after an interruption
     Restore(Box<KeyspaceRestoreArgs>),
-    /// Copy a live keyspace, with its history, leases, users and definition
+    /// Copy a live keyspace, with its history, leases, users, definition and shards
     Clone {
         /// The keyspace to copy
         #[arg(value_parser = keyspace_name)]
@@ -112,6 +113,9 @@ pub(crate) enum KeyspaceCommand {
         /// Log in as this user where the keyspace has authentication enabled; an admin needs none
         #[arg(long, value_name = "NAME:PASSWORD")]
         user: Option<String>,
+        /// Leave the keyspace's shards out
+        #[arg(long)]
+        without_shards: bool,
         #[command(flatten)]
         definition: DefinitionArgs,
     },
@@ -121,7 +125,7 @@ pub(crate) enum KeyspaceCommand {
     Import(Box<ImportArgs>),
     /// Mirror a keyspace to an etcd continuously, to allow a rollback
     Export(Box<ExportArgs>),
-    /// Delete a keyspace; it can be undeleted during a grace period
+    /// Delete a keyspace and its shards; they can be undeleted during a grace period
     #[command(visible_alias = "rm")]
     Delete(deletion::DeleteArgs),
     /// Move a keyspace to another cluster while its clients write, or one of its replicas to another store
@@ -208,20 +212,33 @@ pub(crate) async fn run(command: KeyspaceCommand, global: &Global) -> anyhow::Re
         KeyspaceCommand::Describe { name: None, from: Some(from) } => bulk::describe(&from, global).await,
         KeyspaceCommand::Describe { name, .. } => describe(name.unwrap_or_default(), global).await,
         KeyspaceCommand::Save { name, to, format, user } => {
-            saved::save(&name, &to, format, user.as_deref(), global).await
+            saved::save(&name, &to, format, user.as_deref(), global).await?;
+            shard::note_left_out(&name, "saved", global).await;
+            Ok(())
         }
         KeyspaceCommand::Restore(args) => restore_one(*args, global).await,
-        KeyspaceCommand::Clone { name, new_name, user, definition } => {
+        KeyspaceCommand::Clone { name, new_name, user, without_shards, definition } => {
             let (session, overrides) = (session(global)?, definition.overrides());
-            let cloned =
+            let cloned = if without_shards {
+                clone_without_shards(&session, &name, &new_name, user.as_deref(), &overrides).await?
+            } else {
                 pontoon_archive::clone_keyspace(&session, &name, &new_name, user.as_deref(), &overrides)
-                    .await?;
+                    .await?
+            };
             print_restored(&cloned, global)
         }
         KeyspaceCommand::Usage(args) => crate::keys::usage::run(args, global).await,
-        KeyspaceCommand::Rewind(args) => rewind(*args, global).await,
+        KeyspaceCommand::Rewind(args) => {
+            let name = args.name.clone();
+            rewind(*args, global).await?;
+            shard::note_left_out(&name, "rewound", global).await;
+            Ok(())
+        }
         KeyspaceCommand::Import(args) => import::import(*args, global).await,
-        KeyspaceCommand::Export(args) => export::export(*args, global).await,
+        KeyspaceCommand::Export(args) => {
+            shard::note_left_out(&args.name, "exported", global).await;
+            export::export(*args, global).await
+        }
         KeyspaceCommand::Delete(args) => deletion::delete(args, global).await,
         KeyspaceCommand::Move(args) => moves::run(args, global).await,
         KeyspaceCommand::Undelete(args) => deletion::undelete(args, global).await,

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::Global;
 use super::health::Names;
-use super::output::{Hex, or_dash, table};
+use super::output::{Hex, or_dash, table, with_shards};
 use crate::keyspace::settings::Settings;
 
 /// Parses an id that is always hexadecimal.
@@ -73,6 +73,9 @@ pub(super) struct Placed {
     replicas_live: Option<u32>,
     #[serde(flatten)]
     settings: Settings,
+    /// The names of the keyspace's shards.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    shards: Vec<String>,
 }
 
 impl From<Keyspace> for Placed {
@@ -87,6 +90,7 @@ impl From<Keyspace> for Placed {
             closed: keyspace.closed,
             replicas_live: keyspace.replicas_live,
             settings: keyspace.settings.unwrap_or_default().into(),
+            shards: keyspace.shards,
         }
     }
 }
@@ -100,7 +104,9 @@ impl From<Log> for Placed {
 impl Placed {
     /// Prints the confirmation that the group was created.
     pub(super) fn print_ready(&self, kind: &str, global: &Global) -> anyhow::Result<()> {
-        global.output.print(self, |new| format!("{kind} {} with id {} {}", new.name, new.id, new.readiness()))
+        global.output.print(self, |new| {
+            format!("{kind} {} with id {} {}{}", new.name, new.id, new.readiness(), with_shards(&new.shards))
+        })
     }
 
     /// Describes where a new group runs, and any of its replicas that wait for a store that is down.
@@ -161,7 +167,8 @@ impl Placed {
             ("term", self.term.to_string()),
         ];
         let closed = self.closed.then(|| ("closed", "to all but its owners and operators".to_owned()));
-        let rows = rows.into_iter().chain(closed).chain(self.settings.rows()).chain(more);
+        let shards = (!self.shards.is_empty()).then(|| ("shards", self.shards.join(" ")));
+        let rows = rows.into_iter().chain(closed).chain(self.settings.rows()).chain(shards).chain(more);
         table(&["field", "value"], rows.map(|(field, value)| [field.to_owned(), value]))
     }
 }

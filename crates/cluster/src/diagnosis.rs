@@ -14,6 +14,7 @@
 //! | `diagnosis/trust.rs` | stores that trust different CAs |
 //! | `diagnosis/maintenance.rs` | permits, and an upgrade that is not finalized |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
+//! | `diagnosis/shards.rs` | keyspaces that may be shards, and are not handled with their parents |
 //! | `diagnosis/damage.rs` | damaged states and files |
 //! | `diagnosis/traffic.rs`, `diagnosis/causes.rs` | requests that fail, by cause |
 //! | `diagnosis/clients.rs` | clients that are locked out, and unauthenticated callers |
@@ -40,6 +41,7 @@ mod quorum;
 mod replication;
 pub mod security;
 mod settings;
+mod shards;
 mod slowness;
 mod stores;
 mod traffic;
@@ -138,6 +140,7 @@ impl Verdict {
         capacity::diagnose(&facts, &mut verdict.cluster);
         slowness::diagnose(&facts, &mut verdict.cluster);
         security::diagnose(&facts, &mut verdict);
+        shards::diagnose(health, &mut verdict.cluster);
         settings::diagnose(&facts, &mut verdict.cluster);
         trust::diagnose(&facts, &mut verdict.cluster);
         verdict.tenants.extend(traffic::diagnose(&facts, &verdict.all()));

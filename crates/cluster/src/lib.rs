@@ -87,3 +87,8 @@ pub use supervision::{fatal_errors, restart, shutdown, systemd};
 /// Former name of [`fatal_errors`].
 #[doc(hidden)]
 pub use supervision::fatal_errors as vitals;
+
+/// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
+pub mod internal {
+    pub use crate::registry::change_batch;
+}

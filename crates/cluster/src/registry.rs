@@ -1,5 +1,6 @@
 //! Proposes registry changes to the meta group.
 
+use pontoon_node::meta::internal::Batch;
 use pontoon_node::meta::{ControlCommand, META_GROUP, MetaReply, RestoreCommand};
 pub use pontoon_node::mover::change_registry;
 use pontoon_node::{Bytes, Node, ProposeError};
@@ -11,6 +12,14 @@ use prost::Message as _;
 /// As for [`change_registry`].
 pub async fn change_restores(node: &Node, command: &RestoreCommand) -> Result<MetaReply, ProposeError> {
     propose(node, command.to_bytes()).await
+}
+
+/// Proposes several changes as one, and returns the reply. The cluster version must be at least 0.4.
+///
+/// # Errors
+/// The proposal fails. It may still take effect.
+pub async fn change_batch(node: &Node, batch: &Batch) -> Result<MetaReply, ProposeError> {
+    propose(node, batch.to_bytes()).await
 }
 
 /// Proposes a change to the cluster version or the maintenance permits, and returns its reply.

@@ -196,6 +196,10 @@ pub struct KeyspaceSettings {
     /// `KeyspaceLimits.record_authors`.
     #[prost(bool, tag = "4")]
     pub record_authors: bool,
+    /// The keyspace whose shard this one is; empty if it is none. A shard's name is that of its parent, a hyphen, and a
+    /// suffix without hyphens. Setting it needs the cluster version 0.4.
+    #[prost(string, tag = "5")]
+    pub shard_of: ::prost::alloc::string::String,
 }
 /// A change of a keyspace's replica count or settings. Absent fields stay unchanged. This message is
 /// also stored in the registry's Raft log.
@@ -222,6 +226,9 @@ pub struct SetKeyspaceRequest {
     /// Use the stores' --auto-compaction-retention again.
     #[prost(bool, tag = "7")]
     pub default_auto_compaction: bool,
+    /// The keyspace whose shard this one is; empty removes the setting.
+    #[prost(string, optional, tag = "8")]
+    pub shard_of: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// How much history automatic compaction retains. At most one field is set; with neither, it is off.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -438,6 +445,22 @@ pub struct Replay {
     /// `records` has all leases and users, and all others are removed.
     #[prost(bool, tag = "6")]
     pub all_leases_and_users: bool,
+    /// A part of a `retained` list that exceeds one request. It needs the cluster version 0.4.
+    #[prost(message, optional, tag = "7")]
+    pub retained_range: ::core::option::Option<RetainedRange>,
+}
+/// The versions of a full backup within a range of positions. Keys with any other current version in that range are deleted.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetainedRange {
+    /// The first position of the range, in 12 bytes; empty for the start of the history.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub from: ::prost::bytes::Bytes,
+    /// The position after the range; empty for the end of the history.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub until: ::prost::bytes::Bytes,
+    /// The positions of the versions, 12 bytes each.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub retained: ::prost::bytes::Bytes,
 }
 /// A change of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -483,6 +506,9 @@ pub struct FollowResponse {
     /// The progress of the restore.
     #[prost(message, optional, tag = "1")]
     pub restore: ::core::option::Option<UnfinishedRestore>,
+    /// The request had a `Replay.retained_range`, which stores before 0.4.0 ignore.
+    #[prost(bool, tag = "2")]
+    pub applied_range: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenRequest {
@@ -1717,6 +1743,9 @@ pub struct Keyspace {
     /// releases.
     #[prost(uint32, optional, tag = "32")]
     pub replicas_live: ::core::option::Option<u32>,
+    /// The names of its shards, sorted. Since 0.4.0.
+    #[prost(string, repeated, tag = "33")]
+    pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyspaceRequest {
@@ -2174,6 +2203,28 @@ pub struct HealthResponse {
     /// The maintenance permits. Empty for owners.
     #[prost(message, repeated, tag = "16")]
     pub permits: ::prost::alloc::vec::Vec<MaintenancePermit>,
+    /// The shards of the keyspace that the request named, if they are visible to the caller.
+    #[prost(string, repeated, tag = "40")]
+    pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Up to 100 keyspaces that are named like a shard, and need an operator's decision. Empty if the request named a group.
+    #[prost(message, repeated, tag = "41")]
+    pub shard_problems: ::prost::alloc::vec::Vec<ShardProblem>,
+    /// The cluster is a standby that has not been promoted completely.
+    #[prost(bool, tag = "42")]
+    pub is_standby: bool,
+}
+/// A keyspace that may be a shard, and is not handled with its parent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardProblem {
+    /// The keyspace's name.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The name of its parent.
+    #[prost(string, tag = "2")]
+    pub parent: ::prost::alloc::string::String,
+    /// The problem.
+    #[prost(enumeration = "ShardProblemKind", tag = "3")]
+    pub kind: i32,
 }
 /// The permission to stop one store once.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2421,6 +2472,20 @@ pub struct PromotionCheck {
     /// The keyspaces whose lag is unknown, because their copies are not loaded.
     #[prost(string, repeated, tag = "6")]
     pub unloaded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The keyspaces that a forced promotion would omit, or serve without writes that the primary has uploaded, each with the
+    /// reason. Since 0.4.0.
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub losses: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The keyspaces whose copies are catching up, so that it is not known yet whether they belong in `losses`. The empty name
+    /// stands for all keyspaces.
+    #[prost(string, repeated, tag = "8")]
+    pub loading: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The bucket has replaced an object despite the condition that it must not exist.
+    #[prost(bool, tag = "9")]
+    pub ignores_conditions: bool,
 }
 /// The progress of a store's continuous backup.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2993,6 +3058,39 @@ impl MemberPhase {
         }
     }
 }
+/// The kinds of `ShardProblem`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ShardProblemKind {
+    /// It was restored with the parent's certificate, so it is either a shard or a copy.
+    Unconfirmed = 0,
+    /// It accepts the parent's certificate, and may have belonged to another tenant before.
+    Shared = 1,
+    /// Its parent was deleted without it.
+    Orphaned = 2,
+}
+impl ShardProblemKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unconfirmed => "SHARD_PROBLEM_KIND_UNCONFIRMED",
+            Self::Shared => "SHARD_PROBLEM_KIND_SHARED",
+            Self::Orphaned => "SHARD_PROBLEM_KIND_ORPHANED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SHARD_PROBLEM_KIND_UNCONFIRMED" => Some(Self::Unconfirmed),
+            "SHARD_PROBLEM_KIND_SHARED" => Some(Self::Shared),
+            "SHARD_PROBLEM_KIND_ORPHANED" => Some(Self::Orphaned),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod admin_client {
     #![allow(
@@ -3174,7 +3272,8 @@ pub mod admin_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Admin/DescribeKeyspace").await
         }
         /// Deletes a keyspace with all its data. FAILED_PRECONDITION for `default`, or if the id does not
-        /// match, which protects a newer keyspace of the same name.
+        /// match, which protects a newer keyspace of the same name. Its shards are deleted with it, unless
+        /// it is deleted already or being restored.
         pub async fn delete_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteKeyspaceRequest>,
@@ -3461,7 +3560,8 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Deletes a keyspace with all its data. FAILED_PRECONDITION for `default`, or if the id does not
-        /// match, which protects a newer keyspace of the same name.
+        /// match, which protects a newer keyspace of the same name. Its shards are deleted with it, unless
+        /// it is deleted already or being restored.
         async fn delete_keyspace(
             &self,
             request: tonic::Request<super::DeleteKeyspaceRequest>,
@@ -5278,12 +5378,21 @@ pub struct AddCertificatesRequest {
     #[prost(message, repeated, tag = "2")]
     pub certificates: ::prost::alloc::vec::Vec<KeyspaceCertificate>,
     /// The certificates come from a backup. Another keyspace may then accept them too, and a revocation in this
-    /// cluster stays in force.
+    /// cluster stays in force. They are not added to the keyspace's shards. If the keyspace is not being restored,
+    /// and is named like a shard of one that accepts them, it must pass the checks of `shards`.
     #[prost(bool, tag = "3")]
     pub from_backup: bool,
+    /// Keyspaces that become shards of this one. Each must be its shard already, or be newer than it and unused.
+    /// Without certificates, the call only checks that they are its shards. Since 0.4.0.
+    #[prost(string, repeated, tag = "4")]
+    pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AddCertificatesResponse {}
+pub struct AddCertificatesResponse {
+    /// Whether the cluster version allows `KeyspaceSettings.shard_of`. Absent from stores before 0.4.0, which ignore `shards`.
+    #[prost(bool, optional, tag = "1")]
+    pub records_shards: ::core::option::Option<bool>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeCertificateRequest {
     /// The keyspace's name.
@@ -5397,7 +5506,8 @@ pub mod credentials_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Makes a keyspace accept client certificates or CAs. May be repeated. ALREADY_EXISTS if another keyspace accepts one of them.
+        /// Makes a keyspace and its shards accept client certificates or CAs. May be repeated. ALREADY_EXISTS if another keyspace accepts
+        /// one of them. FAILED_PRECONDITION if the keyspace is a shard, or if one of its shards may belong to another tenant.
         pub async fn add_certificates(
             &mut self,
             request: impl tonic::IntoRequest<super::AddCertificatesRequest>,
@@ -5444,7 +5554,8 @@ pub mod credentials_server {
     /// Generated trait containing gRPC methods that should be implemented for use with CredentialsServer.
     #[async_trait]
     pub trait Credentials: std::marker::Send + std::marker::Sync + 'static {
-        /// Makes a keyspace accept client certificates or CAs. May be repeated. ALREADY_EXISTS if another keyspace accepts one of them.
+        /// Makes a keyspace and its shards accept client certificates or CAs. May be repeated. ALREADY_EXISTS if another keyspace accepts
+        /// one of them. FAILED_PRECONDITION if the keyspace is a shard, or if one of its shards may belong to another tenant.
         async fn add_certificates(
             &self,
             request: tonic::Request<super::AddCertificatesRequest>,
@@ -6583,12 +6694,15 @@ pub struct RetireRequest {
     #[prost(uint64, optional, tag = "3")]
     pub grace_ms: ::core::option::Option<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetireResponse {
     /// The end of the grace period, in milliseconds since 1970; absent if the data is being removed
     /// now.
     #[prost(uint64, optional, tag = "1")]
     pub until_ms: ::core::option::Option<u64>,
+    /// The shards that were deleted with the keyspace.
+    #[prost(string, repeated, tag = "2")]
+    pub shards: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UndeleteRequest {
@@ -6752,7 +6866,8 @@ pub mod keyspaces_client {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/UpdateKeyspace").await
         }
         /// Deletes a keyspace with a grace period in which it can be undeleted. It stops serving and its
-        /// name is free, but its data is kept. Repeating the call changes the grace period.
+        /// name is free, but its data is kept. Repeating the call changes the grace period. Its shards are
+        /// deleted with it, unless the request has the metadata `pontoon-without-shards`.
         /// FAILED_PRECONDITION if the id does not match, for `default`, or if a grace period is given while
         /// a store runs a version without this feature.
         pub async fn retire(
@@ -6761,7 +6876,8 @@ pub mod keyspaces_client {
         ) -> std::result::Result<tonic::Response<super::RetireResponse>, tonic::Status> {
             crate::unary::ask(&mut self.inner, request.into_request(), "/pontoon.v1.Keyspaces/Retire").await
         }
-        /// Undeletes a keyspace and waits until it accepts writes. NOT_FOUND if there is none;
+        /// Undeletes a keyspace and waits until it accepts writes. A parent and the shards that were
+        /// deleted with it return together. NOT_FOUND if there is none;
         /// ALREADY_EXISTS if another keyspace or log has taken the name; FAILED_PRECONDITION if several
         /// keyspaces match.
         pub async fn undelete(
@@ -6968,14 +7084,16 @@ pub mod keyspaces_server {
             tonic::Status,
         >;
         /// Deletes a keyspace with a grace period in which it can be undeleted. It stops serving and its
-        /// name is free, but its data is kept. Repeating the call changes the grace period.
+        /// name is free, but its data is kept. Repeating the call changes the grace period. Its shards are
+        /// deleted with it, unless the request has the metadata `pontoon-without-shards`.
         /// FAILED_PRECONDITION if the id does not match, for `default`, or if a grace period is given while
         /// a store runs a version without this feature.
         async fn retire(
             &self,
             request: tonic::Request<super::RetireRequest>,
         ) -> std::result::Result<tonic::Response<super::RetireResponse>, tonic::Status>;
-        /// Undeletes a keyspace and waits until it accepts writes. NOT_FOUND if there is none;
+        /// Undeletes a keyspace and waits until it accepts writes. A parent and the shards that were
+        /// deleted with it return together. NOT_FOUND if there is none;
         /// ALREADY_EXISTS if another keyspace or log has taken the name; FAILED_PRECONDITION if several
         /// keyspaces match.
         async fn undelete(
@@ -8313,7 +8431,8 @@ pub struct PromoteRequest {
     /// The keyspaces' names; empty promotes all.
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Do not wait until the primary has stopped serving them and has uploaded its last writes.
+    /// Do not wait until the primary has stopped serving them and has uploaded its last writes. A keyspace
+    /// in `PromotionCheck.losses` is promoted only if `names` has it.
     #[prost(bool, tag = "2")]
     pub force: bool,
 }

@@ -3,6 +3,7 @@
 //! A definition takes several registry commands. They are first applied to a copy of the registry, so that an invalid
 //! definition changes nothing.
 
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::meta_command::{
     Change, CloseGroup, ConfigureGroup, CreateGroup, CreateGroupWithin, LimitGroup,
 };
@@ -21,7 +22,7 @@ use crate::groups::REPLICAS_DEFAULT;
 pub(crate) struct Leniency {
     /// Accept a replica count above the number of stores.
     pub(crate) replicas: bool,
-    /// Accept a leader zone without stores, and omit the aliases that are taken.
+    /// Accept a leader zone without stores, omit the aliases that are taken, and accept a shard before its parent.
     pub(crate) settings: bool,
 }
 
@@ -62,7 +63,7 @@ impl AdminService {
     pub(crate) async fn create(&self, definition: api::NewKeyspace) -> Result<GroupRecord, Status> {
         let definition = stored_definition(definition);
         self.require_support(definition.limits.as_ref(), definition.settings.is_some(), definition.closed)?;
-        if definition.settings.is_some() {
+        if definition.settings.is_some() || Tenants(&self.registry()).check_creation(&definition).is_err() {
             self.catch_up().await;
         }
         let reply = self.register(&definition, Leniency::default()).await?;
@@ -79,6 +80,14 @@ impl AdminService {
         let api::NewKeyspace { name, replicas, limits, closed, settings, certificates } = definition;
         if let Err(error) = check_group_name(name).and_then(|()| check_definition(definition)) {
             return Ok(refused(error));
+        }
+        if let Err(error) = Tenants(&self.registry()).check_creation(definition) {
+            return Ok(refused(error));
+        }
+        if let Some(settings) = settings.as_ref().filter(|it| !it.shard_of.is_empty() && !leniency.settings)
+            && let Err(status) = self.check_shard_of(name, &settings.shard_of)
+        {
+            return Ok(refused(status.message()));
         }
         let certificates = match self.certificate_records(certificates) {
             Ok(records) => records,
@@ -144,6 +153,9 @@ impl AdminService {
             change(&record).map_err(Status::invalid_argument)?;
         limits.as_ref().map_or(Ok(()), check_limits).map_err(Status::invalid_argument)?;
         self.require_support(limits.as_ref(), settings.is_some(), closed.is_some())?;
+        if let Some(parent) = settings.as_ref().and_then(|settings| settings.shard_of.as_ref()) {
+            self.check_shard_of(name, parent)?;
+        }
         let group = record.group;
         let access =
             |open: bool| (closed == Some(!open)).then_some(Change::CloseGroup(CloseGroup { group, open }));

@@ -7,6 +7,7 @@
 
 use futures_util::TryStreamExt as _;
 use pontoon_bucket::{Bucket, BucketError};
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{self, GroupRecord, Operators, Registry, Retirement};
 use pontoon_proto::v1::{KeyspaceCertificate, KeyspaceLimits, KeyspaceSettings, NewKeyspace};
 use prost::Message;
@@ -95,7 +96,7 @@ impl SavedGroup {
             replicas: record.wished,
             limits: record.limits,
             is_closed: registry.is_closed(record.id()),
-            settings: record.settings.as_deref().cloned(),
+            settings: Tenants(registry).with_parent(record, record.settings.as_deref().cloned()),
             certificates: registry.credentials.of_group(record.group),
         }
     }

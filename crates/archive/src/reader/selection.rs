@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::{StreamExt as _, stream};
 use pontoon_bucket::Bucket;
 use pontoon_cluster::{UsageError, one_line};
+use pontoon_node::meta::internal::is_saved_shard;
 use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, Operators};
 use pontoon_proto::v1::KeyspaceCertificate;
 
@@ -31,6 +32,8 @@ pub(crate) struct Query<'a> {
     pub(crate) history: Option<&'a str>,
     /// `None` selects all keyspaces and logs.
     pub(crate) keyspace: Option<&'a str>,
+    /// Whether the shards of `keyspace` are selected too.
+    pub(crate) with_shards: bool,
     /// The data-directory ids of the caller's cluster, by which its own history is recognised.
     pub(crate) own: &'a [u64],
     /// Whether the cluster's own history is the default. Otherwise it is the one that is least likely meant.
@@ -143,7 +146,8 @@ impl Data {
     }
 }
 
-/// Locates the restore point of every selected group. The result for one keyspace has exactly that group.
+/// Locates the restore point of every selected group. The result for one keyspace begins with that group, and has
+/// only its shards besides.
 pub(crate) async fn select(root: &Bucket, query: Query<'_>) -> anyhow::Result<Selection> {
     if matches!(query.until, Until::Revision(_)) && query.keyspace.is_none() {
         let why =
@@ -281,7 +285,12 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
             &PlanError::TooOld { oldest: format_time(oldest_ms) }.to_string(),
         ));
     };
-    groups.retain(|group| query.selects(group));
+    let parent =
+        groups.iter().find(|group| query.with_shards && query.keyspace.is_some() && query.selects(group));
+    let parent = parent.map(SavedGroup::definition);
+    let is_shard =
+        |group: &SavedGroup| parent.as_ref().is_some_and(|it| is_saved_shard(&group.definition(), it));
+    groups.retain(|group| query.selects(group) || is_shard(group));
     apply_latest_access(&bucket, &mut groups, later).await?;
     let mut warnings = Vec::new();
     if history.is_one_off() && matches!(query.until, Until::Time(_)) {
@@ -294,10 +303,19 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
     }
     let revoked = unlisted_revocations(&groups, newest, extras.revoked);
 
-    let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
-    let download = Download::new(&bucket, &ids, query.until).await?;
-    let points = stream::iter(&groups).map(|group| locate(&bucket, &download, group, query));
-    let points: Vec<_> = points.buffered(CONCURRENT_LISTINGS).collect().await;
+    let (mut groups, shards): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| query.selects(group));
+    let mut points = locate_all(&bucket, &groups, query).await?;
+    if let Some(Ok(Some(parent))) = points.first().filter(|_| !shards.is_empty()) {
+        // Each keyspace has its own revisions, so the shards go to the time of their parent's revision. A one-off backup has
+        // a single restore point.
+        let until = match query.until {
+            Until::Revision(_) if history.is_one_off() => Until::Now,
+            Until::Revision(_) => Until::Time(parent.at_ms),
+            until => until,
+        };
+        points.extend(locate_all(&bucket, &shards, Query { until, keyspace: None, ..query }).await?);
+        groups.extend(shards);
+    }
     let (mut located, mut empty, mut failed) = (Vec::new(), Vec::new(), Vec::new());
     for (group, point) in groups.into_iter().zip(points) {
         let error = match point {
@@ -317,7 +335,7 @@ async fn from_history(root: &Bucket, history: History, query: Query<'_>) -> anyh
             }
             Err(error) => error,
         };
-        if query.keyspace.is_some() {
+        if query.keyspace == Some(&group.name) {
             return Err(error);
         }
         failed.push((group, one_line(&error)));
@@ -392,6 +410,17 @@ fn revoked_access_warning(then: &Operators, newest: &Operators) -> Option<String
             names.join(", ")
         )
     })
+}
+
+async fn locate_all(
+    bucket: &Bucket,
+    groups: &[SavedGroup],
+    query: Query<'_>,
+) -> anyhow::Result<Vec<anyhow::Result<Option<RestorePoint>>>> {
+    let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
+    let download = Download::new(bucket, &ids, query.until).await?;
+    let points = stream::iter(groups).map(|group| locate(bucket, &download, group, query));
+    Ok(points.buffered(CONCURRENT_LISTINGS).collect().await)
 }
 
 async fn locate(

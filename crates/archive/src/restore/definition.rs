@@ -7,7 +7,7 @@ use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
     AddCertificatesRequest, KeyspaceCertificate, KeyspaceLimits, NewKeyspace, SetKeyspaceRequest,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::now_ms;
 use crate::session::Store;
@@ -28,7 +28,12 @@ impl Definer<'_> {
         let NewKeyspace { name, replicas: _, limits, closed, settings, certificates } = definition.clone();
         let store = self.0;
         if certificates.iter().any(|certificate| !existing.certificates.contains(certificate)) {
-            let request = AddCertificatesRequest { name: name.clone(), certificates, from_backup: true };
+            let request = AddCertificatesRequest {
+                name: name.clone(),
+                certificates,
+                from_backup: true,
+                ..Default::default()
+            };
             let added =
                 store.in_time(CredentialsClient::new(store.channel.clone()).add_certificates(request)).await;
             added.map_err(|status| store.refusal(&status))?;
@@ -97,14 +102,18 @@ impl Definer<'_> {
         self.0.in_time(KeyspacesClient::new(self.0.channel.clone()).update_keyspace(request)).await.map(drop)
     }
 
-    /// Changes a setting. An unknown zone, or an alias that another keyspace has, only causes a warning.
+    /// Changes a setting. An unknown zone, an alias that another keyspace has, or a parent that cannot be recorded only causes
+    /// a warning.
     async fn set(&self, request: SetKeyspaceRequest) -> anyhow::Result<()> {
-        let name = request.name.clone();
+        let (name, sets_parent) = (request.name.clone(), request.shard_of.is_some());
         match self
             .update(&name, KeyspaceChange { settings: Some(request), ..KeyspaceChange::default() })
             .await
         {
-            Err(status) if status.code() == tonic::Code::InvalidArgument => {
+            Err(status)
+                if status.code() == Code::InvalidArgument
+                    || (sets_parent && status.code() == Code::FailedPrecondition) =>
+            {
                 self.0.session().note(&format!("a setting of {name} is not restored: {}", status.message()));
                 Ok(())
             }
@@ -113,8 +122,8 @@ impl Definer<'_> {
     }
 }
 
-/// Describes the first way in which clients would find a copy different from its original. The replica count and the leader zone
-/// depend on each cluster's stores, and are not compared.
+/// Describes the first way in which clients would find a copy different from its original. The replica count, the leader zone
+/// and a shard's parent depend on each cluster's stores and version, and are not compared.
 pub(crate) fn difference(original: &NewKeyspace, copy: &NewKeyspace) -> Option<String> {
     let NewKeyspace { name: _, replicas: _, limits, closed, settings, certificates } = original;
     let [wanted, own] = [settings, &copy.settings].map(|it| it.clone().unwrap_or_default());

@@ -45,6 +45,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use super::definition::Definer;
+use super::shards;
 use crate::error::Error;
 use crate::format::{Hex, SAFE_BUMP};
 use crate::session::{Channel, Session, Store, addressed, addressed_by_id, is_denied};
@@ -137,6 +138,9 @@ pub struct RestoredKeyspace {
     /// Whether this was a dry run, which creates nothing. `id` is then empty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+    /// The names of the shards that were created with the keyspace.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<String>,
 }
 
 /// The state of one attempt to restore a keyspace.
@@ -168,7 +172,7 @@ pub async fn restore_keyspace(
     Ok(restore_from(wanted, from, Attempt::new(bump, import), session).await?)
 }
 
-/// Copies a live keyspace with its history and definition. `user` is `NAME:PASSWORD`, for a caller that is not an admin.
+/// Copies a live keyspace with its history, definition and shards. `user` is `NAME:PASSWORD`, for a caller that is not an admin.
 ///
 /// # Errors
 /// The original cannot be read, or as for [`restore_keyspace`].
@@ -179,12 +183,56 @@ pub async fn clone_keyspace(
     user: Option<&str>,
     overrides: &Overrides,
 ) -> Result<RestoredKeyspace, Error> {
+    let original = shards::describe(session, name).await?.unwrap_or_default();
+    let copies = original.shards.iter().map(|shard| shards::renamed(shard, new_name));
+    let copies = copies.collect::<anyhow::Result<Vec<_>>>()?;
+    if !copies.is_empty() {
+        shards::check_unused(session, new_name).await?;
+    }
+    for (shard, copy) in original.shards.iter().zip(&copies) {
+        let source = fingerprint(&[&original.id.to_le_bytes(), shard.as_bytes()]);
+        let clone = async {
+            let (_file, from) = download(session, shard, user).await?;
+            let mut wanted = shards::overrides(overrides).apply(copy, from.definition());
+            wanted.set_parent(new_name);
+            restore_from(
+                &wanted,
+                from,
+                Attempt { source, ..Attempt::new(RevisionBump::default(), None) },
+                session,
+            )
+            .await
+        };
+        shards::copy_once(session, copy, source, clone).await?;
+    }
+    let cloned = clone_without_shards(session, name, new_name, user, overrides).await?;
+    shards::check_recorded(session, new_name, &copies).await?;
+    Ok(RestoredKeyspace { shards: copies, ..cloned })
+}
+
+/// Like [`clone_keyspace`], for the keyspace alone.
+///
+/// # Errors
+/// As for [`clone_keyspace`].
+pub async fn clone_without_shards(
+    session: &Session,
+    name: &str,
+    new_name: &str,
+    user: Option<&str>,
+    overrides: &Overrides,
+) -> Result<RestoredKeyspace, Error> {
+    let (_file, source) = download(session, name, user).await?;
+    let wanted = overrides.apply(new_name, source.definition());
+    restore_keyspace(session, &wanted, source, RevisionBump::default(), None).await
+}
+
+/// Saves a live keyspace to a temporary file, and opens that.
+async fn download(session: &Session, name: &str, user: Option<&str>) -> anyhow::Result<(Scratch, Source)> {
     let mut file = Scratch::new()?;
     let download = SnapshotStream::as_cluster(name, user, session).await?;
     download.write(async |bytes, _| file.write_all(&bytes).with_context(Scratch::trouble)).await?;
     let source = Source::open(file.path(), true)?;
-    let wanted = overrides.apply(new_name, source.definition());
-    restore_keyspace(session, &wanted, source, RevisionBump::default(), None).await
+    Ok((file, source))
 }
 
 /// Applies the definition in `wanted` to an existing empty keyspace, or creates one that serves clients at once.
@@ -258,6 +306,7 @@ pub(crate) async fn restore_from(
         etcd_hash,
         closed,
         dry_run: false,
+        shards: Vec::new(),
     })
 }
 

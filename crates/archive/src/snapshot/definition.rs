@@ -14,6 +14,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
+use pontoon_node::meta::internal::parent_name;
 use pontoon_node::meta::{AUDIT_NAME, stored_definition};
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
@@ -56,12 +57,20 @@ pub struct KeyspaceSpec {
 
 impl KeyspaceSpec {
     /// Returns a saved definition with a new name.
-    pub(crate) fn as_saved(name: &str, saved: NewKeyspace) -> Self {
+    pub(crate) fn as_saved(name: &str, mut saved: NewKeyspace) -> Self {
+        if let Some(settings) = saved.settings.as_mut().filter(|it| parent_name(name) != Some(&it.shard_of)) {
+            settings.shard_of.clear();
+        }
         let replicas = if has_default_replicas(&saved) { 0 } else { saved.replicas };
         Self {
             definition: NewKeyspace { name: name.to_owned(), replicas, ..saved },
             allow_fewer_stores: true,
         }
+    }
+
+    /// Makes the keyspace a shard of `parent`.
+    pub(crate) fn set_parent(&mut self, parent: &str) {
+        parent.clone_into(&mut self.definition.settings.get_or_insert_default().shard_of);
     }
 }
 
@@ -75,12 +84,13 @@ fn has_default_replicas(saved: &NewKeyspace) -> bool {
 impl Overrides {
     /// Applies these overrides to a keyspace's saved definition, or to the default definition if none was
     /// saved. Under another name than the saved one the keyspace gets only the revoked certificates, so that the original's
-    /// clients have no access to the copy.
+    /// clients have no access to the copy. The copy of a shard is then an ordinary keyspace.
     #[must_use]
     pub fn apply(&self, name: &str, saved: Option<NewKeyspace>) -> KeyspaceSpec {
         let mut saved = saved.unwrap_or_default();
         if saved.name != name {
             saved.certificates.retain(|certificate| certificate.revoked);
+            saved.settings.iter_mut().for_each(|settings| settings.shard_of.clear());
         }
         let KeyspaceSpec { mut definition, .. } = KeyspaceSpec::as_saved(name, saved);
         definition.replicas = self.replicas.unwrap_or(definition.replicas);

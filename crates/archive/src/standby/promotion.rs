@@ -185,7 +185,9 @@ impl<'a> Promoter<'a> {
                 let name =
                     if group.is_log { group.name.clone() } else { audit_name(catalogue.groups.iter()) };
                 let data = Data::Pieces(bucket.clone(), point);
-                restore_group(session, (group, &data), &name, None, RestoreMode::default()).await.map(drop)
+                restore_group(session, (group, &data), (&name, None), None, RestoreMode::default())
+                    .await
+                    .map(drop)
             };
             skip_conflict(&group.name, restored.await)?;
         }

@@ -14,7 +14,7 @@ use super::mode::ModeArgs;
 use super::place::{Access, Target, restore_point};
 use super::session::session;
 use crate::Global;
-use crate::output::note;
+use crate::output::{note, with_shards};
 use crate::saved::definition::DefinitionArgs;
 
 /// Arguments of `keyspace restore`.
@@ -136,8 +136,11 @@ pub(crate) fn print_restored(restored: &RestoredKeyspace, global: &Global) -> an
     global.output.print(restored, |r| {
         let access = if r.closed { "closed" } else { "open" };
         let state = if r.dry_run { "would be".to_owned() } else { format!("with id {} is", r.id) };
-        let what =
-            format!("keyspace {} {state} restored, at revision {}, and {access}", r.keyspace, r.revision);
+        let shards = with_shards(&r.shards);
+        let what = format!(
+            "keyspace {} {state} restored{shards}, at revision {}, and {access}",
+            r.keyspace, r.revision
+        );
         match r.etcd_hash {
             Some(hash) => format!("{what}; etcd's hash of it is {hash}"),
             None => what,

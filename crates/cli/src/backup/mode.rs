@@ -20,6 +20,10 @@ pub(super) struct ModeArgs {
     #[arg(long)]
     with_credentials: bool,
 
+    /// Restore one keyspace of a backup without its shards
+    #[arg(long)]
+    without_shards: bool,
+
     /// Check the backup and the cluster, show what would be restored, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -30,6 +34,7 @@ impl ModeArgs {
     pub(super) fn mode(self, always_compacts: bool) -> RestoreMode {
         let mut mode = RestoreMode::default();
         (mode.dry_run, mode.with_credentials) = (self.dry_run, self.with_credentials);
+        mode.without_shards = self.without_shards;
         let bump_revision =
             self.bump_revision.or_else(|| self.mark_compacted.then_some(RevisionBump::SAFE.bump_revision));
         mode.bump = bump_revision.map(|bump_revision| RevisionBump {

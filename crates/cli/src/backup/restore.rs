@@ -17,7 +17,7 @@ pub(crate) struct RestoreArgs {
     #[arg(value_name = "DIR|URL")]
     from: Target,
 
-    /// Restore only this keyspace
+    /// Restore only this keyspace and its shards
     #[arg(long, value_name = "NAME", value_parser = keyspace_name)]
     keyspace: Option<String>,
 

@@ -14,7 +14,7 @@ use crate::Global;
 pub(crate) struct RewindArgs {
     /// The keyspace's name
     #[arg(value_parser = keyspace_name)]
-    name: String,
+    pub(crate) name: String,
 
     /// A revision, or a time: `2026-12-21 14:03:00` (UTC) or `10m ago`; a time needs --backup, or a keyspace that records authors
     #[arg(long = "at", alias = "to", value_name = "TIME|REVISION", value_parser = target)]

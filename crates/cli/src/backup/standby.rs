@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::place::{Access, Target};
 use crate::connect::{Retry, ask_any};
 use crate::health::health;
+use crate::keyspace::shard;
 use crate::output::note;
 use crate::{Global, consent, units};
 
@@ -41,7 +42,7 @@ pub(crate) enum StandbyCommand {
 /// Arguments of `standby promote`.
 #[derive(Args, Debug)]
 pub(crate) struct PromoteArgs {
-    /// The keyspaces to promote [default: all, with the logs and operators]
+    /// The keyspaces to promote, with their shards [default: all, with the logs and operators]
     #[arg(value_name = "KEYSPACE", value_parser = keyspace_name)]
     names: Vec<String>,
 
@@ -194,8 +195,13 @@ async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<()> {
     }
 }
 
-async fn promote(args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
-    describe(global).await?;
+async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
+    let following = describe(global).await?.following;
+    for name in args.names.clone() {
+        let mut shards = shard::of(&name, global).await?;
+        shards.retain(|shard| following.contains(shard) && !args.names.contains(shard));
+        args.names.extend(shards);
+    }
     check(&args, global).await?;
     let PromoteArgs { names, force, dry_run, wait, .. } = args;
     let waiting = |state: &DescribeRecoveryResponse| -> Vec<String> {

@@ -8,7 +8,8 @@ use pontoon_cluster::{UsageError, now_ms};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
-    AddCertificatesRequest, DescribeManyRequest, KeyspaceCertificate, RevokeCertificateRequest,
+    AddCertificatesRequest, AddCertificatesResponse, DescribeManyRequest, KeyspaceCertificate,
+    RevokeCertificateRequest,
 };
 use pontoon_tls::Summary;
 use serde::Serialize;
@@ -109,11 +110,12 @@ pub(crate) fn read(path: &Path) -> Result<Vec<(Summary, Vec<u8>)>, UsageError> {
     })
 }
 
-/// A keyspace's name, whether it is closed (private), the stores of its replicas, and its certificates.
+/// A keyspace's name, whether it is closed (private), the stores of its replicas, its shards, and its certificates.
 pub(crate) struct Described {
     name: String,
     pub(crate) closed: bool,
     pub(crate) stores: Vec<u64>,
+    pub(crate) shards: Vec<String>,
     certificates: Vec<KeyspaceCertificate>,
 }
 
@@ -125,8 +127,14 @@ async fn describe(channel: StoreChannel, names: &[&str]) -> Result<Response<Vec<
     while let Some(page) = pages.message().await? {
         found.extend(page.keyspaces.into_iter().map(|one| {
             let keyspace = one.keyspace.unwrap_or_default();
-            let stores = keyspace.replicas;
-            Described { name: keyspace.name, closed: keyspace.closed, stores, certificates: one.certificates }
+            let (stores, shards) = (keyspace.replicas, keyspace.shards);
+            Described {
+                name: keyspace.name,
+                closed: keyspace.closed,
+                stores,
+                shards,
+                certificates: one.certificates,
+            }
         }));
     }
     Ok(Response::new(found))
@@ -162,11 +170,14 @@ pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<Row>> 
 }
 
 /// Adds client certificates or CAs to those that a keyspace accepts.
-pub(crate) async fn add(request: AddCertificatesRequest, global: &Global) -> anyhow::Result<()> {
+pub(crate) async fn add(
+    request: AddCertificatesRequest,
+    global: &Global,
+) -> anyhow::Result<AddCertificatesResponse> {
     let added = ask_any(global, Retry::Always, async |channel| {
         CredentialsClient::new(channel).add_certificates(request.clone()).await
     });
-    added.await.map(drop)
+    added.await
 }
 
 /// Revokes a certificate.
@@ -272,7 +283,8 @@ pub(crate) async fn run(command: CertificatesCommand, global: &Global) -> anyhow
             };
             let ca = KeyspaceCertificate { is_ca: true, ca_der: der.into(), ..entry(&summary) };
             let row = Row::new(&name, &ca);
-            add(AddCertificatesRequest { name, certificates: vec![ca], from_backup: false }, global).await?;
+            add(AddCertificatesRequest { name, certificates: vec![ca], ..Default::default() }, global)
+                .await?;
             global.output.print(&row, |row| {
                 format!(
                     "{} accepts the certificates of the CA {} until {}",

@@ -11,14 +11,17 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use pontoon_cluster::{HostPort, UsageError, keyspace_name};
-use pontoon_proto::v1::{AddCertificatesRequest, ListStoresRequest, NewKeyspace, StoreState, StoreSummary};
+use pontoon_proto::v1::{
+    AddCertificatesRequest, AddCertificatesResponse, KeyspaceSettings, ListStoresRequest, NewKeyspace,
+    StoreState, StoreSummary,
+};
 use pontoon_tls::Summary;
 use pontoon_tls::issue::{Issued, pinned_by_all};
 use serde::Serialize;
 
 use crate::Global;
 use crate::connect::{Retry, ask};
-use crate::keyspace::certificates::{self, Row};
+use crate::keyspace::certificates::{self, Described, Row};
 use crate::keyspace::shard::Shard;
 use crate::output::note;
 use crate::setup::init;
@@ -75,7 +78,8 @@ pub(crate) struct CredentialsArgs {
     /// Print one endpoint that leads to all stores, such as a load balancer [default: NAME.DOMAIN and the stores' port]
     #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, require_equals = true)]
     shared_endpoint: Option<Option<HostPort>>,
-    /// Keep this Kubernetes resource in the keyspace NAME-RESOURCE: `events`, `leases` or GROUP/RESOURCE; repeatable
+    /// Keep this Kubernetes resource in the keyspace NAME-RESOURCE: `events`, `leases` or GROUP/RESOURCE; repeatable. The certificate
+    /// opens the existing shards in any case
     #[arg(long, value_name = "RESOURCE", value_delimiter = ',', value_parser = Shard::parse)]
     shard: Vec<Shard>,
     /// The files' directory on the API server's machine, for `--print kubeadm` and `--print flags`
@@ -119,7 +123,6 @@ impl CredentialsArgs {
             }
             names.push(name);
         }
-        let has_own_host = |endpoint: &HostPort| endpoint.host().starts_with(&format!("{}.", self.name));
         let problem = match (&self.shared_endpoint, &self.domain) {
             (Some(None), None) => {
                 "--shared-endpoint needs its address, as --shared-endpoint=HOST:PORT, or --domain"
@@ -127,12 +130,45 @@ impl CredentialsArgs {
             (None, None) if names.len() > 1 => {
                 "--shard needs --domain, because only the host name tells the keyspaces of one certificate apart"
             }
-            (Some(Some(endpoint)), _) if names.len() > 1 && !has_own_host(endpoint) => {
+            _ if names.len() > 1 && !self.has_shard_hosts() => {
                 "with --shard, the host of --shared-endpoint must be NAME.DOMAIN, because its first label selects the keyspace"
             }
             _ => return Ok(names),
         };
         Err(UsageError::new(problem))
+    }
+
+    /// Returns whether the endpoints have a host name for each shard.
+    fn has_shard_hosts(&self) -> bool {
+        match &self.shared_endpoint {
+            Some(Some(endpoint)) => endpoint.host().starts_with(&format!("{}.", self.name)),
+            _ => self.domain.is_some(),
+        }
+    }
+
+    /// Returns the shards for `--etcd-servers-overrides`: those of `--shard`, and then the other ones in `existing`. Returns
+    /// none if the value would be incomplete, because an API server would then no longer see the objects of a shard.
+    fn overridden(&self, existing: &[String]) -> Result<Vec<Shard>, UsageError> {
+        let mut shards = self.shard.clone();
+        for name in
+            existing.iter().filter(|name| self.shard.iter().all(|it| it.keyspace(&self.name) != **name))
+        {
+            let missing = match Shard::of_keyspace(name) {
+                Some(shard) if self.has_shard_hosts() => {
+                    shards.push(shard);
+                    continue;
+                }
+                Some(_) => "--domain, or a --shared-endpoint whose host is NAME.DOMAIN",
+                None => "its API group, as --shard GROUP/RESOURCE",
+            };
+            let why = format!("the override of the shard {name} needs {missing}");
+            if matches!(self.print, OutputForm::Flags | OutputForm::Kubeadm) {
+                return Err(UsageError::new(why));
+            }
+            note(&format!("the certificate opens all shards, but no overrides are printed: {why}"));
+            return Ok(Vec::new());
+        }
+        Ok(shards)
     }
 
     /// Returns the URLs of the main keyspace or a shard. `holders` are the stores with its replicas, which forward no calls.
@@ -246,7 +282,7 @@ fn only_certificates(pem: &str) -> String {
 }
 
 /// Checks the output directory against the flags, and returns the certificate in it that `--renew` replaces.
-fn previous(args: &CredentialsArgs, keyspaces: &[String], dir: &Path) -> Result<Option<Summary>, UsageError> {
+fn previous(args: &CredentialsArgs, dir: &Path) -> Result<Option<Summary>, UsageError> {
     let file = dir.join(CERTIFICATE);
     if args.print == OutputForm::Secret && !args.renew {
         return Ok(None);
@@ -273,20 +309,22 @@ fn previous(args: &CredentialsArgs, keyspaces: &[String], dir: &Path) -> Result<
             args.name
         )));
     }
-    if let Some(missing) = old.keyspaces.iter().find(|keyspace| !keyspaces.contains(keyspace)) {
-        return Err(UsageError::new(format!(
-            "{} is also the certificate of {missing}, whose clients the new one would lock out; repeat each --shard",
-            file.display()
-        )));
-    }
     Ok(Some(old))
 }
 
-/// Creates the keyspace if necessary, and returns the stores that hold its replicas.
-async fn ensure_keyspace(name: &str, may_create: bool, global: &Global) -> anyhow::Result<Vec<u64>> {
+/// Creates a keyspace if necessary, and describes it. A new keyspace becomes a shard of `parent`, if that is given.
+async fn ensure_keyspace(
+    name: &str,
+    parent: Option<&str>,
+    may_create: bool,
+    global: &Global,
+) -> anyhow::Result<Described> {
     let mut found = certificates::find(name, global).await?;
     if found.is_none() && may_create {
-        let definition = NewKeyspace { name: name.to_owned(), closed: true, ..NewKeyspace::default() };
+        let settings =
+            parent.map(|parent| KeyspaceSettings { shard_of: parent.to_owned(), ..Default::default() });
+        let definition =
+            NewKeyspace { name: name.to_owned(), closed: true, settings, ..NewKeyspace::default() };
         super::definition::create(definition, global).await?;
         found = certificates::find(name, global).await?;
     }
@@ -296,15 +334,67 @@ async fn ensure_keyspace(name: &str, may_create: bool, global: &Global) -> anyho
             "the keyspace {name} is open to other clients; `pontoon keyspace close {name}` closes it"
         ));
     }
-    Ok(keyspace.stores)
+    Ok(keyspace)
+}
+
+/// Returns whether the cluster records a shard's parent. Fails if the store has ignored the request's shards.
+fn records_shards(response: AddCertificatesResponse) -> anyhow::Result<bool> {
+    response.records_shards.context(
+        "this store runs a release before 0.4, which cannot check that a shard belongs to the tenant; upgrade it, or give the \
+         --endpoints of an upgraded store",
+    )
+}
+
+/// Creates the missing keyspaces among `shards`, once the cluster has confirmed that the other ones are shards of the tenant.
+async fn ensure_shards(args: &CredentialsArgs, shards: &[String], global: &Global) -> anyhow::Result<()> {
+    let mut existing = Vec::new();
+    for shard in shards {
+        existing.extend(certificates::find(shard, global).await?.map(|_| shard.clone()));
+    }
+    let check = AddCertificatesRequest { name: args.name.clone(), shards: existing, ..Default::default() };
+    let parent = records_shards(certificates::add(check, global).await?)?.then_some(args.name.as_str());
+    for shard in shards {
+        ensure_keyspace(shard, parent, args.create, global).await?;
+    }
+    Ok(())
+}
+
+/// Returns the value of `--etcd-servers-overrides`; `None` if there are no shards.
+async fn overrides(
+    args: &CredentialsArgs,
+    shards: &[Shard],
+    stores: &[StoreSummary],
+    global: &Global,
+) -> anyhow::Result<Option<String>> {
+    let mut parts = Vec::new();
+    for shard in shards {
+        let name = shard.keyspace(&args.name);
+        let holders = certificates::find(&name, global).await?.map(|found| found.stores).unwrap_or_default();
+        parts.push(shard.as_override(&args.endpoints(&name, stores, &holders)?));
+    }
+    Ok((!parts.is_empty()).then(|| parts.join(",")))
+}
+
+/// Fails if the certificate that `--renew` replaces opens a keyspace that the new one would not.
+async fn check_coverage(old: &Summary, keyspaces: &[String], global: &Global) -> anyhow::Result<()> {
+    for name in old.keyspaces.iter().filter(|name| !keyspaces.contains(name)) {
+        if certificates::find(name, global).await?.is_some() {
+            bail!(UsageError::new(format!(
+                "the old certificate also names {name}, which is not known as a shard of {}, so the new one would lock its clients \
+                 out; see `pontoon status`, or give another --out-dir without --renew",
+                keyspaces[0]
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Issues the certificate and prints the credentials.
 pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Result<()> {
     let name = &args.name;
     let dir = args.out_dir.clone().unwrap_or_else(|| format!("{name}-credentials").into());
-    let keyspaces = args.keyspaces()?;
-    let previous = previous(&args, &keyspaces, &dir)?;
+    let mut keyspaces = args.keyspaces()?;
+    let previous = previous(&args, &dir)?;
     let ca_file = global.cacert.as_ref().ok_or_else(|| {
         UsageError::new("the credentials include the CA of the stores' certificates; give it with --cacert")
     })?;
@@ -312,15 +402,18 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
         std::fs::read_to_string(ca_file).with_context(|| format!("cannot read {}", ca_file.display()))?;
     let ca = only_certificates(&ca);
     let stores = ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await);
-    let (stores, mut all_endpoints) = (stores.await?.stores, Vec::new());
-    for keyspace in &keyspaces {
-        let holders = ensure_keyspace(keyspace, args.create, global).await?;
-        all_endpoints.push(args.endpoints(keyspace, &stores, &holders)?);
+    let stores = stores.await?.stores;
+    let main = ensure_keyspace(name, None, args.create, global).await?;
+    let (claimed, overridden) = (keyspaces[1..].to_vec(), args.overridden(&main.shards)?);
+    keyspaces.extend(main.shards.iter().filter(|shard| !claimed.contains(shard)).cloned());
+    if let Some(old) = &previous {
+        check_coverage(old, &keyspaces, global).await?;
     }
-    let endpoints = all_endpoints.remove(0);
-    let overrides: Vec<_> =
-        args.shard.iter().zip(&all_endpoints).map(|(shard, urls)| shard.as_override(urls)).collect();
-    let overrides = (!overrides.is_empty()).then(|| overrides.join(","));
+    if !claimed.is_empty() {
+        ensure_shards(&args, &claimed, global).await?;
+    }
+    let endpoints = args.endpoints(name, &stores, &main.stores)?;
+    let overrides = overrides(&args, &overridden, &stores, global).await?;
 
     let user =
         args.common_name.as_ref().or_else(|| previous.as_ref().map(|old| &old.common_name)).unwrap_or(name);
@@ -328,12 +421,10 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
         pinned_by_all(user, &keyspaces.iter().map(String::as_str).collect::<Vec<_>>(), args.valid_for)?;
     let read = Summary::read_pem(issued.certificate.as_bytes()).context("cannot read the new certificate")?;
     let entry = certificates::entry(&read[0].0);
-    for (index, name) in keyspaces.iter().cloned().enumerate() {
-        // Only with `from_backup` may a shard accept the key that the main keyspace has.
-        let request =
-            AddCertificatesRequest { name, certificates: vec![entry.clone()], from_backup: index > 0 };
-        certificates::add(request, global).await?;
-    }
+    let certificates = vec![entry.clone()];
+    let request =
+        AddCertificatesRequest { name: name.clone(), certificates, shards: claimed, from_backup: false };
+    let added = certificates::add(request, global).await?;
 
     let credentials = Credentials {
         certificate: Row::new(name, &entry),
@@ -348,23 +439,19 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
         let mut out = std::io::stdout();
         writeln!(out, "{text}").and_then(|()| out.flush()).context("cannot write to standard output")
     };
-    let delivered = match &credentials.dir {
+    let deliver = || match &credentials.dir {
         Some(dir) => [(CA, &ca), (KEY, &issued.key), (CERTIFICATE, &issued.certificate)]
             .into_iter()
             .try_for_each(|(file, pem)| key_files::write(&dir.join(file), pem)),
         None => print(),
     };
+    let has_shards = if keyspaces.len() > 1 { records_shards(added).map(drop) } else { Ok(()) };
+    let delivered = has_shards.and_then(|()| deliver());
     let Row { id, expires, .. } = &credentials.certificate;
     if let Err(error) = delivered {
         // The private key was not delivered, so revoke the certificate. It would be unusable, and cause
         // expiry warnings later.
-        let revoked = async {
-            for keyspace in &keyspaces {
-                certificates::revoke(keyspace, &entry, global).await?;
-            }
-            anyhow::Ok(())
-        };
-        return Err(match revoked.await {
+        return Err(match certificates::revoke(name, &entry, global).await {
             Ok(()) => error.context("the new certificate was revoked"),
             Err(_) => error.context(format!("revoke the new certificate {id}, whose key is lost")),
         });
@@ -429,6 +516,20 @@ mod tests {
         ] {
             assert!(endpoints(flags).is_err_and(|error| error.contains(hint)), "{flags}");
         }
+    }
+
+    #[test]
+    fn the_overrides_name_all_shards_or_none() {
+        let overridden = |flags: &str, existing: &[&str]| {
+            let words = ["credentials", "a"].into_iter().chain(flags.split_whitespace());
+            let existing: Vec<_> = existing.iter().map(|name| (*name).to_owned()).collect();
+            <Command as clap::Parser>::parse_from(words).args.overridden(&existing).map(|it| it.len()).ok()
+        };
+        assert_eq!(overridden("--domain d.e --shard leases", &["a-events", "a-leases"]), Some(2));
+        assert_eq!(overridden("--domain d.e --shard /pods", &["a-events", "a-pods"]), Some(2));
+        assert_eq!(overridden("--domain d.e", &["a-events", "a-pods"]), Some(0));
+        assert_eq!(overridden("--domain d.e --print flags", &["a-events", "a-pods"]), None);
+        assert_eq!(overridden("--print kubeadm", &["a-events"]), None);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::Global;
 use crate::connect::{Retry, ask, ask_any};
 use crate::consent;
 use crate::keyspace::bulk;
-use crate::output::{Hex, table};
+use crate::output::{Hex, table, with_shards};
 use crate::placed::{Placed, TypedId, typed_id};
 use crate::units;
 
@@ -73,6 +73,9 @@ struct Deleted {
     id: Hex,
     /// The end of the grace period; `null` if the data is being removed.
     until: Option<String>,
+    /// The shards that were deleted with the keyspace.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    shards: Vec<String>,
 }
 
 fn time(ms: u64) -> String {
@@ -106,9 +109,10 @@ fn question(name: &str, found: &DescribeKeyspaceResponse, grace: Duration) -> St
         )
     };
     format!(
-        "The keyspace {name} (id {}) is about to be deleted. It stops serving clients.{has}\n{then}\nType its name to \
+        "The keyspace {name} (id {}) is about to be deleted{}. It stops serving clients.{has}\n{then}\nType its name to \
          delete it:",
-        Hex(keyspace.id)
+        Hex(keyspace.id),
+        with_shards(&keyspace.shards)
     )
 }
 
@@ -153,14 +157,15 @@ pub(crate) async fn delete(args: DeleteArgs, global: &Global) -> anyhow::Result<
             id.map_or(present, |id| id.given(Some(present)))
         }
     };
-    let answer = retire(&name, id, requested_grace, global).await?;
-    let deleted = Deleted { name, deleted: true, id: Hex(id), until: answer.until_ms.map(time) };
+    let RetireResponse { until_ms, shards } = retire(&name, id, requested_grace, global).await?;
+    let also = with_shards(&shards);
+    let deleted = Deleted { name, deleted: true, id: Hex(id), until: until_ms.map(time), shards };
     global.output.print(&deleted, |d| match &d.until {
         Some(until) => format!(
-            "keyspace {} is deleted; until {until} `pontoon keyspace undelete {}` can bring it back",
+            "keyspace {} is deleted{also}; until {until} `pontoon keyspace undelete {}` can bring it back",
             d.name, d.name
         ),
-        None => format!("keyspace {} is deleted with all its data", d.name),
+        None => format!("keyspace {}{also} is deleted with all its data", d.name),
     })
 }
 
@@ -181,7 +186,7 @@ async fn retire(
         // Fall back to `DeleteKeyspace` for an older store that lacks `Retire`. It has no grace period.
         let request = DeleteKeyspaceRequest { name: name.to_owned(), id };
         let answer = AdminClient::new(channel).delete_keyspace(request).await;
-        answer.map(|answer| answer.map(|_| RetireResponse { until_ms: None }))
+        answer.map(|answer| answer.map(|_| RetireResponse::default()))
     })
     .await
 }

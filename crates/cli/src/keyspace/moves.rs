@@ -11,6 +11,7 @@ use super::move_replica;
 use crate::Global;
 use crate::backup::session;
 use crate::connect::{Retry, ask, endpoint};
+use crate::output::with_shards;
 
 /// Flags of `move`.
 #[derive(Args, Debug)]
@@ -59,6 +60,8 @@ async fn other_cluster(to: &str, global: &Global) -> anyhow::Result<Option<Globa
 
 fn describe(report: &MoveReport) -> String {
     let MoveReport { keyspace, revision, .. } = report;
+    let shards: Vec<_> = report.shards.iter().map(|shard| shard.keyspace.clone()).collect();
+    let keyspace = format!("{keyspace}{}", with_shards(&shards));
     match (report.stage, report.pause_ms) {
         (MoveStage::Copied, _) => {
             format!(

@@ -112,6 +112,17 @@ pub(crate) static SETTINGS: &[Setting] = &[
         help: "Record the identity and time of each write, for `pontoon history`; `=false` stops that",
         parse: |text, to| switch(text).map(|on| settings(to).record_authors = on),
     },
+    Setting {
+        flag: "shard-of",
+        field: "settings.shard_of",
+        other_names: &[],
+        value_name: "KEYSPACE",
+        help: "Make this keyspace a shard of KEYSPACE, whose next certificates then open it; `none` removes the setting",
+        parse: |text, to| {
+            (if text == "none" { "" } else { text }).clone_into(&mut settings(to).shard_of);
+            Ok(())
+        },
+    },
     limit!(
         "storage" | "quota",
         storage_bytes,
@@ -216,11 +227,13 @@ pub(crate) struct Settings {
     auto_compaction: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     record_authors: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    shard_of: String,
 }
 
 impl From<KeyspaceSettings> for Settings {
     fn from(
-        KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors }: KeyspaceSettings,
+        KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors, shard_of }: KeyspaceSettings,
     ) -> Self {
         let auto_compaction = auto_compaction.map(|own| match (own.period_ms, own.revisions) {
             (0, 0) => "off".to_owned(),
@@ -232,7 +245,7 @@ impl From<KeyspaceSettings> for Settings {
                 format!("{}{unit}", ms / unit_ms)
             }
         });
-        Self { leader_zone, aliases, auto_compaction, record_authors }
+        Self { leader_zone, aliases, auto_compaction, record_authors, shard_of }
     }
 }
 
@@ -244,6 +257,7 @@ impl Settings {
             ("aliases", self.aliases.join(" ")),
             ("auto compaction", self.auto_compaction.clone().unwrap_or_default()),
             ("record authors", if self.record_authors { "true".to_owned() } else { String::new() }),
+            ("shard of", self.shard_of.clone()),
         ];
         rows.into_iter().filter(|(_, value)| !value.is_empty())
     }

@@ -1,5 +1,9 @@
 //! A shard: one Kubernetes resource that an API server keeps in a keyspace of its own, by `--etcd-servers-overrides`.
 
+use super::certificates;
+use crate::Global;
+use crate::output::note;
+
 /// The resources that have a short name, with their API groups.
 const SHORT_NAMES: [(&str, &str); 2] = [("events", ""), ("leases", "coordination.k8s.io")];
 
@@ -29,6 +33,12 @@ impl Shard {
         }
     }
 
+    /// Returns the shard that the keyspace `name` holds, if its resource has a short name. The API group of any other one is
+    /// not known.
+    pub(super) fn of_keyspace(name: &str) -> Option<Self> {
+        Self::parse(name.rsplit('-').next()?).ok()
+    }
+
     /// Returns the name of this shard's keyspace, given that of the main one.
     pub(super) fn keyspace(&self, main: &str) -> String {
         format!("{main}-{}", self.resource)
@@ -37,6 +47,19 @@ impl Shard {
     /// Returns this shard's part of `--etcd-servers-overrides`.
     pub(super) fn as_override(&self, endpoints: &[String]) -> String {
         format!("{}/{}#{}", self.group, self.resource, endpoints.join(";"))
+    }
+}
+
+/// Returns the names of a keyspace's shards.
+pub(crate) async fn of(name: &str, global: &Global) -> anyhow::Result<Vec<String>> {
+    Ok(certificates::find(name, global).await?.map(|keyspace| keyspace.shards).unwrap_or_default())
+}
+
+/// Names the shards that a command for a single keyspace has not covered. A tenant's own credentials may not list them.
+pub(crate) async fn note_left_out(name: &str, done: &str, global: &Global) {
+    let shards = of(name, global).await.unwrap_or_default();
+    if !shards.is_empty() {
+        note(&format!("warning: the shards of {name} are not {done} with it: {}", shards.join(", ")));
     }
 }
 

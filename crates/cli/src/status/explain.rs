@@ -38,6 +38,9 @@ struct Document {
     /// Refused callers that may be its clients.
     hints: Vec<Problem>,
     leader: Option<Leader>,
+    /// The diagnoses of the keyspace's shards.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    shards: Vec<Document>,
 }
 
 #[derive(Serialize)]
@@ -57,17 +60,38 @@ fn leader(health: &HealthResponse) -> Option<Leader> {
     })
 }
 
-/// Prints the diagnosis.
-pub(crate) async fn run(args: ExplainArgs, global: &Global) -> anyhow::Result<ExitCode> {
-    let health = health(global, &args.group).await?;
-    let explanation = explain(&health).context(
+fn diagnose(health: &HealthResponse) -> anyhow::Result<Document> {
+    let explanation = explain(health).context(
         "the contacted store is too old for `explain`; contact a newer one, or see `pontoon status --group`",
     )?;
+    let requests = Traffic::of(health, health.group.as_ref().map_or(0, |group| group.group_id));
+    let (latency, hints, leader) = (LatencySplit::of(health), hints(health), leader(health));
+    Ok(Document { explanation, requests, latency, hints, leader, shards: Vec::new() })
+}
+
+/// Prints the diagnosis.
+pub(crate) async fn run(args: ExplainArgs, global: &Global) -> anyhow::Result<ExitCode> {
+    let own = health(global, &args.group).await?;
+    let mut document = diagnose(&own)?;
+    for shard in &own.shards {
+        document.shards.push(diagnose(&health(global, shard).await?)?);
+    }
     let paint = Paint::of_stdout();
-    let requests = Traffic::of(&health, health.group.as_ref().map_or(0, |group| group.group_id));
-    let (latency, hints, leader) = (LatencySplit::of(&health), hints(&health), leader(&health));
-    global.output.print(&Document { explanation, requests, latency, hints, leader }, |document| {
-        text(document, paint)
+    global.output.print(&document, |document| {
+        // A shard that has a problem comes first, because the tenant's clients are affected whatever the parent's state.
+        let (troubled, healthy): (Vec<_>, Vec<_>) =
+            document.shards.iter().partition(|shard| shard.explanation.cause.is_some());
+        let mut parts: Vec<_> =
+            troubled.iter().map(|shard| format!("Its shard {}", text(shard, paint))).collect();
+        if !parts.is_empty() {
+            parts.insert(0, paint.text(Tone::Warning, &format!("{} has a shard with a problem", args.group)));
+        }
+        parts.push(text(document, paint));
+        let healthy: Vec<_> = healthy.iter().map(|shard| shard.explanation.group.as_str()).collect();
+        parts.extend(
+            (!healthy.is_empty()).then(|| format!("Shards without a problem: {}", healthy.join(", "))),
+        );
+        parts.join("\n\n")
     })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -81,7 +105,7 @@ fn requests_text(Traffic { window_ms, requests, p99_us, failures, .. }: &Traffic
     format!("Requests in the last {} s: {requests}{p99}; {failed}", window_ms.div_ceil(1000))
 }
 
-fn text(Document { explanation, requests, latency, hints, leader }: &Document, paint: Paint) -> String {
+fn text(Document { explanation, requests, latency, hints, leader, .. }: &Document, paint: Paint) -> String {
     let (name, cause) = (&explanation.group, explanation.cause.as_ref());
     let (tone, state) = match explanation.state {
         Some(Severity::Down) if cause.is_some_and(is_about_requests) => (Tone::Bad, "fails its requests"),

@@ -99,6 +99,11 @@ pub(crate) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
+/// Returns the phrase that names the shards which a command has covered. It is empty if there are none.
+pub(crate) fn with_shards(shards: &[String]) -> String {
+    if shards.is_empty() { String::new() } else { format!(" with its shards {}", shards.join(", ")) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -133,7 +133,7 @@ pub(super) async fn issue(State(site): State<Site>, req: ApiRequest, body: Bytes
         ..api::KeyspaceCertificate::default()
     };
     let listed = Certificate::from(&entry);
-    let request = api::AddCertificatesRequest { name, certificates: vec![entry], from_backup: false };
+    let request = api::AddCertificatesRequest { name, certificates: vec![entry], ..Default::default() };
     rpc::credentials(site.service()).add_certificates(req.caller.admin(request)).await?;
     Ok(Json(Credentials {
         listed,

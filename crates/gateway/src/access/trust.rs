@@ -6,6 +6,7 @@ use std::time::Instant;
 use pontoon_cluster::diagnosis::FailureCause;
 use pontoon_cluster::hosts;
 use pontoon_kv::keyspace::{HostMeaning, keyspace_of_host};
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{CertificateRecord, Registry};
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::{Accepted, KeyspaceTrust, RefusedHandshake, Sha256, Summary};
@@ -26,7 +27,11 @@ fn accepted(registry: &Registry, record: &CertificateRecord) -> Option<Accepted>
         registry.credentials.of_key(&key).into_iter().filter(|it| it.certificate.is_ca == certificate.is_ca);
     let live =
         same.filter_map(|it| Some((it, registry.groups.get(&it.group).filter(|g| g.retired.is_none())?)));
-    let (records, keyspaces): (Vec<_>, Vec<_>) = live.map(|(it, group)| (it, group.name.clone())).unzip();
+    let mut live: Vec<_> = live.collect();
+    // The first keyspace serves the requests that name none. After a restore, a shard may be older than its parent.
+    live.sort_by_cached_key(|(_, group)| Tenants(registry).parent(group).is_some());
+    let (records, keyspaces): (Vec<_>, Vec<_>) =
+        live.into_iter().map(|(it, group)| (it, group.name.clone())).unzip();
     let certificate = &records.first()?.certificate;
     Some(Accepted {
         key,

@@ -379,7 +379,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         }
         let changes = request.into_inner().encode_to_vec();
         self.restore_step(&keyspace, RestoreStep::Follow(changes.into())).await?;
-        Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore() }))
+        Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore(), applied_range: false }))
     }
 
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {

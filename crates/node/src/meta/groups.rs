@@ -43,6 +43,8 @@ pub struct Groups {
     hosted: BTreeMap<u64, usize>,
     /// The soft-deleted groups, keyed by (time of their permanent deletion, group id).
     ends: Pages<(u64, u64), ()>,
+    /// The soft-deleted groups, keyed by (name, group id).
+    retired_names: Pages<(String, u64), ()>,
     /// The group of each host name alias.
     aliases: Pages<String, u64>,
     /// The records of restored keyspaces and of standby copies.
@@ -142,6 +144,13 @@ impl Groups {
         self.ends.keys().filter_map(|(_, group)| self.get(group))
     }
 
+    /// Returns the soft-deleted groups whose names begin at `first`, for as long as `is_wanted` accepts the names.
+    pub(super) fn retired_from(&self, first: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&GroupRecord> {
+        let first = (first.to_owned(), 0);
+        let names = self.retired_names.range_from(&first).take_while(|((name, _), ())| is_wanted(name));
+        names.filter_map(|((_, group), ())| self.get(group)).collect()
+    }
+
     /// Returns the group that has this host name alias, even if the group is soft-deleted.
     #[must_use]
     pub fn aliased(&self, host: &str) -> Option<&GroupRecord> {
@@ -178,6 +187,7 @@ impl Groups {
         }
         if let Some(retired) = record.retired {
             self.ends.insert((retired.until_ms, group), ());
+            self.retired_names.insert((record.name.clone(), group), ());
         }
         for alias in record.aliases() {
             self.aliases.insert(alias.clone(), group);
@@ -217,6 +227,10 @@ impl Groups {
             before.aliases().iter().filter(|alias| now.is_none_or(|now| !now.aliases().contains(alias)))
         {
             self.aliases.remove(alias);
+        }
+        if before.retired.is_some() && now.is_none_or(|now| now.retired.is_none() || now.name != before.name)
+        {
+            self.retired_names.remove(&(before.name.clone(), before.group));
         }
         let ends = |record: &GroupRecord| record.retired.map(|retired| retired.until_ms);
         if let Some(until_ms) = ends(before).filter(|until_ms| now.and_then(ends) != Some(*until_ms)) {
@@ -308,7 +322,7 @@ mod tests {
         let check = |groups: &Groups| {
             let rebuilt = rebuilt(groups);
             assert_eq!((&groups.placements, &groups.hosted), (&rebuilt.placements, &rebuilt.hosted));
-            assert_eq!(groups.ends, rebuilt.ends);
+            assert_eq!((&groups.ends, &groups.retired_names), (&rebuilt.ends, &rebuilt.retired_names));
         };
         for id in 1..=300 {
             let stores = [1 + id % 3, 4 + id % 2];

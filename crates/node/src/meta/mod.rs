@@ -1,5 +1,6 @@
 //! The meta group (group 0): the registry of stores and groups, replicated like everything else.
 
+mod batch;
 mod commands;
 mod control;
 mod credential_changes;
@@ -26,6 +27,8 @@ mod settings;
 mod site_changes;
 mod sites;
 mod stores;
+mod tenant_changes;
+mod tenants;
 mod version;
 mod voter_count;
 mod wire;
@@ -54,6 +57,12 @@ pub use settings::{
 };
 pub use sites::{Site, Sites, check_zone};
 pub use version::ClusterVersion;
+
+/// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
+pub mod internal {
+    pub use super::batch::Batch;
+    pub use super::tenants::{Tenants, is_saved_shard, parent_name};
+}
 
 use pontoon_raft_core::types::GroupId;
 

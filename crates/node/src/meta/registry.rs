@@ -87,6 +87,7 @@ impl Registry {
             Ok(MetaCommand { change: None }) => self
                 .apply_restore_command(command)
                 .or_else(|| self.apply_control_command(command))
+                .or_else(|| self.apply_batch(command))
                 .unwrap_or_else(|| {
                     MetaReply::refused("a registry command of a newer version; upgrade this store")
                 }),

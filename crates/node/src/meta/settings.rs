@@ -11,6 +11,8 @@ use super::commands::{MetaReply, meta_command};
 use super::limits::{check_limits, copy_limit, numeric_limits};
 use super::records::{GroupRecord, Registry};
 use super::sites::check_zone;
+use super::tenants::parent_name;
+use super::version::ClusterVersion;
 
 /// The most host name aliases that one keyspace may have.
 const ALIASES_MAX: usize = 16;
@@ -75,6 +77,7 @@ impl KeyspaceChange {
                 "replicas" => set.replicas = Some(definition.replicas),
                 "closed" => change.closed = Some(definition.closed),
                 "settings.leader_zone" => set.leader_zone = Some(settings.leader_zone.clone()),
+                "settings.shard_of" => set.shard_of = Some(settings.shard_of.clone()),
                 "settings.aliases" => {
                     set.remove_aliases.extend_from_slice(current_aliases);
                     set.add_aliases.extend_from_slice(&settings.aliases);
@@ -113,6 +116,7 @@ impl KeyspaceChange {
             remove_aliases,
             auto_compaction,
             default_auto_compaction,
+            shard_of,
         } = self.settings.unwrap_or_default();
         let mut limits = self.limits.unwrap_or_default();
         let others = [
@@ -120,6 +124,7 @@ impl KeyspaceChange {
             ("closed", self.closed.is_some()),
             ("settings.leader_zone", leader_zone.is_some()),
             ("settings.auto_compaction", auto_compaction.is_some() || default_auto_compaction),
+            ("settings.shard_of", shard_of.is_some()),
             ("limits.record_authors", limits.record_authors.is_some()),
             ("limits.class", limits.class.is_some()),
         ];
@@ -133,6 +138,7 @@ impl KeyspaceChange {
         let settings = KeyspaceSettings {
             leader_zone: leader_zone.unwrap_or_default(),
             auto_compaction,
+            shard_of: shard_of.unwrap_or_default(),
             ..Default::default()
         };
         let definition = NewKeyspace {
@@ -150,11 +156,12 @@ impl KeyspaceChange {
 /// Returns the change that gives a new keyspace these settings, which are in their [stored form](stored_definition).
 #[must_use]
 pub fn initial_settings(settings: KeyspaceSettings) -> SetKeyspaceRequest {
-    let KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors: _ } = settings;
+    let KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors: _, shard_of } = settings;
     SetKeyspaceRequest {
         leader_zone: Some(leader_zone),
         add_aliases: aliases,
         auto_compaction,
+        shard_of: Some(shard_of).filter(|parent| !parent.is_empty()),
         ..Default::default()
     }
 }
@@ -163,13 +170,16 @@ pub fn initial_settings(settings: KeyspaceSettings) -> SetKeyspaceRequest {
 /// [stored form](stored_definition).
 #[must_use]
 pub fn missing_settings(saved: KeyspaceSettings, existing: &KeyspaceSettings) -> Vec<SetKeyspaceRequest> {
-    let KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors: _ } = saved;
+    let KeyspaceSettings { leader_zone, aliases, auto_compaction, record_authors: _, shard_of } = saved;
     let mut changes = Vec::new();
     if existing.auto_compaction.is_none() && auto_compaction.is_some() {
         changes.push(SetKeyspaceRequest { auto_compaction, ..Default::default() });
     }
     if leader_zone != existing.leader_zone {
         changes.push(SetKeyspaceRequest { leader_zone: Some(leader_zone), ..Default::default() });
+    }
+    if shard_of != existing.shard_of {
+        changes.push(SetKeyspaceRequest { shard_of: Some(shard_of), ..Default::default() });
     }
     let aliases = aliases.into_iter().filter(|alias| !existing.aliases.contains(alias));
     changes
@@ -280,8 +290,16 @@ impl Registry {
             remove_aliases,
             auto_compaction,
             default_auto_compaction,
+            shard_of,
         } = &configure.change;
         let mut settings = record.settings.as_deref().cloned().unwrap_or_default();
+        // Until the cluster version is 0.4, ignore the field as a store of release 0.3 does.
+        if let Some(parent) = shard_of.as_ref().filter(|_| self.version() >= ClusterVersion::V0_4) {
+            if !parent.is_empty() && parent_name(&record.name) != Some(parent) {
+                return Err(format!("the shards of {parent} are named {parent}-RESOURCE"));
+            }
+            settings.shard_of.clone_from(parent);
+        }
         if let Some(zone) = leader_zone {
             if !zone.is_empty() {
                 check_zone(zone)?;
@@ -384,6 +402,7 @@ mod tests {
             SetKeyspaceRequest { remove_aliases: vec!["b.example".into()], ..set() },
             SetKeyspaceRequest { auto_compaction: Some(AutoCompaction::default()), ..set() },
             SetKeyspaceRequest { default_auto_compaction: true, ..set() },
+            SetKeyspaceRequest { shard_of: Some("b".into()), ..set() },
         ];
         let mut limits = vec![
             KeyspaceLimits {

@@ -27,6 +27,7 @@ mod revocation;
 mod rotation;
 mod settings;
 mod shards;
+mod whole_tenant;
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()

@@ -2,13 +2,14 @@
 //!
 //! A name can belong to one live keyspace and to several deleted ones. An entry with an id affects only the keyspace with that id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::{StreamExt as _, stream};
 use pontoon_cluster::UsageError;
+use pontoon_node::meta::internal::parent_name;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
     KeyspaceOutcome, ListKeyspacesRequest, ListRetiredRequest, RetireManyRequest, RetireRequest,
@@ -180,7 +181,7 @@ fn confirm(entries: &[Entry], purge: bool) -> anyhow::Result<()> {
         [entries.first(), entries.last()].map(|entry| entry.map_or("", |entry| entry.name.as_str()));
     let data = if purge { " Their data is removed at once and cannot be recovered." } else { "" };
     let question = format!(
-        "{total} keyspaces are about to be deleted, from {first} to {last}. They stop serving clients.{data}\nType their \
+        "{total} keyspaces are about to be deleted, from {first} to {last}. They and their shards stop serving clients.{data}\nType their \
          number to delete them:"
     );
     consent::have_typed(&question, &total.to_string(), "nothing is deleted")
@@ -207,10 +208,18 @@ pub(crate) async fn delete(
     let requests: Vec<_> = requests.collect();
     let call = async |channel, requests| KeyspacesClient::new(channel).retire_many(requests).await;
     send_all(global, &requests, call, |response| tally.add(response.outcomes)).await?;
-    call_each(plan.by_id, &mut tally, global, async |mut client, name, id| {
+    let retire = async |mut client: KeyspacesClient<StoreChannel>, name, id| {
         client.retire(RetireRequest { name, id, grace_ms }).await.map(drop)
-    })
-    .await?;
+    };
+    // A parent takes its shards along. If they are listed too, a purge must reach them first.
+    let listed: BTreeSet<_> = plan.by_id.iter().map(|(name, _)| name.clone()).collect();
+    let (shards, others): (Vec<_>, Vec<_>) = plan
+        .by_id
+        .into_iter()
+        .partition(|(name, _)| purge && parent_name(name).is_some_and(|parent| listed.contains(parent)));
+    for keyspaces in [shards, others] {
+        call_each(keyspaces, &mut tally, global, &retire).await?;
+    }
     tally.finish(global, ["deleted", "already gone"])
 }
 

@@ -30,11 +30,9 @@ async fn one_command_creates_the_shards_and_one_certificate_opens_only_them() {
          coordination.k8s.io/leases#https://a-leases.db.localhost:{port}\n"
     );
     assert!(printed["text"].as_str().is_some_and(|text| text.starts_with(&expected)), "{printed}");
-    assert!(
-        !credentials("--renew --shard events").status.success(),
-        "a renewal must not lock a shard's clients out"
-    );
-    assert!(credentials("--renew --shard events,leases").status.success());
+    // The requests below use this certificate, which must open the shard that the command does not name.
+    let printed: Value = serde_json::from_slice(&credentials("--renew --shard events").stdout).expect("JSON");
+    assert!(printed["text"].as_str().is_some_and(|text| text.starts_with(&expected)), "{printed}");
 
     // A certificate whose files cannot be written is revoked in the shards too.
     let unwritable = out.join("ca.pem/below").display().to_string();
