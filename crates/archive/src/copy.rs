@@ -126,9 +126,15 @@ impl KeyspaceCopy {
     }
 
     async fn send(&mut self, replay: Replay) -> anyhow::Result<()> {
+        let has_range = replay.retained_range.is_some();
         let replay = Some(Replay { pieces: self.restore.pieces, ..replay });
         let request = self.request(FollowRequest { replay, ..FollowRequest::default() })?;
-        self.restore = self.in_time(self.client().follow(request)).await?.restore.ok_or(Replaced)?;
+        let response = self.in_time(self.client().follow(request)).await?;
+        self.restore = response.restore.ok_or(Replaced)?;
+        anyhow::ensure!(
+            response.applied_range == has_range,
+            "a store before release 0.4 cannot reload a copy of this size; upgrade the cluster, or delete the copy"
+        );
         Ok(())
     }
 
@@ -136,7 +142,8 @@ impl KeyspaceCopy {
     pub(crate) fn begin_piece(&self, revision: i64, is_full: bool, is_complete: bool) -> Replayer {
         // A request must not have a version twice, and the batch has all versions of its revision.
         let first = self.reached().max(self.batch.as_ref().map_or(0, |batch| batch.revision + 1));
-        Replayer::new(first, is_full && revision > self.reached(), is_complete)
+        let is_newer = revision > self.revision() && revision >= self.reached();
+        Replayer::new(first, is_full && is_newer, is_complete)
     }
 
     /// Applies the next bytes of a piece.

@@ -145,6 +145,7 @@ impl StandbyTask {
         let begun = Instant::now();
         work.details(PromotionCheck {
             not_ready: [(String::new(), report::UNREAD.to_owned())].into(),
+            loading: vec![String::new()],
             ..PromotionCheck::default()
         });
         loop {

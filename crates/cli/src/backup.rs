@@ -17,6 +17,7 @@ mod restore;
 mod rewind;
 mod session;
 mod standby;
+mod standby_losses;
 mod standby_status;
 
 pub(crate) use keyspace::{KeyspaceRestoreArgs, print_restored, restore_one};

@@ -223,6 +223,10 @@ impl Consensus for NodeConsensus {
         self.node.require(&self.registry.borrow(), ClusterVersion::V0_3)
     }
 
+    fn all_run_0_4(&self) -> Result<(), Lacking> {
+        self.node.require(&self.registry.borrow(), ClusterVersion::V0_4)
+    }
+
     fn restore_source(&self, group: GroupId) -> Option<u64> {
         let registry = self.registry.borrow();
         let is_first_copy =

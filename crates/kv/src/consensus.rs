@@ -194,6 +194,14 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Checks that the cluster version allows the commands of release 0.4.
+    ///
+    /// # Errors
+    /// The upgrade is not finalized.
+    fn all_run_0_4(&self) -> Result<(), Lacking> {
+        Ok(())
+    }
+
     /// The id of the data from which a keyspace was, or is about to be, restored. Such a keyspace rejects clients while it
     /// is blank.
     fn restore_source(&self, _group: GroupId) -> Option<u64> {

@@ -96,7 +96,10 @@ impl<'a> Promoter<'a> {
                 // Another cluster may serve a moved keyspace, so only a request that names it promotes it.
                 let has_moved = standby.moved.binary_search(&source).is_ok()
                     || known.is_some_and(|(_, followed)| followed.has_moved());
-                if has_moved && !standby.requests.get(&record.name).is_some_and(|own| own.force) {
+                // The same holds for a copy that is stuck, because the operator must know what it lacks.
+                let is_stuck = request.force && known.is_some_and(|(_, followed)| followed.loss().is_some());
+                if (has_moved || is_stuck) && !standby.requests.get(&record.name).is_some_and(|own| own.force)
+                {
                     return None;
                 }
                 // Without a catalogue the bucket has been unreachable since this store took over.
@@ -112,9 +115,9 @@ impl<'a> Promoter<'a> {
                 let is_drained = followed.next_pieces().iter().all(|pending| pending.found > drained_at)
                     && (followed.applied.is_none() || followed.defined.as_ref() == Some(group));
                 // A failure of this cluster passes, so it delays a forced promotion for a while.
-                let is_stuck = followed.trouble.is_some() && Instant::now() > drained_at;
+                let has_failed = followed.trouble.is_some() && Instant::now() > drained_at;
                 let is_ready =
-                    !followed.is_busy && (is_lossless || (request.force && (is_drained || is_stuck)));
+                    !followed.is_busy && (is_lossless || (request.force && (is_drained || has_failed)));
                 is_ready.then(|| (record.name.clone(), request.fence, is_lossless))
             });
         ready.collect()

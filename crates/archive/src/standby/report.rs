@@ -18,6 +18,8 @@ use crate::restore::definition::difference;
 
 pub(super) const UNREAD: &str = "the primary's backup has not been read yet";
 const MOVED: &str = "a move to another cluster has fenced it; finish or cancel the move, and delete a moved keyspace at the primary";
+const INCOMING: &str =
+    "the primary has not uploaded it yet; finish or cancel a restore, import or move into it there";
 /// The interval at which a definition is applied again while it differs.
 const REDEFINE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -113,6 +115,7 @@ pub(super) fn publish(
         }
     } else {
         check.not_ready.insert(String::new(), UNREAD.to_owned());
+        check.loading.extend(failed.is_none().then(String::new));
     }
     let restored = primary.catalogue.as_ref().map(|(.., extras)| extras.restored.clone()).unwrap_or_default();
     let (common_ms, last_initial_id, mut loaded, mut total) = (worst_ms, primary.last_initial_id, 0, 0);
@@ -135,10 +138,17 @@ pub(super) fn publish(
             check.lagging_ms.insert(group.name.clone(), lag_ms);
             worst_ms = worst_ms.max(lag_ms);
         }
+        match followed.loss() {
+            _ if followed.has_moved() => {}
+            Some(why) => _ = check.losses.insert(group.name.clone(), why),
+            None => check.loading.extend(followed.has_backlog().then(|| group.name.clone())),
+        }
         if let Some(why) = failure(followed) {
             failures.insert(group.name.clone(), why.to_owned());
         } else if followed.has_moved() {
             check.not_ready.insert(group.name.clone(), MOVED.to_owned());
+        } else if followed.has_nothing() && restored.contains(&group.id) {
+            check.not_ready.insert(group.name.clone(), INCOMING.to_owned());
         } else if at.is_none() || followed.defined.as_ref() != Some(group) {
             check
                 .not_ready

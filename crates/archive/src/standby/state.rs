@@ -23,6 +23,8 @@ use crate::session::Session;
 /// The time for which a new keyspace's first full copy is awaited, before the indexes are searched for it. A piece that cannot
 /// be applied counts as a gap after the same time.
 pub(super) const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A piece that has waited this long is not part of the usual lag.
+const BACKLOG_AGE: Duration = Duration::from_secs(3);
 
 /// The standby cluster, and the history that it follows.
 pub(super) struct Cluster<'a> {
@@ -134,6 +136,37 @@ impl Followed {
         self.is_located && self.applied.is_none() && self.pending.is_empty() && self.trouble.is_none()
     }
 
+    /// Whether the copy lacks more than the latest pieces.
+    pub(super) fn has_backlog(&self) -> bool {
+        let Some((applied, _)) = self.applied else { return true };
+        self.pending
+            .iter()
+            .any(|pending| pending.piece.at > applied.at && pending.found.elapsed() >= BACKLOG_AGE)
+    }
+
+    /// Returns the reason why the copy cannot catch up with the backup, so that a forced promotion would lose more than the
+    /// last writes.
+    pub(super) fn loss(&self) -> Option<String> {
+        if !self.has_backlog() {
+            return None;
+        }
+        let what = match self.applied {
+            Some((piece, _)) => format!("its copy is stuck at revision {}", piece.revision),
+            None => "its copy is not loaded".to_owned(),
+        };
+        match &self.trouble {
+            Some((why, _)) => Some(format!("{what}: {why}")),
+            None if self.pending.is_empty() && !self.is_located => {
+                Some("the standby has not found its data in the backup yet".to_owned())
+            }
+            None if self.pending.is_empty() => Some(
+                "the backup has nothing of it; the primary has just got it, or a restore or a move into it is unfinished"
+                    .to_owned(),
+            ),
+            None => self.next_pieces().is_empty().then(|| format!("{what}: the backup has a gap")),
+        }
+    }
+
     /// Whether a move has fenced the keyspace at the primary, so that a third cluster may serve it.
     pub(super) fn has_moved(&self) -> bool {
         self.applied.and_then(|(_, fence)| fence).is_some_and(|fence| fence & MOVE_FENCE != 0)
@@ -223,6 +256,29 @@ mod tests {
         let followed =
             Followed { applied, pending: pending.iter().map(found).collect(), ..Followed::default() };
         followed.next_pieces().iter().map(|it| (it.piece.kind, it.piece.at.index)).collect()
+    }
+
+    #[test]
+    fn only_a_copy_that_cannot_catch_up_counts_as_a_loss() {
+        let followed = |after, trouble: Option<&str>| Followed {
+            applied: Some((piece(Whole, 0, 10), None)),
+            pending: vec![Pending {
+                piece: piece(Changes, after, 30),
+                locations: Locations::default(),
+                found: Instant::now().checked_sub(BACKLOG_AGE).expect("the clock is past that"),
+            }],
+            trouble: trouble.map(|why| (why.to_owned(), Instant::now())),
+            ..Followed::default()
+        };
+        assert_eq!(followed(10, None).loss(), None);
+        assert!(followed(10, Some("too large")).loss().is_some_and(|why| why.contains("too large")));
+        assert!(followed(20, None).loss().is_some_and(|why| why.contains("gap")));
+        assert_eq!(Followed { pending: Vec::new(), ..followed(10, Some("an alias")) }.loss(), None);
+        assert!(
+            Followed { is_located: true, ..Followed::default() }
+                .loss()
+                .is_some_and(|why| why.contains("nothing"))
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `pontoon standby`: promotes a standby cluster, or takes a promotion back. The stores do the work.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -12,6 +13,7 @@ use pontoon_proto::v1::{
 use serde::Serialize;
 
 use super::place::{Access, Target};
+use super::standby_losses::Losses;
 use crate::connect::{Retry, ask_any};
 use crate::health::health;
 use crate::keyspace::shard;
@@ -21,6 +23,8 @@ use crate::{Global, consent, units};
 const POLL: Duration = Duration::from_millis(200);
 /// The interval at which a waiting command checks whether another standby has won.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest time for which a forced promotion waits for the standby's first check of its copies.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most keyspaces that a message names.
 const NAMED_MAX: usize = 10;
 const OTHER_OWNER: &str =
@@ -49,6 +53,10 @@ pub(crate) struct PromoteArgs {
     /// Do not wait for the primary; the writes that it has not uploaded are lost, and clients list their keys again
     #[arg(long)]
     force: bool,
+
+    /// Do not ask before keyspaces are omitted, or served without writes that the primary has uploaded
+    #[arg(long, requires = "force")]
+    yes: bool,
 
     /// Promote the old data although a restored cluster has replaced the primary; that cluster is not fenced
     #[arg(long, requires = "force")]
@@ -96,13 +104,22 @@ struct Document {
     forced: Vec<String>,
     following: Vec<String>,
     complete: bool,
+    /// The keyspaces that are omitted, or lack writes that the primary has uploaded, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    losses: BTreeMap<String, String>,
 }
 
-fn print(state: DescribeRecoveryResponse, global: &Global) -> anyhow::Result<()> {
+fn print(
+    state: DescribeRecoveryResponse,
+    losses: BTreeMap<String, String>,
+    global: &Global,
+) -> anyhow::Result<()> {
     let DescribeRecoveryResponse { history, following, promoted, forced, complete, .. } = state;
-    global.output.print(&Document { history, promoted, forced, following, complete }, |it| {
+    global.output.print(&Document { history, promoted, forced, following, complete, losses }, |it| {
+        let losses: String =
+            it.losses.iter().map(|(name, why)| format!("\nomitted, or with old data: {name}: {why}")).collect();
         format!(
-            "keyspaces promoted with all writes: {}; promoted by force, without the primary's last writes: {}; following: {}",
+            "keyspaces promoted with all writes: {}; promoted by force, without the primary's last writes: {}; following: {}{losses}",
             it.promoted.len(),
             it.forced.len(),
             it.following.len()
@@ -141,7 +158,7 @@ pub(crate) async fn standby(command: StandbyCommand, global: &Global) -> anyhow:
                 DisasterRecoveryClient::new(channel).cancel_promotion(CancelPromotionRequest {}).await
             };
             ask_any(global, Retry::Always, cancel).await?;
-            print(describe(global).await?, global)
+            print(describe(global).await?, BTreeMap::new(), global)
         }
         StandbyCommand::Unfence(args) => unfence(args, global).await,
     }
@@ -155,9 +172,9 @@ async fn promotion_check(global: &Global) -> Option<PromotionCheck> {
     Some(report.promotion.unwrap_or_default())
 }
 
-/// Waits until the standby could serve the keyspaces. A forced promotion does not wait, and fails only if another cluster serves
-/// them.
-async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<()> {
+/// Waits until the standby could serve the keyspaces, and returns its last check. A forced promotion waits only until it is known
+/// which of them would lose data, and fails if another cluster serves them.
+async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<PromotionCheck> {
     let (begun, mut is_noted) = (Instant::now(), false);
     loop {
         let check = promotion_check(global).await;
@@ -174,25 +191,57 @@ async fn check(args: &PromoteArgs, global: &Global) -> anyhow::Result<()> {
             );
         }
         let applies = |name: &String| args.names.is_empty() || name.is_empty() || args.names.contains(name);
-        let why = match check.map(|check| check.not_ready.into_iter().find(|(name, _)| applies(name))) {
-            _ if args.force => return Ok(()),
-            Some(None) => return Ok(()),
-            Some(Some((name, why))) if name.is_empty() => why,
-            Some(Some((name, why))) => format!("keyspace {name}: {why}"),
+        let is_early = begun.elapsed() < FIRST_CHECK_TIMEOUT.min(args.wait);
+        let why = match check {
+            // The standby does not promote a stuck keyspace unless it is named, so only named ones must be awaited.
+            Some(check) if args.force => match check.loading.iter().find(|name| args.names.contains(name)) {
+                Some(name) => format!("keyspace {name} is still being loaded"),
+                None if is_early && check.loading.contains(&String::new()) => {
+                    tokio::time::sleep(POLL).await;
+                    continue;
+                }
+                None => return Ok(check),
+            },
+            Some(check) => match check.not_ready.iter().find(|(name, _)| applies(name)) {
+                Some((name, why)) if name.is_empty() => why.clone(),
+                Some((name, why)) => format!("keyspace {name}: {why}"),
+                None => return Ok(check),
+            },
             // The follower ends with the promotion.
-            None if describe(global).await?.complete => return Ok(()),
+            None if (args.force && !is_early) || describe(global).await?.complete => {
+                return Ok(PromotionCheck::default());
+            }
+            None if args.force => {
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
             None => "no store follows the primary".to_owned(),
         };
         if begun.elapsed() > args.wait {
-            bail!(
-                "not promoted yet: {why}; this command has fenced nothing; add --force if the primary is lost"
-            );
+            let next = if args.force { "run it again" } else { "add --force if the primary is lost" };
+            bail!("not promoted yet: {why}; this command has fenced nothing; {next}");
         }
         if !std::mem::replace(&mut is_noted, true) {
             note(&format!("waiting until the standby is ready: {why}"));
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+async fn request_promotion(names: Vec<String>, force: bool, global: &Global) -> anyhow::Result<()> {
+    let request = PromoteRequest { names, force };
+    let promote = async |channel| DisasterRecoveryClient::new(channel).promote(request.clone()).await;
+    ask_any(global, Retry::Always, promote).await.map(drop)
+}
+
+/// Promotes the copies among the keyspaces whose losses the user has accepted. The standby needs their names for that.
+async fn promote_stuck(
+    mut accepted: Vec<String>,
+    state: &DescribeRecoveryResponse,
+    global: &Global,
+) -> anyhow::Result<()> {
+    accepted.retain(|name| state.following.contains(name));
+    if accepted.is_empty() { Ok(()) } else { request_promotion(accepted, true, global).await }
 }
 
 async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
@@ -202,8 +251,8 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
         shards.retain(|shard| following.contains(shard) && !args.names.contains(shard));
         args.names.extend(shards);
     }
-    check(&args, global).await?;
-    let PromoteArgs { names, force, dry_run, wait, .. } = args;
+    let checked = check(&args, global).await?;
+    let PromoteArgs { names, force, yes, dry_run, wait, .. } = args;
     let waiting = |state: &DescribeRecoveryResponse| -> Vec<String> {
         state.following.iter().filter(|name| names.is_empty() || names.contains(name)).cloned().collect()
     };
@@ -224,14 +273,14 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
         state.history,
         listed(&pending)
     ));
+    let mut losses = Losses::new(&names, yes || dry_run);
+    let accepted =
+        if force { losses.accept(&checked, "this command has promoted nothing")? } else { Vec::new() };
     if dry_run {
-        return print(state, global);
+        return print(state, losses.known, global);
     }
-    let request = PromoteRequest { names: names.clone(), force };
-    ask_any(global, Retry::Always, async |channel| {
-        DisasterRecoveryClient::new(channel).promote(request.clone()).await
-    })
-    .await?;
+    request_promotion(names.clone(), force, global).await?;
+    promote_stuck(accepted, &state, global).await?;
     let (begun, mut checked) = (Instant::now(), Instant::now());
     loop {
         // The stores continue through an election or a restart, so one failed call does not end the wait.
@@ -245,16 +294,21 @@ async fn promote(mut args: PromoteArgs, global: &Global) -> anyhow::Result<()> {
         }
         let is_done = if names.is_empty() { state.complete } else { pending.is_empty() };
         if is_done {
-            return print(state, global);
+            return print(state, losses.known, global);
         }
         if checked.elapsed() > CHECK_INTERVAL {
-            if promotion_check(global).await.is_some_and(|check| check.other_owner) {
+            let check = promotion_check(global).await.unwrap_or_default();
+            if check.other_owner {
                 bail!("{OTHER_OWNER}; `pontoon standby cancel` withdraws this promotion");
+            }
+            if force {
+                let accepted = losses.accept(&check, "the promotion of the other keyspaces continues")?;
+                promote_stuck(accepted, &state, global).await?;
             }
             checked = Instant::now();
         }
         if begun.elapsed() > wait {
-            print(state, global)?;
+            print(state, losses.known, global)?;
             let reports = health(global, "").await.map(|health| health.reports).unwrap_or_default();
             let trouble =
                 reports.into_iter().find_map(|report| report.standby).map(|standby| standby.trouble);

@@ -6,7 +6,9 @@ use pontoon_proto::etcdserverpb::{
     AuthDisableResponse, AuthUserAddRequest, AuthUserDeleteRequest, CompactionRequest, DeleteRangeRequest,
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
 };
+use pontoon_proto::v1::{FollowRequest, Replay};
 use pontoon_raft_core::types::{EntryId, GroupId, Term};
+use prost::Message as _;
 
 use super::*;
 use crate::auth::AuthChange;
@@ -265,4 +267,90 @@ fn contents_tell_keyspaces_of_the_same_revision_apart() {
     assert_ne!(contents(&[1, 19], 3).keys, saved.keys);
     assert_eq!(contents(&[1], 3).keys, None);
     assert!(contents(&[], 1).is_blank);
+}
+
+/// Creates a blank copy that takes [`Replay`] requests.
+fn blank_copy(dir: &Path) -> (Engine, KeyspaceMachine) {
+    let (engine, mut copy) = open(dir);
+    apply(&mut copy, &Command::Restore(RestoreStep::Begin { revision: 1, compact_revision: -1, attempt: 1 }));
+    apply(&mut copy, &Command::Restore(RestoreStep::GoOn { pieces: 0 }));
+    (engine, copy)
+}
+
+/// Returns the requests that apply a piece to a copy. `limits` replaces the sizes of a request and of its retained positions.
+fn requests(copy: &KeyspaceMachine, piece: &Piece, limits: Option<(usize, usize)>) -> Vec<Replay> {
+    let restore = copy.keyspace().unfinished_restore().unwrap();
+    let reached = restore.revision.max(restore.last.unwrap().revision);
+    let mut replayer = Replayer::new(reached, piece.is_whole, piece.is_complete);
+    if let Some(limits) = limits {
+        (replayer.request_bytes, replayer.retained_bytes_max) = limits;
+    }
+    let mut requests: Vec<_> = piece.bytes.chunks(7777).flat_map(|it| replayer.feed(it).unwrap()).collect();
+    requests.push(replayer.finish().unwrap());
+    requests
+}
+
+fn replay(copy: &mut KeyspaceMachine, requests: &[Replay]) {
+    for request in requests {
+        let pieces = copy.keyspace().unfinished_restore().unwrap().pieces;
+        let request =
+            FollowRequest { replay: Some(Replay { pieces, ..request.clone() }), ..Default::default() };
+        apply(copy, &Command::Restore(RestoreStep::Follow(request.encode_to_vec().into())));
+    }
+}
+
+fn put_all(keys: impl Iterator<Item = usize>, value: &Bytes) -> Command {
+    use pontoon_proto::etcdserverpb::request_op::Request;
+    use pontoon_proto::etcdserverpb::{RequestOp, TxnRequest};
+    let put =
+        |n| PutRequest { key: format!("k{n:04}").into(), value: value.clone(), ..PutRequest::default() };
+    let success = keys.map(|n| RequestOp { request: Some(Request::RequestPut(put(n))) }).collect();
+    Command::Txn(TxnRequest { success, ..TxnRequest::default() })
+}
+
+fn current_hash(machine: &KeyspaceMachine) -> u64 {
+    machine.keyspace().unchecked_cut().unwrap().0.hash().unwrap()
+}
+
+#[test]
+fn a_revision_that_exceeds_a_log_entry_is_replayed_in_small_requests() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let ((_one, mut source), (_other, mut copy)) = (open(dirs[0].path()), blank_copy(dirs[1].path()));
+    apply(&mut source, &put_all(0..2000, &vec![7; 10_000].into()));
+    let piece = ship(&source, None).unwrap();
+    // The second attempt begins within the revision.
+    for count in [3, usize::MAX] {
+        let requests = requests(&copy, &piece, None);
+        assert!(requests.iter().all(|request| request.encoded_len() < 1 << 20));
+        replay(&mut copy, &requests[..count.min(requests.len())]);
+    }
+    assert_eq!(current_hash(&copy), current_hash(&source));
+}
+
+#[test]
+fn a_full_backup_completes_a_copy_that_was_interrupted_at_any_request() {
+    const LIMITS: Option<(usize, usize)> = Some((100, 120));
+    let dir = tempfile::tempdir().unwrap();
+    let (_engine, mut source) = open(dir.path());
+    apply(&mut source, &put_all(0..40, &"old".into()));
+    let first = ship(&source, None).unwrap();
+    apply(&mut source, &put_all((0..40).step_by(2), &"new".into()));
+    let changes = ship(&source, Some(&first.mark)).unwrap();
+    let delete = DeleteRangeRequest { key: "k0010".into(), range_end: "k0020".into(), ..Default::default() };
+    apply(&mut source, &Command::DeleteRange(delete));
+    apply(&mut source, &put_all(39..42, &"last".into()));
+    let revision = source.keyspace().revision();
+    apply(&mut source, &Command::Compact(CompactionRequest { revision, physical: true }));
+    let full = ship(&source, None).unwrap();
+
+    for (changes_sent, full_sent) in (0..8).flat_map(|n| [0, 1, 3, 5, 7].map(|m| (n, m))) {
+        let dir = tempfile::tempdir().unwrap();
+        let (_engine, mut copy) = blank_copy(dir.path());
+        for (piece, count) in [(&first, 99), (&changes, changes_sent), (&full, full_sent), (&full, 99)] {
+            let requests = requests(&copy, piece, LIMITS);
+            assert!(requests.iter().all(|request| request.encoded_len() < 300));
+            replay(&mut copy, &requests[..count.min(requests.len())]);
+        }
+        assert_eq!(current_hash(&copy), current_hash(&source), "{changes_sent} and {full_sent} requests");
+    }
 }

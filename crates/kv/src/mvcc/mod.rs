@@ -37,7 +37,7 @@ pub(crate) mod parts;
 pub(crate) mod range;
 pub(crate) mod read_snapshot;
 pub(crate) mod records;
-mod replay;
+pub(crate) mod replay;
 pub(crate) mod restore;
 mod rewind;
 pub(crate) mod slot;

@@ -4,9 +4,10 @@
 //! states the number of requests before it, and a request from a follower that was replaced is rejected.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::{Bound, RangeBounds as _};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_proto::v1::Replay;
+use pontoon_proto::v1::{Replay, RetainedRange};
 
 use crate::error::{EtcdError, Fault};
 use crate::mvcc::control::{Control, Restore, auth_records, is_restored};
@@ -17,7 +18,7 @@ use crate::mvcc::view::View as _;
 use crate::mvcc::writer::{Writer, lease_of_record, lease_record};
 
 /// The length of an entry of [`Replay::retained`].
-const REVISION_BYTES: usize = 12;
+pub(crate) const REVISION_BYTES: usize = 12;
 
 fn invalid<E>(_: E) -> Fault {
     EtcdError::RestorePiece.into()
@@ -74,7 +75,11 @@ pub(super) fn execute(w: &mut Writer, request: &Replay, mut now: Restore) -> Res
     let is_sound = request.pieces == now.pieces
         && (0..=i64::MAX / 2).contains(&request.revision)
         && request.compact_revision <= request.revision.max(w.meta.revision)
-        && request.retained.as_ref().is_none_or(|retained| retained.len().is_multiple_of(REVISION_BYTES));
+        && request.retained.as_ref().is_none_or(|retained| retained.len().is_multiple_of(REVISION_BYTES))
+        && request.retained_range.as_ref().is_none_or(|RetainedRange { from, until, retained }| {
+            retained.len().is_multiple_of(REVISION_BYTES)
+                && [from, until].iter().all(|bound| [0, REVISION_BYTES].contains(&bound.len()))
+        });
     if !is_sound {
         return Err(EtcdError::RestorePiece.into());
     }
@@ -85,8 +90,10 @@ pub(super) fn execute(w: &mut Writer, request: &Replay, mut now: Restore) -> Res
 
     // Lease lookups read only committed state.
     w.commit()?;
-    if let Some(retained) = &request.retained {
-        delete_all_but(w, retained, &mut now)?;
+    let whole =
+        request.retained.clone().map(|retained| RetainedRange { retained, ..RetainedRange::default() });
+    if let Some(range) = whole.as_ref().or(request.retained_range.as_ref()) {
+        delete_all_but(w, range, &mut now)?;
     }
     for frame in &versions {
         let (revision, version) = (keys::revision_of(frame.key())?, Version::decode(frame.value())?);
@@ -131,11 +138,16 @@ pub(super) fn execute(w: &mut Writer, request: &Replay, mut now: Restore) -> Res
     Ok(now)
 }
 
-/// Deletes each key whose current version is not in `retained`. The source has overwritten or deleted that key, and may have
-/// compacted the deletion before it was backed up.
-fn delete_all_but(w: &mut Writer, retained: &[u8], now: &mut Restore) -> Result<(), Fault> {
+/// Deletes each key whose current version is in the range, and is not retained. The source has overwritten or deleted that key,
+/// and may have compacted the deletion before it was backed up.
+fn delete_all_but(w: &mut Writer, range: &RetainedRange, now: &mut Restore) -> Result<(), Fault> {
     let retained: HashSet<_> =
-        retained.chunks(REVISION_BYTES).map(keys::revision_of).collect::<Result<_, _>>()?;
+        range.retained.chunks(REVISION_BYTES).map(keys::revision_of).collect::<Result<_, _>>()?;
+    // An empty bound is no position.
+    let range = (
+        keys::revision_of(&range.from).map_or(Bound::Unbounded, Bound::Included),
+        keys::revision_of(&range.until).map_or(Bound::Unbounded, Bound::Excluded),
+    );
     let deletion = Version {
         deletion: true,
         create: 0,
@@ -148,7 +160,7 @@ fn delete_all_but(w: &mut Writer, retained: &[u8], now: &mut Restore) -> Result<
     };
     let mut outdated = Vec::new();
     w.working().walk(KeyRange::From(&[0]), &mut |key, found| {
-        if found.current.is_some_and(|current| !retained.contains(&current.revision)) {
+        if found.current.is_some_and(|it| range.contains(&it.revision) && !retained.contains(&it.revision)) {
             outdated.push(Bytes::copy_from_slice(key));
         }
         Ok(true)

@@ -377,9 +377,17 @@ impl<C: Consensus> Restore for EtcdServices<C> {
                 .all_replay()
                 .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))?;
         }
+        let applied_range = request.get_ref().replay.as_ref().is_some_and(|it| it.retained_range.is_some());
+        if applied_range {
+            self.consensus().all_run_0_4().map_err(|lacking| {
+                Status::failed_precondition(format!(
+                    "pontoon: a copy of this size cannot be reloaded: {lacking}"
+                ))
+            })?;
+        }
         let changes = request.into_inner().encode_to_vec();
         self.restore_step(&keyspace, RestoreStep::Follow(changes.into())).await?;
-        Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore(), applied_range: false }))
+        Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore(), applied_range }))
     }
 
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {

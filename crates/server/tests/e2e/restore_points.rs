@@ -14,6 +14,7 @@ mod cost;
 mod definitions;
 mod disaster;
 mod formats;
+mod hand_over;
 mod migration;
 pub(crate) mod model;
 mod moves;

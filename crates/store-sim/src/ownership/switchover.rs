@@ -80,6 +80,12 @@ pub(super) async fn finish(clusters: &Clusters, writes: &Writes, is_forced: bool
         let mut serving = None;
         for at in standbys.clone() {
             ask(&clusters.all[at], Some(PromoteRequest { names: Vec::new(), force })).await?;
+            if force {
+                // A copy that is stuck is promoted only by name. The request fails while the standby has no copy.
+                let _ =
+                    ask(&clusters.all[at], Some(PromoteRequest { names: vec![KEYSPACE.to_owned()], force }))
+                        .await;
+            }
             serving = serving.or(writes.put(at).await.ok().map(|()| at));
         }
         serving.context("no standby serves the keyspace")

@@ -112,7 +112,7 @@ async fn drill(lab: &Lab, arguments: &DrillArguments) -> anyhow::Result<bool> {
     let third = drill.start("third", "third", Some("second")).await?;
     let lag = drill.lag(&third).await?.max(first_lag);
     drill.destroy(&second).await;
-    let promotion = drill.recover(&third, "standby promote --force").await?;
+    let promotion = drill.recover(&third, "standby promote --force --yes").await?;
 
     drill.until_backed_up(&third).await?;
     drill.destroy(&third).await;

@@ -1,0 +1,104 @@
+//! Standbys and moves together with other features.
+
+use pontoon_bucket::testing::Fault;
+use pontoon_proto::etcdserverpb::request_op::Request;
+use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use pontoon_proto::v1::PromoteRequest;
+use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
+use serde_json::json;
+
+use super::disaster::{read, write};
+use super::standby::until_followed;
+use super::{Cli, files};
+use crate::archive::{Stage, of, shipped};
+use crate::cluster::{Cluster, retry};
+
+/// Starts a primary with the keyspace `a`, and its standby.
+async fn start(stage: &Stage) -> (Cluster, Cluster) {
+    let primary =
+        stage.cluster(1, &["--backup-to", &stage.server.url("b"), "--backup-interval=200ms"]).started();
+    let standby = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
+    Cli::at(&primary, 0).done(&["keyspace", "create", "a"]);
+    until_followed(&standby, "a", write(&primary, "a", "k", "first").await.expect("writes"));
+    (primary, standby)
+}
+
+async fn count(cluster: &Cluster) -> i64 {
+    let all = RangeRequest { key: "a".into(), range_end: "z".into(), count_only: true, ..Default::default() };
+    cluster.kv(0).await.range(of("a", all)).await.expect("counts").into_inner().count
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_that_exceeds_a_log_entry_is_followed_and_moved() {
+    let stage = Stage::new();
+    let (primary, standby) = start(&stage).await;
+    let put =
+        |n| PutRequest { key: format!("big{n}").into(), value: vec![7; 10_000].into(), ..Default::default() };
+    for first in (0..2000).step_by(100) {
+        let success = (first..first + 100).map(|n| RequestOp { request: Some(Request::RequestPut(put(n))) });
+        let txn = TxnRequest { success: success.collect(), ..TxnRequest::default() };
+        primary.kv(0).await.txn(of("a", txn)).await.expect("writes");
+    }
+    let delete = DeleteRangeRequest { key: "b".into(), range_end: "c".into(), ..Default::default() };
+    primary.kv(0).await.delete_range(of("a", delete)).await.expect("deletes");
+    Cli::at(&primary, 0).done(&["keyspace", "rewind", "a", "--at=22"]);
+    until_followed(&standby, "a", write(&primary, "a", "last", "").await.expect("writes"));
+    Cli::at(&standby, 0).done(&["standby", "promote", "--force"]);
+    assert_eq!(count(&standby).await, 2002);
+
+    let third = stage.cluster(1, &[]).started();
+    Cli::at(&standby, 0).done(&["keyspace", "move", "a", "--to", &third.endpoint(0)]);
+    assert_eq!(count(&third).await, 2002);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_promotion_asks_before_it_omits_a_keyspace_or_serves_old_data() {
+    let stage = Stage::new();
+    let proxy = stage.server.proxy().await;
+    let mut primary =
+        stage.cluster(1, &["--backup-to", &stage.server.url("b"), "--backup-interval=200ms"]).started();
+    let (standby, third) =
+        (stage.cluster(1, &["--standby-of", &proxy.url("b")]).started(), stage.cluster(1, &[]).started());
+    let new = Cli::at(&standby, 0);
+    Cli::at(&primary, 0).done(&["keyspace", "create", "a"]);
+    until_followed(&standby, "a", write(&primary, "a", "k", "first").await.expect("writes"));
+    Cli::at(&third, 0).done(&["keyspace", "create", "incoming"]);
+    Cli::at(&third, 0).done(&["keyspace", "move", "incoming", "--to", &primary.endpoint(0), "--copy-only"]);
+
+    // The bucket loses the batch of one write before the standby has read it.
+    proxy.set(Fault::Refused);
+    let before = files(&stage.server.objects(), "");
+    shipped(&stage, &primary, ("keyspace", "a"), write(&primary, "a", "k", "lost").await.expect("writes"))
+        .await;
+    let mut lost = files(&stage.server.objects(), "/batches/");
+    lost.retain(|file| !before.contains(file));
+    shipped(&stage, &primary, ("keyspace", "a"), write(&primary, "a", "k", "later").await.expect("writes"))
+        .await;
+    primary.kill(0);
+    lost.iter().for_each(|file| std::fs::remove_file(file).expect("removes"));
+    proxy.set(Fault::None);
+    retry("both losses", || async {
+        let losses = new.done(&["standby", "promote", "--force", "--dry-run"])["losses"].clone();
+        if losses["a"].is_string() && losses["incoming"].is_string() {
+            Ok(())
+        } else {
+            Err(losses.to_string())
+        }
+    })
+    .await;
+    new.refused(&["standby", "promote", "--force"], "keyspace incoming would be omitted");
+    new.refused(&["standby", "promote", "a", "--force"], "stuck at revision 2");
+
+    // The standby holds the stuck copy back from a caller that has not checked, such as the command of release 0.3.
+    let all = PromoteRequest { names: Vec::new(), force: true };
+    DisasterRecoveryClient::new(standby.channel(0).await).promote(all).await.expect("is accepted");
+    retry("the other keyspaces", || async {
+        read(&standby, "default", "k").await.map_err(|it| it.to_string())
+    })
+    .await;
+    read(&standby, "a", "k").await.expect_err("it is stuck");
+    let promoted = new.done(&["standby", "promote", "--force", "--yes"]);
+    assert_eq!(promoted["forced"], json!(["a", "default"]));
+    assert!(promoted["losses"]["incoming"].is_string(), "{promoted}");
+    assert_eq!(read(&standby, "a", "k").await.expect("reads"), "first");
+}
