@@ -33,7 +33,7 @@ use crate::format::Hex;
 use crate::restore::keyspace::RevisionBump;
 use crate::restore::shards;
 use crate::session::{Retry, Session, Store, addressed_by_id};
-use state::{MoveId, Original, Target, find};
+use state::{MoveId, Original, Target, check_not_replaced, find};
 use transfer::Transfer;
 
 mod state;
@@ -296,7 +296,11 @@ impl<'a> Mover<'a> {
     ) -> anyhow::Result<Option<MoveReport>> {
         let (name, original) = (self.name, Original::read(self.from, self.name, &self.lineages).await?);
         let fence = original.fence();
-        match original.target(self.to).await? {
+        let target = original.target(self.to).await?;
+        if fence.is_none() {
+            check_not_replaced(self.to).await?;
+        }
+        match target {
             Target::Following(copy) if original.accepts(MoveId(copy.attempt())) => {
                 return self.finish(&original, copy, options, fenced_at).await;
             }

@@ -11,8 +11,7 @@ use pontoon_kv::archive::{Contents, ContentsHasher};
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::AUDIT_NAME;
-use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
-use pontoon_proto::v1::{AddRevocationsRequest, KeyspaceCertificate, NewKeyspace};
+use pontoon_proto::v1::NewKeyspace;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -21,7 +20,7 @@ use crate::format::SAFE_BUMP;
 use crate::format::catalogue::GroupKind;
 use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Data, Query, Selection, select};
-use crate::session::{Retry, Session};
+use crate::session::Session;
 use crate::snapshot::definition::{KeyspaceSpec, Overrides};
 use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
@@ -34,10 +33,9 @@ pub(crate) mod keyspace;
 mod log;
 pub(crate) mod operators;
 pub(crate) mod owners;
+pub(crate) mod revocations;
 pub(crate) mod shards;
 
-/// The most revocations in one call.
-const REVOCATIONS_PER_CALL: usize = 1000;
 /// The most groups that are restored concurrently. A group takes a dozen round trips, and each is slow while the waiting
 /// clients of all other groups reconnect.
 const CONCURRENT_GROUPS_MAX: usize = 32;
@@ -274,16 +272,9 @@ async fn select_for(session: &Session, from: &BackupLocation, query: Query<'_>) 
 }
 
 /// Revokes the certificates that the backup's cluster had revoked, before any keyspace can accept them.
-async fn revoke(certificates: &[KeyspaceCertificate], session: &Session) -> anyhow::Result<()> {
-    for certificates in certificates.chunks(REVOCATIONS_PER_CALL) {
-        let request = AddRevocationsRequest { certificates: certificates.to_vec() };
-        let add = async |channel| DisasterRecoveryClient::new(channel).add_revocations(request.clone()).await;
-        session
-            .call(Retry::Idempotent, add)
-            .await
-            .context("the backup's revoked certificates cannot be revoked here")?;
-    }
-    Ok(())
+async fn revoke(backup: &Selection, session: &Session) -> anyhow::Result<()> {
+    let incoming = backup.groups.iter().map(|(group, _)| group.definition());
+    revocations::carry(session, backup.revoked.clone(), incoming).await
 }
 
 async fn run(
@@ -317,7 +308,7 @@ async fn run(
         ));
     }
     if !mode.dry_run {
-        revoke(&backup.revoked, session).await?;
+        revoke(&backup, session).await?;
         // Add the operators first: an admin must exist before a keyspace can be made private.
         operators.add_all_but_owners(session).await?;
     }
@@ -482,7 +473,7 @@ pub async fn restore_keyspace_from_backup_with(
     }
     let file = data.copy_to(group, Scratch::new()?).await?;
     if !mode.dry_run {
-        revoke(&backup.revoked, session).await?;
+        revoke(&backup, session).await?;
     }
     let own_bump = Some(options.bump).filter(|bump| bump.bump_revision > 0 || bump.mark_compacted);
     let mode = RestoreMode { bump: mode.bump.or(own_bump), ..mode };

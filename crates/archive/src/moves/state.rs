@@ -10,6 +10,7 @@
 use anyhow::Context as _;
 use pontoon_cluster::{UsageError, random_u64};
 use pontoon_kv::archive::MOVE_FENCE;
+use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_proto::v1::{LookResponse, MoveState, NewKeyspace};
 
 use crate::continuous::source::RECOVERED_TERMS;
@@ -74,6 +75,18 @@ pub(super) async fn find(session: &Session, name: &str) -> anyhow::Result<Option
         Ok(Some(Found { store, definition, state }))
     };
     session.with_failover(read).await
+}
+
+/// Fails if a standby has taken the whole target over. The target would then fence the copy as soon as it is opened. No move fences
+/// the keyspace `default`, so its fence is a standby's.
+pub(super) async fn check_not_replaced(target: &Session) -> anyhow::Result<()> {
+    let default = target.with_failover(async |store| store.look(DEFAULT_KEYSPACE).await).await;
+    if default.context("the target")?.is_some_and(|default| default.fenced) {
+        let why = "a standby has taken the target over, so it would not serve the keyspace; move the keyspace to that standby, or \
+                   wipe the target and start it again; --cancel ends a move that has begun";
+        return Err(UsageError::new(why).into());
+    }
+    Ok(())
 }
 
 /// The keyspace at the cluster that it leaves.

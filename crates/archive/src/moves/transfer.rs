@@ -7,22 +7,21 @@ use anyhow::{Context as _, bail, ensure};
 use pontoon_cluster::UsageError;
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::credentials_client::CredentialsClient;
-use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use pontoon_proto::v1::keyspaces_client::KeyspacesClient;
 use pontoon_proto::v1::{
-    AddCertificatesRequest, AddRevocationsRequest, ChangesRequest, ChangesResponse, ChangesSummary,
-    NewKeyspace,
+    AddCertificatesRequest, ChangesRequest, ChangesResponse, ChangesSummary, NewKeyspace,
 };
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use super::state::{Found, MoveId, Original, find};
+use super::state::{Found, MoveId, Original, check_not_replaced, find};
 use crate::continuous::source::RECOVERED_TERMS;
 use crate::copy::KeyspaceCopy;
 use crate::error::Error;
+use crate::now_ms;
 use crate::restore::definition::difference;
 use crate::restore::operators::read_operators;
-use crate::restore::owners;
+use crate::restore::{owners, revocations};
 use crate::session::{Progress, Retry, Session, Store};
 use crate::snapshot::definition::orphaned_revocations;
 
@@ -149,10 +148,19 @@ impl<'a> Transfer<'a> {
 
     /// Checks that the target would accept the keyspace's clients and their writes.
     async fn verify_access(&self) -> anyhow::Result<()> {
+        check_not_replaced(self.to()).await?;
         let (name, definition) = (self.name, self.define().await?);
         let Found { definition: copied, state, .. } =
             find(self.to(), name).await?.context("the copy was deleted")?;
         let mut obstacle = difference(&definition, &copied);
+        let mut in_use = definition.certificates.iter().filter(|it| !it.revoked && it.ends_ms > now_ms());
+        let is_revoked = |key| copied.certificates.iter().any(|it| it.revoked && it.key_sha256 == key);
+        if let Some(certificate) = in_use.find(|it| is_revoked(it.key_sha256.clone())) {
+            obstacle = Some(format!(
+                "it has revoked the certificate {:?}; give the clients a new one, and revoke the old one here too",
+                certificate.common_name
+            ));
+        }
         if state.over_quota {
             obstacle = Some(format!(
                 "it exceeds its quota there; give it one with `pontoon keyspace set {name} --storage SIZE`"
@@ -198,12 +206,8 @@ impl<'a> Transfer<'a> {
         let mut certificates =
             self.from.with_failover(async |store| orphaned_revocations(&store).await).await?;
         certificates.retain(|certificate| !certificate.is_ca);
-        if !certificates.is_empty() {
-            let request = AddRevocationsRequest { certificates };
-            let add =
-                async |channel| DisasterRecoveryClient::new(channel).add_revocations(request.clone()).await;
-            self.to().call(Retry::Idempotent, add).await.context("the target")?;
-        }
+        let incoming = std::iter::once(self.original.definition.clone());
+        revocations::carry(self.to(), certificates, incoming).await.context("the target")?;
         let operators = self.from.with_failover(read_operators).await?;
         if operators.is_none() && self.from.has_credentials {
             self.from.note("warning: only an admin moves a keyspace's owners");
@@ -227,6 +231,7 @@ impl<'a> Transfer<'a> {
             bail!("another command has cancelled the move");
         }
         self.define().await?;
+        check_not_replaced(self.to()).await?;
         Ok(self.copy)
     }
 }

@@ -10,8 +10,9 @@ use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use pontoon_cluster::one_line;
 use pontoon_measure::works::Work;
-use pontoon_node::meta::{ClusterVersion, RestoreCommand, Standby};
+use pontoon_node::meta::{ClusterVersion, Registry, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
+use pontoon_proto::v1::KeyspaceCertificate;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -48,6 +49,16 @@ struct Follower<'a> {
     cluster: &'a Cluster<'a>,
     /// Never borrowed across an `await`.
     primary: RefCell<Primary>,
+}
+
+/// Whether a keyspace that this cluster serves accepts the certificate. The primary revokes the certificate of a promoted keyspace
+/// when it deletes the old data, and that must not lock the clients out here.
+fn is_served_with(registry: &Registry, certificate: &KeyspaceCertificate) -> bool {
+    let is_served = |group| {
+        registry.groups.get(&group).is_some_and(|it| it.retired.is_none()) && !registry.is_standby_copy(group)
+    };
+    let records = certificate.key_sha256[..].try_into().map(|key| registry.credentials.of_key(key));
+    records.is_ok_and(|records| records.iter().any(|it| !it.certificate.revoked && is_served(it.group)))
 }
 
 /// Follows the backup until everything is promoted.
@@ -145,7 +156,9 @@ impl Follower<'_> {
             let revoked =
                 self.primary.borrow().catalogue.as_ref().map(|(.., known)| known.revoked == extras.revoked);
             if revoked != Some(true) && !extras.revoked.is_empty() {
-                let certificates = extras.revoked.iter().filter(|certificate| !certificate.is_ca).cloned();
+                let registry = self.cluster.registry();
+                let is_carried = |it: &&KeyspaceCertificate| !it.is_ca && !is_served_with(&registry, it);
+                let certificates = extras.revoked.iter().filter(is_carried).cloned();
                 self.cluster.change(&RestoreCommand::revoke(certificates.collect())).await?;
             }
             let mut primary = self.primary.borrow_mut();

@@ -102,3 +102,17 @@ async fn a_forced_promotion_asks_before_it_omits_a_keyspace_or_serves_old_data()
     assert!(promoted["losses"]["incoming"].is_string(), "{promoted}");
     assert_eq!(read(&standby, "a", "k").await.expect("reads"), "first");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_to_a_former_primary_is_refused() {
+    let stage = Stage::new();
+    let (primary, standby) = start(&stage).await;
+    let new = Cli::at(&standby, 0);
+    new.done(&["standby", "promote"]);
+    new.done(&["keyspace", "create", "b"]);
+    new.refused(
+        &["keyspace", "move", "b", "--to", &primary.endpoint(0)],
+        "a standby has taken the target over",
+    );
+    write(&standby, "b", "k", "served").await.expect("writes");
+}

@@ -205,3 +205,21 @@ async fn a_tenant_is_cloned_restored_explained_and_moved_with_its_shards() {
     assert_eq!(source.get("dev-pods", &own).await, "dev-pods");
     assert_eq!(source.run("keyspace describe dev")["shards"], json!(["dev-events", "dev-pods"]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moving_or_restoring_one_tenant_does_not_lock_out_another() {
+    let home = tempfile::tempdir().expect("a directory");
+    let [source, target] = ["a", "b"].map(|name| Site::start(home.path().join(name), 1));
+    let [a, ..] = ["a", "b", "c"].map(|name| source.issue(name, "--create", name));
+    source.put("a", &a, "kept").await;
+    source.run(&source.move_to("a", &target));
+    source.run(&format!("keyspace certificates revoke a --pem {}/client.pem", a.display()));
+    source.run("keyspace delete a --yes");
+    source.run(&source.move_to("b", &target));
+    let backup = home.path().join("backup").display().to_string();
+    source.run(&format!("backup {backup}"));
+    target.run(&format!("restore {backup} --keyspace c"));
+    assert_eq!(target.run("keyspace certificates list a")["certificates"][0]["state"], "valid");
+    assert_eq!(target.get("a", &a).await, "kept");
+    target.fail(&target.move_to("a", &source), "it has revoked the certificate");
+}
