@@ -17,7 +17,9 @@ use std::task::{Context, Poll};
 
 use http::uri::Authority;
 use http::{Extensions, HeaderMap, Request, header};
+use pontoon_proto::metadata::NOT_SERVED;
 pub use pontoon_proto::metadata::{DIALLED as DIALLED_METADATA, KEYSPACE as KEYSPACE_METADATA};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
@@ -211,12 +213,14 @@ pub(crate) fn url_for_client(url: String, dialled: Option<&str>) -> String {
 
 /// The error for a keyspace that does not exist.
 pub(crate) fn unknown(name: &str) -> Status {
-    FailureCause::Denied.mark(Status::not_found(format!(
+    let mut status = FailureCause::Denied.mark(Status::not_found(format!(
         "pontoon: there is no keyspace {name:?}; name one by the first label of the host you dial \
          (tenant.db.example:2379), by the gRPC metadata pontoon-keyspace, or by a listener bound to it; an IP \
          address or localhost means {DEFAULT_KEYSPACE:?}; a closed keyspace is visible only with its own logins \
          and certificates"
-    )))
+    )));
+    status.metadata_mut().insert(NOT_SERVED, MetadataValue::from_static("true"));
+    status
 }
 
 /// A tower layer that records the dialled host in each request's extensions, where gRPC handlers can read it.

@@ -4,8 +4,10 @@ use http::Request;
 use pontoon_kv::FailureCause;
 use pontoon_kv::keyspace::with_name;
 use pontoon_node::meta::Registry;
+use pontoon_proto::metadata::NOT_SERVED;
 use pontoon_tls::ConnectionInfo;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 /// Checks that the certificate of a request's connection is not revoked, and that the request's keyspace still accepts it.
 pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), Status> {
@@ -26,6 +28,7 @@ pub(crate) fn check<B>(registry: &Registry, request: &Request<B>) -> Result<(), 
     if with_name(request.headers(), request.extensions(), accepts)? {
         return Ok(());
     }
-    Err(FailureCause::Certificate
-        .mark(Status::unauthenticated("pontoon: the keyspace of the client certificate was deleted")))
+    let mut status = Status::unauthenticated("pontoon: the keyspace of the client certificate was deleted");
+    status.metadata_mut().insert(NOT_SERVED, MetadataValue::from_static("true"));
+    Err(FailureCause::Certificate.mark(status))
 }

@@ -32,7 +32,7 @@ use tower::ServiceExt as _;
 
 use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account};
-use crate::listener::dismissal::{Dismissal, is_fenced};
+use crate::listener::dismissal::{Dismissal, is_not_served};
 use crate::listener::http2::{Client, ListenerState};
 use crate::listener::stream_queue::QueueSlot;
 use crate::listener::unread_body::UnreadBody;
@@ -222,7 +222,7 @@ async fn serve_http1(
         let response = admission::scope(account.for_request(), state.service.clone().oneshot(request));
         async move {
             let Ok(mut response) = response.await;
-            if is_fenced(&response) {
+            if is_not_served(&response) {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(unread.settle(response).await)

@@ -3,8 +3,9 @@
 //! A gRPC client resolves its endpoint's name only when it connects, and keeps a healthy connection for ever. So a store
 //! dismisses a connection in two cases:
 //!
-//! - A fence, local or forwarded, rejects a request: the name will point to the new primary. Open streams are still served,
-//!   which matters on a connection that several keyspaces share.
+//! - A fence, local or forwarded, rejects a request: the name will point to the new primary. The same holds if the dialled
+//!   keyspace does not exist here, because it may have been deleted after a move. Open streams are still served, which matters on
+//!   a connection that several keyspaces share.
 //! - The store stops, or has more than its share of the connections (`listener/balance.rs`). Watch and keep-alive streams then
 //!   end too, because they would hold the connection open. etcd's clients resume them.
 
@@ -12,7 +13,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use http::{HeaderMap, Response};
-use pontoon_proto::metadata::{AS_LEADER, FENCED, FORWARDED};
+use pontoon_proto::metadata::{AS_LEADER, FENCED, FORWARDED, KEYSPACE, NOT_SERVED};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -35,9 +36,9 @@ pub(crate) struct Dismissal {
     pub(super) is_movable: OnceLock<bool>,
 }
 
-/// Whether a response is a rejection by a fence.
-pub(crate) fn is_fenced<B>(response: &Response<B>) -> bool {
-    response.headers().contains_key(FENCED)
+/// Whether a response says that another cluster may serve the keyspace.
+pub(crate) fn is_not_served<B>(response: &Response<B>) -> bool {
+    [FENCED, NOT_SERVED].iter().any(|key| response.headers().contains_key(*key))
 }
 
 /// Returns whether clients resume this stream by themselves.
@@ -46,9 +47,15 @@ pub(super) fn is_resumable(path: &str) -> bool {
 }
 
 impl Dismissal {
-    /// Ends the connection if a fence has rejected this request, unless the client is another store.
+    /// Ends the connection if another cluster may serve this request, unless the client is another store.
     pub(crate) fn observe<B>(&self, request: &HeaderMap, response: &Response<B>) {
-        if is_fenced(response) && !request.contains_key(FORWARDED) && !request.contains_key(AS_LEADER) {
+        // A client that names keyspaces by metadata has dialled the cluster, and may only be asking whether one exists.
+        let is_lookup = || request.contains_key(KEYSPACE) && !response.headers().contains_key(FENCED);
+        if is_not_served(response)
+            && !is_lookup()
+            && !request.contains_key(FORWARDED)
+            && !request.contains_key(AS_LEADER)
+        {
             self.fenced.notify_one();
         }
     }

@@ -1,17 +1,21 @@
 //! Standbys and moves together with other features.
 
+use std::sync::{Arc, Mutex};
+
 use pontoon_bucket::testing::Fault;
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use pontoon_proto::v1::PromoteRequest;
 use pontoon_proto::v1::disaster_recovery_client::DisasterRecoveryClient;
 use serde_json::json;
+use tonic::transport::Endpoint;
 
 use super::disaster::{read, write};
-use super::standby::until_followed;
+use super::standby::{name_of, until_followed};
 use super::{Cli, files};
 use crate::archive::{Stage, of, shipped};
-use crate::cluster::{Cluster, retry};
+use crate::cluster::{Cluster, Open, retry};
 
 /// Starts a primary with the keyspace `a`, and its standby.
 async fn start(stage: &Stage) -> (Cluster, Cluster) {
@@ -115,4 +119,24 @@ async fn a_move_to_a_former_primary_is_refused() {
         "a standby has taken the target over",
     );
     write(&standby, "b", "k", "served").await.expect("writes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_client_follows_a_keyspace_that_was_moved_and_deleted() {
+    let [old, new] = [(); 2].map(|()| Cluster::start_open(Open::OwnSecurity, 1, &[]));
+    let (cli, address) = (Cli::at(&old, 0), Arc::new(Mutex::new(old.endpoint(0))));
+    cli.done(&["keyspace", "create", "a"]);
+    let name = Endpoint::from_shared(name_of(Arc::clone(&address)).await).expect("a URL");
+    let kv = KvClient::new(name.origin("http://a.db.test".parse().expect("a URL")).connect_lazy());
+    let put = || async {
+        kv.clone()
+            .put(PutRequest { key: "k".into(), ..PutRequest::default() })
+            .await
+            .map_err(|it| it.to_string())
+    };
+    put().await.expect("writes");
+    *address.lock().expect("not poisoned") = new.endpoint(0);
+    cli.done(&["keyspace", "move", "a", "--to", &new.endpoint(0)]);
+    cli.done(&["keyspace", "delete", "a", "--yes"]);
+    retry("the new address", put).await;
 }

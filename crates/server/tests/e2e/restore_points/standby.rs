@@ -185,7 +185,7 @@ async fn other_keyspaces_keep_following_after_a_partial_promotion() {
 }
 
 /// Listens like a DNS name: each new connection goes to the address that `target` has at that time.
-async fn name_of(target: Arc<Mutex<String>>) -> String {
+pub(super) async fn name_of(target: Arc<Mutex<String>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     tokio::spawn(async move {
