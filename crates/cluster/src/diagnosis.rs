@@ -15,6 +15,7 @@
 //! | `diagnosis/maintenance.rs` | permits, and an upgrade that is not finalized |
 //! | `diagnosis/groups.rs` | keyspaces that are full, replicas that failed or differ |
 //! | `diagnosis/shards.rs` | keyspaces that may be shards, and are not handled with their parents |
+//! | `diagnosis/standby.rs` | a standby that lacks its flag, or whose bucket is unsafe |
 //! | `diagnosis/damage.rs` | damaged states and files |
 //! | `diagnosis/traffic.rs`, `diagnosis/causes.rs` | requests that fail, by cause |
 //! | `diagnosis/clients.rs` | clients that are locked out, and unauthenticated callers |
@@ -43,6 +44,7 @@ pub mod security;
 mod settings;
 mod shards;
 mod slowness;
+mod standby;
 mod stores;
 mod traffic;
 pub(crate) mod trust;
@@ -140,6 +142,7 @@ impl Verdict {
         capacity::diagnose(&facts, &mut verdict.cluster);
         slowness::diagnose(&facts, &mut verdict.cluster);
         security::diagnose(&facts, &mut verdict);
+        standby::diagnose(health, &mut verdict.cluster);
         shards::diagnose(health, &mut verdict.cluster);
         settings::diagnose(&facts, &mut verdict.cluster);
         trust::diagnose(&facts, &mut verdict.cluster);

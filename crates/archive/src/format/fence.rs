@@ -19,6 +19,7 @@ const FENCE: &str = "FENCE";
 const HEARTBEAT: &str = "HEARTBEAT";
 const OWNERSHIP: &str = "ownership";
 const HEARTBEATS: &str = "heartbeats";
+const PROBE: &str = "PROBE";
 
 /// The interval at which the ownership log is listed, because a lifecycle rule may expire its records.
 const RELIST_INTERVAL: Duration = Duration::from_secs(60);
@@ -175,6 +176,23 @@ impl Ownership {
     }
 }
 
+/// Returns whether the bucket ignores the condition of a conditional write, so that the ownership log cannot choose between two
+/// concurrent writers. `id` is random.
+pub(crate) async fn ignores_conditions(history: &Bucket, id: u64) -> Result<bool, BucketError> {
+    is_replaced_by(history, id, async |value| put_message_if_absent(history, PROBE, &value).await).await
+}
+
+/// Returns whether `put` replaces the object `PROBE`.
+async fn is_replaced_by(
+    history: &Bucket,
+    id: u64,
+    put: impl AsyncFn(u64) -> Result<(), BucketError>,
+) -> Result<bool, BucketError> {
+    put(!id).await?;
+    put(id).await?;
+    Ok(get_message(history, PROBE).await? == Some(id))
+}
+
 /// The progress of the primary, from its store that leads the registry. It distinguishes an idle primary from one that is cut off.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Heartbeat {
@@ -249,6 +267,17 @@ mod tests {
         assert!(first.append(&history, all(1, 5)).await.unwrap());
         assert!(!second.append(&history, all(2, 6)).await.unwrap());
         assert_eq!((second.current().standby, read(&history).await.current().standby), (1, 1));
+    }
+
+    #[tokio::test]
+    async fn the_probe_detects_a_write_that_ignores_its_condition() {
+        let history = bucket();
+        for id in [7, 8] {
+            assert!(!ignores_conditions(&history, id).await.unwrap());
+        }
+        assert!(
+            is_replaced_by(&history, 9, async |id| put_message(&history, PROBE, &id).await).await.unwrap()
+        );
     }
 
     #[tokio::test]

@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use pontoon_cluster::one_line;
+use pontoon_cluster::{one_line, random_id};
 use pontoon_node::meta::{META_GROUP, RestoreCommand, Standby};
 use pontoon_platform::time::Instant;
 
 use super::state::{Cluster, Primary};
-use crate::format::fence::{Fence, Ownership};
+use crate::format::fence::{Fence, Ownership, ignores_conditions};
 
 /// The time for which one attempt to write the fence can delay a forced promotion.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -33,11 +33,13 @@ pub(super) struct Claim<'a> {
     ownership: Ownership,
     /// The time of the last successful check of the bucket.
     checked_at: Option<Instant>,
+    /// Whether the bucket ignores the condition of a conditional write; `None` until that is probed.
+    pub(super) ignores_conditions: Option<bool>,
 }
 
 impl<'a> Claim<'a> {
     pub(super) fn new(cluster: &'a Cluster<'a>) -> Self {
-        Self { cluster, ownership: Ownership::default(), checked_at: None }
+        Self { cluster, ownership: Ownership::default(), checked_at: None, ignores_conditions: None }
     }
 
     /// The record that was last read.
@@ -99,6 +101,14 @@ impl<'a> Claim<'a> {
         let written = tokio::time::timeout(FENCE_TIMEOUT, self.write(primary)).await;
         written.ok().context("the bucket does not accept the fence")??;
         self.checked_at = Some(Instant::now());
+        // A probe must not delay a promotion. One that fails is repeated with the next check.
+        if self.ignores_conditions.is_none()
+            && self.cluster.registry().standby().is_some_and(|it| it.requests.is_empty())
+        {
+            let probe =
+                tokio::time::timeout(FENCE_TIMEOUT, ignores_conditions(&self.cluster.bucket, random_id()?));
+            self.ignores_conditions = probe.await.ok().and_then(Result::ok);
+        }
         Ok(())
     }
 

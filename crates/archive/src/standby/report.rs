@@ -96,6 +96,7 @@ pub(super) fn publish(
         cluster_obstacle(&registry, primary).map(|why| (String::new(), why)).into_iter().collect();
     let mut check = PromotionCheck {
         other_owner: claim.has_other_owner(),
+        ignores_conditions: claim.ignores_conditions == Some(true),
         successor: primary.successor.clone().unwrap_or_default(),
         behind_ms: primary.found_until_ms.map(|at_ms| age_ms(at_ms).max(elapsed_ms(polled))),
         ..PromotionCheck::default()

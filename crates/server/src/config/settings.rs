@@ -70,6 +70,7 @@ impl Config {
             ("watcher-slots", memory.watchers.to_string()),
             ("snapshot-rate", self.snapshot_rate.to_string()),
             ("dormant-above", self.dormant_above.to_string()),
+            ("standby-of", or_off(self.standby.as_ref().map(|standby| standby.bucket.place()))),
             ("backup-interval", or_off(archive.map(|archive| format!("{:?}", archive.interval)))),
         ];
         let all = shared

@@ -140,3 +140,19 @@ async fn an_idle_client_follows_a_keyspace_that_was_moved_and_deleted() {
     cli.done(&["keyspace", "delete", "a", "--yes"]);
     retry("the new address", put).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_restarts_without_its_flag_reports_that() {
+    let stage = Stage::new();
+    let (_primary, mut standby) = start(&stage).await;
+    assert!(!Cli::at(&standby, 0).run(&["status"]).1.to_string().contains("bucket-ignores-conditions"));
+    standby.kill(0);
+    let url = stage.server.url("b");
+    standby.extra_mut().retain(|flag| flag != "--standby-of" && *flag != url);
+    standby.restart(0);
+    retry("the problem", || async {
+        let status = Cli::at(&standby, 0).run(&["status"]).1.to_string();
+        if status.contains("standby-flag-missing") { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
