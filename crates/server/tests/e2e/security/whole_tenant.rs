@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use pontoon_node::meta::internal::Tenants;
+use pontoon_node::meta::{Registry, RegistryMachine};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon_proto::v1::credentials_client::CredentialsClient;
@@ -16,7 +18,7 @@ use super::{Cli, text};
 use crate::cluster::retry;
 
 /// A cluster from `pontoon init`.
-pub(super) struct Site {
+struct Site {
     dir: PathBuf,
     port: u16,
     admin: Cli,
@@ -28,7 +30,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 impl Site {
-    pub(super) fn start(dir: PathBuf, stores: usize) -> Self {
+    fn start(dir: PathBuf, stores: usize) -> Self {
         let ports: Vec<_> = (0..stores).map(|_| three_ports()).collect();
         let list: Vec<_> =
             ports.iter().enumerate().map(|(n, port)| format!("n{n}=127.0.0.1:{port}")).collect();
@@ -42,12 +44,12 @@ impl Site {
     }
 
     #[track_caller]
-    pub(super) fn run(&self, line: &str) -> Value {
+    fn run(&self, line: &str) -> Value {
         serde_json::from_str(&self.admin.run(&words(&format!("{line} --output json")))).expect("JSON")
     }
 
     #[track_caller]
-    pub(super) fn fail(&self, line: &str, why: &str) {
+    fn fail(&self, line: &str, why: &str) {
         let error = self.admin.fail(&words(line));
         assert!(error.contains(why), "{line}: {error}");
     }
@@ -59,12 +61,12 @@ impl Site {
 
     /// Issues a certificate, and returns its directory.
     #[track_caller]
-    pub(super) fn issue(&self, name: &str, flags: &str, out: &str) -> PathBuf {
+    fn issue(&self, name: &str, flags: &str, out: &str) -> PathBuf {
         self.run(&self.credentials(name, flags, out));
         self.dir.join(out)
     }
 
-    pub(super) fn move_to(&self, name: &str, target: &Self) -> String {
+    fn move_to(&self, name: &str, target: &Self) -> String {
         format!("keyspace move {name} --to {}/admin/pontoon.toml", target.dir.display())
     }
 
@@ -79,7 +81,7 @@ impl Site {
         KvClient::new(self.channel(&host, credentials.join("client.pem"), credentials.join("client.key")))
     }
 
-    pub(super) async fn put(&self, keyspace: &str, credentials: &Path, value: &str) {
+    async fn put(&self, keyspace: &str, credentials: &Path, value: &str) {
         let put = PutRequest { key: "k".into(), value: value.to_owned().into(), ..PutRequest::default() };
         retry("a put", || async {
             self.kv(keyspace, credentials).put(put.clone()).await.map_err(|it| it.to_string())
@@ -96,7 +98,7 @@ impl Site {
         Ok(kvs.first().map(|kv| text(&kv.value)).unwrap_or_default())
     }
 
-    pub(super) async fn get(&self, keyspace: &str, credentials: &Path) -> String {
+    async fn get(&self, keyspace: &str, credentials: &Path) -> String {
         retry("a get", || self.try_get(keyspace, credentials)).await
     }
 }
@@ -222,4 +224,13 @@ async fn moving_or_restoring_one_tenant_does_not_lock_out_another() {
     assert_eq!(target.run("keyspace certificates list a")["certificates"][0]["state"], "valid");
     assert_eq!(target.get("a", &a).await, "kept");
     target.fail(&target.move_to("a", &source), "it has revoked the certificate");
+}
+
+/// The fixture holds a registry in format 6. Its keyspace `a` has the shard `a-events`, which only the setting identifies.
+#[test]
+fn a_registry_of_version_6_keeps_the_parent_of_a_shard() {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/registry-6-shards");
+    assert_eq!(std::fs::read(golden.join("registry")).expect("reads")[..8], *b"PNTNREG\x06");
+    let registry = RegistryMachine::open(&golden, Registry::default()).expect("opens").1.borrow().clone();
+    assert_eq!(Tenants(&registry).shard_names(registry.group_named("a").expect("exists")), ["a-events"]);
 }
