@@ -9,7 +9,6 @@
 //! store has opened its replica or knows a store that has one. A dormant (not loaded) keyspace is opened on the same path.
 
 pub(crate) mod channels;
-pub(crate) mod client_port;
 pub(crate) mod leases;
 pub(crate) mod lookup;
 pub(crate) mod relay;

@@ -34,7 +34,6 @@ pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::Caller;
 pub use access::exposure::Exposure;
 pub use forward::channels::StoreChannel;
-pub use forward::client_port::keep_secret;
 pub use forward::relay::Relay;
 #[doc(hidden)]
 pub use json::fuzzing::exercise as exercise_json;
@@ -49,6 +48,15 @@ pub use telemetry::recent;
 pub use telemetry::traces::Traces;
 pub use tenancy::FairQueue;
 pub use tls::{StoreDialer, Tls, TlsConfig, TlsFiles};
+
+/// Does nothing, and returns when the registry is closed.
+#[deprecated(note = "stores forward calls through the peer transport, which needs no secret")]
+pub async fn keep_secret(
+    _: pontoon_node::Node,
+    mut registry: tokio::sync::watch::Receiver<std::sync::Arc<pontoon_node::meta::Registry>>,
+) {
+    while registry.changed().await.is_ok() {}
+}
 
 /// The former name of [`AuditLog`].
 #[deprecated(note = "renamed to `AuditLog`")]

@@ -106,7 +106,7 @@ impl Tls {
     }
 }
 
-/// Connects to other stores for calls: through the peer transport, or to the client listeners of stores that have no tunnels.
+/// Connects to other stores. Calls on behalf of a client need the tunnels of the peer transport ([`Self::through`]).
 #[derive(Clone, Debug, Default)]
 pub struct StoreDialer {
     /// Set if this store's own client listeners use TLS.

@@ -19,7 +19,7 @@ use pontoon_gateway::health::{Measured, MetricsPage};
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
     AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
-    RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, health, keep_secret,
+    RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, health,
 };
 use pontoon_kv::MaintenanceStats;
 use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
@@ -357,22 +357,9 @@ impl Store {
 
     /// Completes the start-up handshake with the peers, and opens the replicas.
     async fn participate(&self, pending: Pending) -> anyhow::Result<()> {
-        let Runtime { node, registry, .. } = &self.runtime;
         let progress = &self.progress;
         self.runtime.participate(pending, &|| _ = progress.send_replace(StartupStage::Opening)).await?;
         progress.send_replace(StartupStage::Serving);
-        // Stores of release 0.2 sign a forwarded request's identity with a cluster-wide secret. The secret is needed
-        // only with client certificates, a separate admin listener, or logins.
-        let forwards_identities = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
-        let (secret, mut operators) = (keep_secret(node.clone(), registry.clone()), registry.clone());
-        self.runtime.background(async move {
-            let is_needed =
-                |registry: &Arc<Registry>| forwards_identities || registry.operators.ask_for_login();
-            let is_needed = operators.wait_for(is_needed).await.is_ok();
-            if is_needed {
-                secret.await;
-            }
-        });
         Ok(())
     }
 

@@ -43,7 +43,6 @@ use crate::access::trust::RegistryTrust;
 use crate::admission::Account;
 use crate::admission::layer::{IdentifyOrigin, Origin};
 use crate::admission::receiving::ReceivingLayer;
-use crate::forward::client_port::IdentitySigner;
 use crate::forward::lookup::KeyspaceLookup;
 use crate::protocol::is_diagnosis;
 use crate::telemetry::outcomes::Outcomes;
@@ -102,11 +101,11 @@ pub(crate) struct Decision {
 type Access = (Arc<str>, String, String);
 
 impl GuardLayer {
-    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
+    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let shared = Shared {
             node,
-            policy: Arc::new(Policy::new(registry, signer)),
+            policy: Arc::new(Policy::new(registry)),
             lookups,
             is_current: AtomicBool::new(false),
             current: watch::Sender::new(false),
@@ -395,12 +394,6 @@ impl GuardLayer {
             && !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
         {
             Box::pin(shared.await_first_admin()).await?;
-        }
-        if policy.signer.is_signed(head.headers()) {
-            Box::pin(policy.signer.clone().wait_for_secret()).await;
-            if let Some(identity) = policy.signer.verify(head.headers(), head.extensions()) {
-                head.extensions_mut().insert(identity);
-            }
         }
         let decided_by = Arc::downgrade(&policy.registry.borrow());
         let certified = policy.certify(&mut head);

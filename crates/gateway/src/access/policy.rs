@@ -24,7 +24,6 @@ use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
 use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
 use crate::admission::layer::Origin;
-use crate::forward::client_port::IdentitySigner;
 use crate::sender::{Credential, Sender, Standing, first_bytes};
 use crate::telemetry::outcomes::Outcomes;
 
@@ -38,7 +37,6 @@ pub(crate) const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 #[derive(Debug)]
 pub(crate) struct Policy {
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
-    pub(crate) signer: IdentitySigner,
     rights: RightsWatcher,
     /// The counters for refused TLS handshakes.
     pub(crate) outcomes: OnceLock<Arc<Outcomes>>,
@@ -61,8 +59,8 @@ impl From<Refusal> for Status {
 }
 
 impl Policy {
-    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
-        Self { registry, signer, rights: RightsWatcher::default(), outcomes: OnceLock::new() }
+    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
+        Self { registry, rights: RightsWatcher::default(), outcomes: OnceLock::new() }
     }
 
     /// A snapshot of the registry.
@@ -123,9 +121,6 @@ impl Policy {
             return self.keyspace_of_certificate(extensions).map_or(Origin::Anonymous, Origin::Tenant);
         }
         let mut extensions = extensions.clone();
-        if let Some(identity) = self.signer.verify(headers, &extensions) {
-            extensions.insert(identity);
-        }
         if let Some(user) = scope::user(headers, &extensions) {
             extensions.insert(user);
         }

@@ -19,7 +19,6 @@ use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::access::forwarded_identity::ForwardedIdentity;
-use crate::forward::client_port::{self, IdentitySigner};
 use crate::tls::StoreDialer;
 
 /// A gRPC channel to another store.
@@ -49,33 +48,24 @@ pub(crate) struct StreamSlot(Arc<()>);
 struct Connections(Vec<(StoreChannel, StreamSlot)>);
 
 impl Connections {
-    fn reserve(
-        &mut self,
-        dial: impl FnOnce() -> Result<StoreChannel, Status>,
-    ) -> Result<(StoreChannel, StreamSlot), Status> {
+    fn reserve(&mut self, dial: impl FnOnce() -> StoreChannel) -> (StoreChannel, StreamSlot) {
         if let Some(found) = self.0.iter().find(|(_, slots)| Arc::strong_count(&slots.0) <= STREAMS_MAX) {
-            return Ok(found.clone());
+            return found.clone();
         }
-        let added = (dial()?, StreamSlot::default());
+        let added = (dial(), StreamSlot::default());
         self.0.push(added.clone());
-        Ok(added)
+        added
     }
 }
 
-/// The way to a store. Connections are replaced when it changes.
-#[derive(Debug, PartialEq, Eq)]
-enum Route {
-    Tunnel { link_generation: u64 },
-    ClientPort { address: String },
-}
-
-type Open = HashMap<(StoreId, Traffic), (Route, Connections)>;
+/// The connections to each store, with the generation of its link. They are replaced when the generation changes.
+type Open = HashMap<(StoreId, Traffic), (u64, Connections)>;
 
 /// This store's gRPC channels to the other stores. Clones share the connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Channels {
     dialer: StoreDialer,
-    signer: IdentitySigner,
+    registry: watch::Receiver<Arc<Registry>>,
     open: Arc<Mutex<Open>>,
 }
 
@@ -83,58 +73,28 @@ pub(crate) struct Channels {
 fn through_tunnel(channel: Channel) -> StoreChannel {
     StoreChannel::new(channel.map_request(|mut request: Request<Body>| {
         let identity = request.extensions_mut().remove::<ForwardedIdentity>().unwrap_or_default();
-        client_port::remove_headers(request.headers_mut());
         identity.write_to(request.headers_mut());
         request
     }))
 }
 
-fn through_client_port(channel: Channel, signer: IdentitySigner) -> StoreChannel {
-    StoreChannel::new(tower::service_fn(move |request: Request<Body>| {
-        let ((head, body), channel, signer) = (request.into_parts(), channel.clone(), signer.clone());
-        async move {
-            let mut head = Request::from_parts(head, ());
-            client_port::remove_headers(head.headers_mut());
-            signer.attach(&mut head).await;
-            channel.oneshot(head.map(|()| body)).await
-        }
-    }))
-}
-
 impl Channels {
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, dialer: StoreDialer) -> Self {
-        let signer = IdentitySigner::new(registry, dialer.transport().is_some());
-        Self { dialer, signer, open: Arc::default() }
-    }
-
-    pub(crate) fn signer(&self) -> &IdentitySigner {
-        &self.signer
+        Self { dialer, registry, open: Arc::default() }
     }
 
     /// Returns a clone that opens new connections with `dialer`.
     pub(crate) fn dialling(&self, dialer: &StoreDialer) -> Self {
-        Self { dialer: dialer.clone(), signer: self.signer.clone(), open: Arc::clone(&self.open) }
+        Self { dialer: dialer.clone(), registry: self.registry.clone(), open: Arc::clone(&self.open) }
     }
 
     /// Returns a channel to `store`, for an occasional short call that this store makes itself. It connects
     /// on first use, and reconnects when necessary.
     ///
     /// # Errors
-    /// The address of `store` is unknown. Nothing was sent.
+    /// The dialer has no tunnels. Nothing was sent.
     pub(crate) fn to(&self, store: StoreId) -> Result<StoreChannel, Status> {
         self.reserve(store, Traffic::Own).map(|(channel, _)| channel)
-    }
-
-    fn route(&self, registry: &Registry, store: StoreId) -> Option<Route> {
-        let record = registry.stores.get(&store.0);
-        match self.dialer.transport() {
-            Some(transport) if !record.is_some_and(|record| client_port::is_needed_for(registry, record)) => {
-                Some(Route::Tunnel { link_generation: transport.link_generation(store) })
-            }
-            _ => Some(&record?.client_address)
-                .filter(|address| !address.is_empty())
-                .map(|address| Route::ClientPort { address: address.clone() }),
-        }
     }
 
     /// Returns a channel to `store` that has capacity for one more stream, and the slot that reserves that
@@ -147,26 +107,19 @@ impl Channels {
         store: StoreId,
         traffic: Traffic,
     ) -> Result<(StoreChannel, StreamSlot), Status> {
-        let registry = self.signer.registry();
-        let route = self.route(&registry, store).ok_or_else(|| {
-            let text = format!("pontoon: store {store} has not announced its address yet; try again");
+        let transport = self.dialer.transport().ok_or_else(|| {
+            let text = format!("pontoon: this store has no tunnel to store {store}; ask that store directly");
             outcome::mark(Status::unavailable(text), outcome::NOT_EXECUTED)
         })?;
+        let (generation, registry) = (transport.link_generation(store), Arc::clone(&self.registry.borrow()));
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if open.get(&(store, traffic)).is_none_or(|(known, _)| *known != route) {
+        if open.get(&(store, traffic)).is_none_or(|(known, _)| *known != generation) {
             // Calls in flight keep their connections. Those to stores that have left are dropped here too.
             open.retain(|key, _| *key != (store, traffic) && registry.stores.contains_key(&key.0.0));
         }
-        let (route, connections) =
-            open.entry((store, traffic)).or_insert_with(|| (route, Connections::default()));
-        connections.reserve(|| match (route, self.dialer.transport()) {
-            (Route::ClientPort { address }, _) => {
-                Ok(through_client_port(self.dialer.channel(address)?, self.signer.clone()))
-            }
-            (Route::Tunnel { .. }, transport) => {
-                Ok(through_tunnel(transport.expect("only a transport has tunnels").tunnel(store)))
-            }
-        })
+        let (_, connections) =
+            open.entry((store, traffic)).or_insert_with(|| (generation, Connections::default()));
+        Ok(connections.reserve(|| through_tunnel(transport.tunnel(store))))
     }
 }
 
@@ -178,13 +131,13 @@ mod tests {
     async fn a_further_connection_is_opened_only_while_the_others_are_full() {
         let mut connections = Connections::default();
         // The channels connect lazily and are never used, so the address does not matter.
-        let dial = || StoreDialer::default().channel("127.0.0.1:1").map(through_tunnel);
-        let mut slots: Vec<_> = (0..2 * STREAMS_MAX).map(|_| connections.reserve(dial).unwrap()).collect();
+        let dial = || through_tunnel(StoreDialer::default().channel("127.0.0.1:1").unwrap());
+        let mut slots: Vec<_> = (0..2 * STREAMS_MAX).map(|_| connections.reserve(dial)).collect();
         assert_eq!(connections.0.len(), 2);
         slots.swap_remove(0);
-        slots.push(connections.reserve(dial).unwrap());
+        slots.push(connections.reserve(dial));
         assert_eq!(connections.0.len(), 2);
-        slots.push(connections.reserve(dial).unwrap());
+        slots.push(connections.reserve(dial));
         assert_eq!(connections.0.len(), 3);
     }
 }

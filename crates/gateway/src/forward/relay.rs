@@ -39,7 +39,7 @@ impl Relay {
     /// Returns a channel to `store`, which carries the identity from [`Self::pass_on`] or [`Self::own`].
     ///
     /// # Errors
-    /// The store is unknown.
+    /// The dialer has no [tunnels](StoreDialer::through).
     pub fn channel(&self, dialer: &StoreDialer, store: StoreId) -> Result<StoreChannel, Status> {
         self.0.dialling(dialer).to(store)
     }
@@ -47,7 +47,7 @@ impl Relay {
     /// Like [`Self::channel`], for a large transfer. It uses another connection, so that it delays no status query.
     ///
     /// # Errors
-    /// The store is unknown.
+    /// The dialer has no [tunnels](StoreDialer::through).
     pub fn bulk_channel(&self, dialer: &StoreDialer, store: StoreId) -> Result<StoreChannel, Status> {
         self.0.dialling(dialer).reserve(store, Traffic::Forwarded).map(|(channel, _)| channel)
     }

@@ -225,7 +225,7 @@ mod tests {
         assert!(!request(put, &[("content-type", "application/json")]) && !request(put, &[]));
         assert!(!request("/etcdserverpb.KV/Compact", &[grpc]) && !request("/v3/kv/put", &[grpc]));
         for seen in
-            ["pontoon-class", "pontoon-forwarded", "pontoon-vouched", "traceparent", "grpc-encoding", "new"]
+            ["pontoon-class", "pontoon-forwarded", "pontoon-caller", "traceparent", "grpc-encoding", "new"]
         {
             assert!(!request(put, &[grpc, (seen, "1")]), "{seen}");
         }

@@ -156,7 +156,7 @@ impl ClientServer {
     pub fn new(served: ClientServices, tls: &Tls) -> Self {
         let ClientServices { node, registry, directory, stages, etcd, services, pages, places } = served;
         let channels = Channels::new(registry.clone(), tls.stores.clone());
-        let guard = GuardLayer::new(node.clone(), registry.clone(), channels.signer().clone());
+        let guard = GuardLayer::new(node.clone(), registry.clone());
         let guard = guard.trusting_keyspaces(tls.clients.as_ref());
         let leases = LeaderLeases { channels: channels.clone(), registry: registry.clone() };
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));

@@ -72,8 +72,7 @@ steps! {
     ReplicaRemoved = "replica-removed",
     /// The registry records a completed recovery from quorum loss.
     RecordRecovery = "record-recovery",
-    /// The registry rotates the secret with which stores sign a client's identity when they forward its
-    /// request.
+    /// The registry rotates the secret with which release 0.2 signed forwarded identities. No store takes this step.
     ReplaceVouchSecret = "replace-vouch-secret",
     /// A group's leader is asked to add a replica.
     AskToAdd = "ask-to-add",

@@ -23,8 +23,6 @@ use crate::saved::kill_a_restore;
 /// A scenario that executes some of the steps at which a process can be crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Play {
-    /// A new cluster that requires client certificates starts. Tested in `tls.rs`.
-    Found,
     /// A store joins a running cluster.
     Join,
     /// A store leaves.
@@ -76,15 +74,14 @@ fn play_of(step: DriverStep) -> Option<Play> {
         S::CreateGroup | S::OpenReplica => Play::Create,
         S::DeleteGroup | S::DestroyLog | S::DestroyState => Play::Delete,
         S::RetireGroup | S::UndeleteGroup => Play::Undelete,
-        S::ReplaceVouchSecret => Play::Found,
         S::AnnounceStore => Play::Move,
         S::GiveUpStores | S::RecoverGroups | S::RecoverRegistry | S::NoteRecovery => Play::Recover,
         S::ClaimKeyspace | S::FillKeyspace => Play::Restore,
         S::GiveUpRestore | S::DeleteUnfinished => Play::RestoreAgain,
         S::SaveGroup | S::WriteManifest | S::RestoreGroup => Play::Backup,
-        // This step has no crash scenario. `recover apply` writes it in the same atomic batch as the step
-        // `RecoverRegistry`, so no crash can fall between the two.
-        S::RecordRecovery => return None,
+        // These steps have no crash scenario. `recover apply` writes the first in the same atomic batch as the step
+        // `RecoverRegistry`, so no crash can fall between the two. Only earlier releases take the second.
+        S::RecordRecovery | S::ReplaceVouchSecret => return None,
     })
 }
 

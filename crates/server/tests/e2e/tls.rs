@@ -16,7 +16,6 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::{Cluster, Open, PATIENCE, retry};
-use crate::drivers::{Play, points};
 use crate::etcdctl;
 
 /// Certificates of one cluster, in files.
@@ -311,49 +310,6 @@ async fn users_of_a_tenant_come_by_any_store(
         lie.metadata_mut().insert("pontoon-vouched", forged.parse().expect("ASCII"));
         let caught = KvClient::new(channel(i, alice)).put(lie).await.expect_err("alice is not root");
         assert_eq!(caught.message(), "etcdserver: permission denied", "store {i}");
-    }
-}
-
-/// Crashes stores while a new cluster creates the secret that signs client identities in forwarded requests.
-/// This scenario belongs to `drivers.rs`, but is here because it needs stores that require client
-/// certificates.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_forwarding_secret_is_created_despite_crashes() {
-    let authority = Authority::new("ours");
-    let files = Files::new(&authority);
-    let of = |name| authority.issue(files.directory.path(), name, &[]);
-    let (root, alice, nobody) = (of("root"), of("alice"), of("mallory"));
-    for point in points(Play::Found) {
-        let flags = files.flags();
-        let mut cluster =
-            Cluster::new_open(Open::OwnSecurity, 3, &flags.iter().map(String::as_str).collect::<Vec<_>>());
-        cluster.extra_mut().push("--enable-failure-injection".to_owned());
-        let unarmed = cluster.extra_mut().clone();
-        cluster.extra_mut().extend(["--failure-test".to_owned(), point.to_string()]);
-        (0..3).for_each(|i| cluster.spawn(i));
-        *cluster.extra_mut() = unarmed;
-        let start = Instant::now();
-        while (0..3).all(|i| cluster.runs(i)) {
-            assert!(start.elapsed() < PATIENCE, "nobody came by {point}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        // Kill the surviving stores, because the crash point is armed on them too.
-        for i in 0..3 {
-            if cluster.runs(i) {
-                cluster.kill(i);
-            } else {
-                assert_eq!(cluster.wait_exit(i), None, "it died at {point}");
-            }
-        }
-        cluster.restart_all();
-        let create = ["keyspace", "create", "tenant-a", "--replicas", "1"];
-        retry("a keyspace", || async {
-            let made = pontoon(&cluster, 0, &files, Some(&nobody), &create);
-            if made.status.success() { Ok(()) } else { Err(text(&made.stderr)) }
-        })
-        .await;
-        users_of_a_tenant_come_by_any_store(&cluster, &files, &root, &alice, &nobody).await;
-        cluster.kill_and_check();
     }
 }
 
