@@ -173,6 +173,11 @@ impl Account {
         slot.zip(self.keyspace()).is_none_or(|(slot, keyspace)| slot.claim(&self.pools.connections, keyspace))
     }
 
+    /// Returns whether [`Account::claim_connection`] has failed for this request's connection, and has not succeeded since.
+    pub(crate) fn lacks_connection(&self) -> bool {
+        self.parent.as_ref().and_then(|connection| connection.slot.as_deref()).is_some_and(Slot::is_refused)
+    }
+
     /// Returns whether the account has been assigned to a tenant. No tenant's share limits the total that
     /// unassigned accounts hold, so each of them must be allowed only a small amount.
     pub(crate) fn is_assigned(&self) -> bool {

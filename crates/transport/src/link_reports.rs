@@ -26,7 +26,8 @@ pub struct LinkReport {
     pub round_trips: BTreeMap<StoreId, Duration>,
     /// Whether the store's disk, or all of its links, have failed repeatedly in the last minutes.
     pub is_unsteady: bool,
-    /// The number of the store's client connections; `None` while it accepts none.
+    /// Always `None`.
+    #[deprecated(note = "stores no longer report their client connections")]
     pub client_connections: Option<u32>,
 }
 
@@ -35,18 +36,14 @@ impl LinkReport {
         let micros = |time: &Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         frame.measured_stores = self.round_trips.keys().map(|store| store.0).collect();
         frame.round_trips_us = self.round_trips.values().map(micros).collect();
-        (frame.unsteady, frame.client_connections) = (self.is_unsteady, self.client_connections);
+        frame.unsteady = self.is_unsteady;
     }
 
     pub(crate) fn read_from(frame: &pb::LaneFrame) -> Option<Self> {
         frame.ping?;
         let pairs = frame.measured_stores.iter().zip(&frame.round_trips_us).take(STORES_MAX);
         let pairs = pairs.map(|(store, micros)| (StoreId(*store), Duration::from_micros((*micros).into())));
-        Some(Self {
-            round_trips: pairs.collect(),
-            is_unsteady: frame.unsteady,
-            client_connections: frame.client_connections,
-        })
+        Some(Self { round_trips: pairs.collect(), is_unsteady: frame.unsteady, ..Self::default() })
     }
 }
 
@@ -80,7 +77,6 @@ struct Link {
 struct State {
     links: BTreeMap<StoreId, Link>,
     disk: Episodes,
-    client_connections: Option<u32>,
 }
 
 impl State {
@@ -107,14 +103,7 @@ impl LinkReports {
     }
 
     pub(crate) fn broke(&self, store: StoreId, now: Instant) {
-        let mut state = self.lock();
-        let link = state.links.entry(store).or_default();
-        link.breaks.note(now);
-        link.report.client_connections = None;
-    }
-
-    pub(crate) fn set_client_connections(&self, count: Option<u32>) {
-        self.lock().client_connections = count;
+        self.lock().links.entry(store).or_default().breaks.note(now);
     }
 
     pub(crate) fn note_disk_trouble(&self, now: Instant) {
@@ -139,7 +128,7 @@ impl LinkReports {
         LinkReport {
             round_trips: state.links.iter().filter_map(fastest).collect(),
             is_unsteady: state.disk.are_frequent(now) || state.all_links_break(now),
-            client_connections: state.client_connections,
+            ..LinkReport::default()
         }
     }
 

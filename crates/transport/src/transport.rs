@@ -352,11 +352,10 @@ impl Transport {
         self.shared.reports.note_disk_trouble(tokio::time::Instant::now());
     }
 
-    /// Sets [`LinkReport::client_connections`] for this store's reports.
+    /// Does nothing.
     #[doc(hidden)]
-    pub fn report_client_connections(&self, count: Option<u32>) {
-        self.shared.reports.set_client_connections(count);
-    }
+    #[deprecated(note = "stores no longer report their client connections")]
+    pub fn report_client_connections(&self, _count: Option<u32>) {}
 
     /// Returns the wall clock of `store`, which may be this one, in milliseconds since 1970. A peer's is extrapolated
     /// from its latest probe. It is `None` while the control connection is down, or if the peer does not report it.

@@ -5,6 +5,7 @@
 //! connections (probes, operators, and those that are idle from the start or over their share) use the rest,
 //! where a new connection evicts an older one. So a probe or an operator can always connect.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use pontoon_flow::tenant_pool::Holder;
@@ -16,11 +17,16 @@ use pontoon_tls::EvictionHandle;
 pub(super) struct Slot {
     pub(super) eviction_handle: Arc<EvictionHandle>,
     charge: OnceLock<PoolPermit>,
+    was_refused: AtomicBool,
 }
 
 impl Slot {
     pub(super) fn new(eviction_handle: Arc<EvictionHandle>) -> Self {
-        Self { eviction_handle, charge: OnceLock::new() }
+        Self { eviction_handle, charge: OnceLock::new(), was_refused: AtomicBool::new(false) }
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        self.was_refused.load(Relaxed) && self.charge.get().is_none()
     }
 
     pub(super) fn claim(&self, pool: &Arc<Pool>, keyspace: GroupId) -> bool {
@@ -32,6 +38,7 @@ impl Slot {
         let mut charge = pool.empty_permit(holder);
         if !charge.resize(holder, 1) {
             pool.count_rejection();
+            self.was_refused.store(true, Relaxed);
             return false;
         }
         self.eviction_handle.protect();

@@ -1,12 +1,13 @@
 //! Makes a client connect again, by a graceful shutdown (GOAWAY) of its connection.
 //!
 //! A gRPC client resolves its endpoint's name only when it connects, and keeps a healthy connection for ever. So a store
-//! dismisses a connection in two cases:
+//! dismisses a connection in these cases:
 //!
 //! - A fence, local or forwarded, rejects a request: the name will point to the new primary. Open streams are still served,
 //!   which matters on a connection that several keyspaces share.
-//! - The store stops, or has more than its share of the connections (`listener/balance.rs`). Watch and keep-alive streams then
-//!   end too, because they would hold the connection open. etcd's clients resume them.
+//! - The client's address or keyspace holds its share of the store's connections, and the client has dialled a shared name.
+//! - The store stops (`listener/open_connections.rs`). Watch and keep-alive streams then end too, because they would hold the
+//!   connection open. etcd's clients resume them.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -21,13 +22,13 @@ use tonic::body::Body;
 
 use crate::protocol::deadline::end_at;
 
-/// A fence ends no connection before this age. That limits the TLS handshakes of clients whose name has not moved yet.
+/// A rejection ends no connection before this age. That limits the TLS handshakes of clients that reach this store again.
 const AGE_MIN: Duration = Duration::from_secs(1);
 
 /// The signals that end one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Dismissal {
-    fenced: Notify,
+    rejected: Notify,
     moved: Notify,
     /// Cancelled once the connection has sent GOAWAY, so that the client does not resume a stream on it.
     streams_end: CancellationToken,
@@ -49,7 +50,14 @@ impl Dismissal {
     /// Ends the connection if a fence has rejected this request, unless the client is another store.
     pub(crate) fn observe<B>(&self, request: &HeaderMap, response: &Response<B>) {
         if is_fenced(response) && !request.contains_key(FORWARDED) && !request.contains_key(AS_LEADER) {
-            self.fenced.notify_one();
+            self.rejected.notify_one();
+        }
+    }
+
+    /// Ends a connection that the store's connection limit has no place for, if its client may reach another store.
+    pub(super) fn shed(&self) {
+        if self.is_movable() {
+            self.rejected.notify_one();
         }
     }
 
@@ -64,13 +72,13 @@ impl Dismissal {
 
     /// Completes when the connection must send GOAWAY. Call it when the connection begins.
     pub(crate) async fn requested(&self, stop: &CancellationToken) {
-        let fenced = async {
+        let rejected = async {
             let earliest = Instant::now() + AGE_MIN;
-            self.fenced.notified().await;
+            self.rejected.notified().await;
             Box::pin(tokio::time::sleep_until(earliest)).await;
         };
         tokio::select! {
-            () = fenced => {}
+            () = rejected => {}
             _ = stop.run_until_cancelled(self.moved.notified()) => self.streams_end.cancel(),
         }
     }
@@ -83,5 +91,21 @@ impl Dismissal {
             true => body,
             false => end_at(body, Box::pin(self.streams_end.clone().cancelled_owned()), status),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_beyond_the_limit_is_shed_only_if_its_client_may_reach_another_store() {
+        for is_movable in [true, false] {
+            let (dismissal, stop) = (Dismissal::default(), CancellationToken::new());
+            dismissal.is_movable.set(is_movable).unwrap();
+            dismissal.shed();
+            let ended = tokio::time::timeout(10 * AGE_MIN, dismissal.requested(&stop)).await;
+            assert_eq!(ended.is_ok(), is_movable);
+        }
     }
 }

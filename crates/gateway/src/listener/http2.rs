@@ -19,9 +19,9 @@ use crate::access::forwarded_identity::ForwardedIdentity;
 use crate::admission::layer::slots_of;
 use crate::admission::sending::unless_aborted;
 use crate::admission::{self, Account, Charge, Pools, Tenant};
-use crate::listener::balance::OpenConnections;
 use crate::listener::dismissal::{Dismissal, is_resumable};
 use crate::listener::fast_path::{self, FastPath};
+use crate::listener::open_connections::OpenConnections;
 use crate::listener::stream_queue::{QueueSlot, StreamQueue};
 use crate::protocol::deadline::{TIMEOUT, time_left};
 use crate::protocol::methods;
@@ -225,7 +225,11 @@ impl Handler for Client {
             if let Some(slot) = queue_slot {
                 state.stream_queue.wait(slot).await;
             }
-            let Ok(response) = admission::scope(account, state.service.clone().oneshot(request)).await;
+            let call = state.service.clone().oneshot(request);
+            let Ok(response) = admission::scope(Arc::clone(&account), call).await;
+            if account.lacks_connection() {
+                head.dismissal.shed();
+            }
             head.dismissal.observe(head.request.headers(), &response);
             if resumes { head.dismissal.end_with_connection(response) } else { response }
         });

@@ -43,10 +43,10 @@ use crate::forward::channels::Channels;
 use crate::forward::leases::LeaderLeases;
 use crate::health::{self, KeyspaceEndpoint};
 use crate::json::JsonLayer;
-use crate::listener::balance::OpenConnections;
 use crate::listener::connections;
 use crate::listener::fast_path::FastPath;
 use crate::listener::http2::ListenerState;
+use crate::listener::open_connections::OpenConnections;
 use crate::listener::router::InnerRouter;
 use crate::listener::stage::Stages;
 use crate::listener::tunnels::Tunnels;
@@ -305,10 +305,10 @@ impl ClientServer {
         self.run_distributed_limits()
     }
 
-    /// Moves connections that were dialled through a shared name to stores that have fewer, until the future is dropped.
+    /// Does nothing, and never completes.
+    #[deprecated(note = "a store no longer ends connections that it can serve")]
     pub fn balance_connections(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (open, node, stages) = (Arc::clone(&self.open), self.node.clone(), self.stages.clone());
-        async move { open.balance(&node, &stages).await }
+        std::future::pending()
     }
 
     /// Closes the client listeners and fails the readiness probe. Then asks the clients to reconnect, a few at a time, and serves

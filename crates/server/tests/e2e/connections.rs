@@ -1,4 +1,4 @@
-//! Clients behind a load balancer: their connections spread over the stores, and leave a stopping store without a lost event.
+//! Clients behind a load balancer: their connections stay where they are, and leave a stopping store without a lost event.
 
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -47,8 +47,9 @@ impl Balancer {
     }
 }
 
-/// Watches for ever, and resumes after `UNAVAILABLE` as an etcd client does. `version` is that of the last event.
-async fn watch(address: String, version: Arc<AtomicI64>) {
+/// Watches for ever, and resumes after `UNAVAILABLE` as an etcd client does. `version` is that of the last event, and `ends`
+/// counts the streams that have ended.
+async fn watch(address: String, version: Arc<AtomicI64>, ends: Arc<AtomicUsize>) {
     let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
     let mut start_revision = 1;
     loop {
@@ -77,11 +78,12 @@ async fn watch(address: String, version: Arc<AtomicI64>) {
             }
         };
         assert_eq!(ended.code(), tonic::Code::Unavailable, "{ended}");
+        ends.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_spread_to_a_store_without_any_and_leave_a_stopping_one() {
+async fn connections_stay_although_a_store_has_none_and_leave_a_stopping_store() {
     let mut cluster = Cluster::start_open(Open::Plaintext, 3, &[]);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
@@ -91,8 +93,9 @@ async fn connections_spread_to_a_store_without_any_and_leave_a_stopping_one() {
     let stores = [0, 1, 2].map(|store| cluster.endpoint(store).replace("http://", ""));
     tasks.spawn(Arc::clone(&balancer).run(listener, stores));
     let versions: Vec<Arc<AtomicI64>> = (0..CLIENTS).map(|_| Arc::default()).collect();
+    let ends = Arc::<AtomicUsize>::default();
     for version in &versions {
-        tasks.spawn(watch(address.clone(), Arc::clone(version)));
+        tasks.spawn(watch(address.clone(), Arc::clone(version), Arc::clone(&ends)));
     }
     let write = async |cluster: &Cluster| {
         cluster.put(1, "key", "value").await;
@@ -103,9 +106,10 @@ async fn connections_spread_to_a_store_without_any_and_leave_a_stopping_one() {
     };
     write(&cluster).await;
 
-    route(&[2]);
-    balancer.until("the third store's share", |open| open[2] >= CLIENTS / 5).await;
+    // The third store has no connection, and the other stores have had several of its reports.
+    tokio::time::sleep(Duration::from_secs(12)).await;
     write(&cluster).await;
+    assert_eq!(ends.load(Ordering::SeqCst), 0);
 
     route(&[1, 2]);
     cluster.signal(0, "TERM");

@@ -62,7 +62,6 @@ impl Restart {
     ) -> anyhow::Result<String> {
         let stores = hosting.clusters[0].stores.len();
         let restarts = if self == Self::Rolling { stores } else { 1 };
-        let has_shared_endpoint = tenants.iter().any(|tenant| tenant.profile.endpoints < stores);
         let stats = Arc::<Stats>::default();
         let bystanders = start_bystanders(if self == Self::Rolling { &[] } else { tenants }, &stats).await?;
         let (before, mut started) = (fleet.tell(Command::Continue).await?, Instant::now());
@@ -94,8 +93,7 @@ impl Restart {
             verdict.at_most("their failed calls", connected.failed as f64, 0.0);
             connected_p99 = format!("{:.0} ms", connected.p99_ms());
         }
-        // Behind a shared endpoint, the stores also close connections to spread them.
-        if !has_shared_endpoint && self != Self::Rolling {
+        if self != Self::Rolling {
             verdict.at_most(
                 "handshakes for each connection",
                 handshakes as f64 / connections as f64,
