@@ -55,6 +55,12 @@ pub mod testing;
 mod trust;
 mod verify;
 
+/// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::reload::ListedHosts;
+}
+
 pub use accept::{ClientStream, accept, accept_local, accept_until, accept_within};
 pub use certificate::PeerCertificate;
 pub use channel::{channel, channel_over, channel_with, lazy_channel, lazy_channel_with, local_channel};

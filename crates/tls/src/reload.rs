@@ -53,6 +53,8 @@ struct Loaded {
     verifier: Option<Arc<Verifier>>,
     /// The listener's own certificate, without its chain.
     leaf: Option<CertificateDer<'static>>,
+    /// The hosts among that certificate's alternative names.
+    hosts: Vec<String>,
     valid: Range<i64>,
     /// The public keys of the CAs in `client_authority`.
     authority_keys: Vec<Vec<u8>>,
@@ -256,6 +258,27 @@ impl ServerTls {
     }
 }
 
+/// The host names that a listener's current certificate lists. It does not keep the listener's configuration alive.
+#[derive(Clone, Debug)]
+pub struct ListedHosts(std::sync::Weak<Server>);
+
+impl ListedHosts {
+    /// Follows the certificate of `listener` through its reloads.
+    #[must_use]
+    pub fn of(listener: &ServerTls) -> Self {
+        Self(Arc::downgrade(&listener.server))
+    }
+
+    /// Returns whether the certificate lists exactly this host. A wildcard does not count.
+    #[must_use]
+    pub fn contains(&self, host: &str) -> bool {
+        let host = host.strip_suffix('.').unwrap_or(host);
+        let lists =
+            |server: Arc<Server>| server.now.load().hosts.iter().any(|it| it.eq_ignore_ascii_case(host));
+        self.0.upgrade().is_some_and(lists)
+    }
+}
+
 /// Builds a listener's TLS configuration from its certificate, key and CA files.
 fn server_config(
     certificate: &Certificate,
@@ -303,6 +326,7 @@ fn server_config(
     Ok(Loaded {
         config: Arc::new(config),
         verifier,
+        hosts: leaf.as_deref().and_then(Summary::read).map(|summary| summary.hosts).unwrap_or_default(),
         leaf,
         valid,
         authority_keys,

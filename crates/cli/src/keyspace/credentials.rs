@@ -130,6 +130,12 @@ impl CredentialsArgs {
             (Some(Some(endpoint)), _) if names.len() > 1 && !has_own_host(endpoint) => {
                 "with --shard, the host of --shared-endpoint must be NAME.DOMAIN, because its first label selects the keyspace"
             }
+            (Some(Some(endpoint)), Some(domain))
+                if !has_own_host(endpoint)
+                    && endpoint.host().split_once('.').is_some_and(|(_, rest)| rest == domain) =>
+            {
+                "below --domain, the host of --shared-endpoint must be NAME.DOMAIN, because its first label selects the keyspace"
+            }
             _ => return Ok(names),
         };
         Err(UsageError::new(problem))
@@ -425,6 +431,7 @@ mod tests {
             ("--shard events", "needs --domain"),
             ("--shared-endpoint", "needs its address"),
             ("--shared-endpoint=10.0.0.9:443 --shard events", "must be NAME.DOMAIN"),
+            ("--domain d.e --shared-endpoint=etcd.d.e:443", "must be NAME.DOMAIN"),
             ("--domain d.e --shard events,/events", "two shards"),
         ] {
             assert!(endpoints(flags).is_err_and(|error| error.contains(hint)), "{flags}");

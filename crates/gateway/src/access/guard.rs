@@ -24,6 +24,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_raft_core::types::GroupId;
+use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::watch;
 use tonic::Status;
@@ -126,6 +127,7 @@ impl GuardLayer {
     /// Makes a TLS listener also trust the client certificates and CAs that keyspaces accept.
     pub(crate) fn trusting_keyspaces(self, listener: Option<&ServerTls>) -> Self {
         if let Some(listener) = listener {
+            let _ = self.shared.policy.listed_hosts.set(ListedHosts::of(listener));
             listener.trust_keyspaces(Arc::new(RegistryTrust(Arc::clone(&self.shared.policy))));
         }
         self

@@ -5,6 +5,7 @@ use pontoon_cluster::hosts::{is_ambiguous, meaning};
 use pontoon_kv::keyspace::{AnyAddress, DialledHost, HostMeaning, keyspace_of_host};
 use pontoon_node::meta::Registry;
 use pontoon_tls::ConnectionInfo;
+use pontoon_tls::internal::ListedHosts;
 
 /// Returns the keyspace that a host name selects.
 pub(crate) fn keyspace(registry: &Registry, host: &str) -> Option<String> {
@@ -15,13 +16,31 @@ pub(crate) fn keyspace(registry: &Registry, host: &str) -> Option<String> {
     }
 }
 
+/// Returns whether the holder of a keyspace's certificate has dialled a name of the whole cluster, such as a load balancer's.
+/// The stores' certificate lists such a name, and its first label is no keyspace.
+///
+/// Other callers do not count: the clients of a deleted keyspace would reach `default`. Names under a wildcard do not count
+/// either: the response would show whether another tenant's keyspace exists.
+fn is_shared_endpoint(info: &ConnectionInfo, registry: &Registry, listed: &ListedHosts, host: &str) -> bool {
+    let own = info.certificate.as_deref().map(|certificate| &certificate.keyspaces);
+    let is_unused =
+        |label: String| registry.group_named(&label).is_none() && own.is_none_or(|own| !own.contains(&label));
+    (info.bound_credential().is_some() || own.is_some_and(|own| !own.is_empty()))
+        && listed.contains(host)
+        && keyspace_of_host(host).map(str::to_ascii_lowercase).is_some_and(is_unused)
+}
+
 /// Resolves the host name that the client dialled, and stores the result in request extensions. It adds
-/// [`HostMeaning`] if the host is a keyspace's alias or a store's own name. It adds [`AnyAddress`] if the
+/// [`HostMeaning`] if the host is a keyspace's alias or a name of the cluster. It adds [`AnyAddress`] if the
 /// client certificate selects the keyspace, so that member lists may use the stores' advertised addresses.
-pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry) {
+pub(crate) fn resolve<B>(request: &mut Request<B>, registry: &Registry, listed: Option<&ListedHosts>) {
     let Some(DialledHost(authority)) = request.extensions().get().cloned() else { return };
     let host = authority.host();
-    if let Some(meaning) = meaning(registry, host) {
+    let shared = || {
+        is_shared_endpoint(request.extensions().get()?, registry, listed?, host)
+            .then_some(HostMeaning::Cluster)
+    };
+    if let Some(meaning) = meaning(registry, host).or_else(shared) {
         request.extensions_mut().insert(meaning);
     }
     // A certificate that is bound to exactly one closed (private) keyspace selects that keyspace, whichever

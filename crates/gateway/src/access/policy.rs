@@ -12,6 +12,7 @@ use pontoon_kv::FailureCause;
 use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, names_one, with_name};
 use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
 use pontoon_raft_core::types::GroupId;
+use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, PeerCertificate};
 use tokio::sync::watch;
 use tonic::Status;
@@ -40,6 +41,8 @@ pub(crate) struct Policy {
     rights: RightsWatcher,
     /// The counters for refused TLS handshakes.
     pub(crate) outcomes: OnceLock<Arc<Outcomes>>,
+    /// The host names in the certificate of the client listeners.
+    pub(crate) listed_hosts: OnceLock<ListedHosts>,
 }
 
 /// The reason why a call is refused.
@@ -60,7 +63,12 @@ impl From<Refusal> for Status {
 
 impl Policy {
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { registry, rights: RightsWatcher::default(), outcomes: OnceLock::new() }
+        Self {
+            registry,
+            rights: RightsWatcher::default(),
+            outcomes: OnceLock::new(),
+            listed_hosts: OnceLock::new(),
+        }
     }
 
     /// A snapshot of the registry.
@@ -219,7 +227,7 @@ impl Policy {
 
     /// Resolves a request's keyspace, and checks that the connection's client certificate is valid for the request.
     pub(crate) fn certify(&self, head: &mut Request<()>) -> Result<(), Status> {
-        scope::bind(head, &self.registry())?;
+        scope::bind(head, &self.registry(), self.listed_hosts.get())?;
         certificates::check(&self.registry.borrow(), head)
     }
 

@@ -9,6 +9,7 @@ use pontoon_kv::{CertificateUser, outcome};
 use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::FORWARDED;
 use pontoon_tls::ConnectionInfo;
+use pontoon_tls::internal::ListedHosts;
 use tonic::Status;
 
 use crate::access::forwarded_identity::ForwardedIdentity;
@@ -20,8 +21,12 @@ use crate::protocol::GATEWAY_METADATA;
 ///
 /// # Errors
 /// The request is outside the scope of the connection's certificate or handshake.
-pub(crate) fn bind<B>(request: &mut Request<B>, registry: &Registry) -> Result<(), Status> {
-    hosts::resolve(request, registry);
+pub(crate) fn bind<B>(
+    request: &mut Request<B>,
+    registry: &Registry,
+    listed: Option<&ListedHosts>,
+) -> Result<(), Status> {
+    hosts::resolve(request, registry, listed);
     name_by_certificate(request, registry);
     if let Some(user) = user(request.headers(), request.extensions()) {
         request.extensions_mut().insert(user);

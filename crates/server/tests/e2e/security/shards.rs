@@ -63,3 +63,36 @@ async fn one_command_creates_the_shards_and_one_certificate_opens_only_them() {
         tonic::Code::PermissionDenied
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn credentials_work_at_a_shared_endpoint_whose_first_label_is_no_keyspace() {
+    let (home, port) = (tempfile::tempdir().expect("a directory"), three_ports());
+    let (cluster, out) = (home.path().join("cluster"), home.path().join("a"));
+    let init = format!(
+        "init n1=127.0.0.1:{port} --domain db.localhost --san etcd.corp.localhost,b.corp.localhost --out-dir {}",
+        cluster.display()
+    );
+    Cli { flags: Vec::new(), token: String::new() }.run(&init.split(' ').collect::<Vec<_>>());
+    let _store = Process::serve(&cluster.join("stores/n1/pontoon.toml"));
+    let admin = with_config(&cluster.join("admin/pontoon.toml"));
+    admin.run(&["keyspace", "create", "b"]);
+    let line = format!(
+        "keyspace credentials a --create --shared-endpoint=etcd.corp.localhost:{port} --out-dir {}",
+        out.display()
+    );
+    assert!(admin.output(&line.split(' ').collect::<Vec<_>>()).status.success());
+
+    let certificate = Certificate { chain: out.join("client.pem"), key: out.join("client.key") };
+    let tls = ClientTls::load(out.join("ca.pem"), Some(certificate)).expect("usable files");
+    let kv = |host: &str| {
+        let endpoint = Endpoint::from_shared(format!("http://{host}.localhost:{port}")).expect("an address");
+        KvClient::new(pontoon_tls::lazy_channel(&endpoint, Some(tls.clone())))
+    };
+    let get = || RangeRequest { key: "k".into(), ..RangeRequest::default() };
+    let put = || PutRequest { key: "k".into(), ..PutRequest::default() };
+    retry("a put", || async { kv("a.db").put(put()).await.map_err(|status| status.to_string()) }).await;
+    assert_eq!(kv("etcd.corp").range(get()).await.expect("its own keyspace").into_inner().count, 1);
+    for host in ["b.corp", "b.db", "missing.db"] {
+        assert_eq!(kv(host).range(get()).await.expect_err(host).code(), tonic::Code::PermissionDenied);
+    }
+}
