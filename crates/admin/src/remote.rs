@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pontoon_cluster::answers;
 use pontoon_gateway::{Relay, StoreChannel};
+use pontoon_node::internal::store_health;
 use pontoon_node::meta::GroupRecord;
 use pontoon_proto::v1::admin_client::AdminClient;
 use pontoon_proto::v1::status_response::View;
@@ -46,6 +47,14 @@ impl AdminService {
         self.node.transport().links().iter().filter(|link| answers(link)).map(|link| link.store.0).collect()
     }
 
+    /// Returns the first of the healthiest `stores`.
+    pub(crate) fn healthiest(&self, stores: impl Iterator<Item = StoreId>) -> Option<StoreId> {
+        stores.min_by_key(|store| {
+            let health = store_health(&self.node, *store);
+            (!health.is_responsive(), !self.node.transport().is_linked(*store), health.has_hanging_disk())
+        })
+    }
+
     /// Returns a channel to another store's admin API.
     pub(crate) fn channel_to(&self, store: u64) -> Result<StoreChannel, Status> {
         self.relay.channel(&self.dialer, StoreId(store))
@@ -61,13 +70,14 @@ impl AdminService {
         if Relay::hops(request) > 0 {
             return Err(Status::unavailable(format!("the replicas of {name:?} are moving; try again")));
         }
-        let responsive = self.responsive();
-        let voter = record.voters().find(|voter| responsive.contains(&voter.store)).ok_or_else(|| {
+        let is_other = |store: &StoreId| *store != self.node.store();
+        let voter = self.healthiest(record.voters().map(|voter| StoreId(voter.store)).filter(is_other));
+        let voter = voter.filter(|store| self.node.transport().is_linked(*store)).ok_or_else(|| {
             Status::unavailable(format!(
                 "this store does not serve {name:?}, and reaches no store that does; see `pontoon explain {name}`"
             ))
         })?;
-        let channel = self.channel_to(voter.store)?;
+        let channel = self.channel_to(voter.0)?;
         self.relay.pass_on(request).await;
         Ok(channel)
     }

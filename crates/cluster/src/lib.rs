@@ -51,6 +51,12 @@ mod supervision;
 #[doc(hidden)]
 pub mod upgrade;
 
+/// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::placement::fitness::{Unfit, unfitness};
+}
+
 pub use build_info::BuildInfo;
 pub use consensus::{NodeConsensus, Schemes};
 pub use deprecated::*;

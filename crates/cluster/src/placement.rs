@@ -7,10 +7,12 @@
 //! | `placement/leaders.rs` | moves leaders to where `leaders/choice.rs` says that they belong |
 //! | `placement/catch_up.rs` | delays readiness until this store's replicas have caught up |
 //! | `placement/readiness.rs` | decides whether a store can serve, and which store waits for a rebuild |
+//! | `placement/fitness.rs` | decides whether this store's clients would be better off at other stores |
 //! | `placement/rejoin.rs` | turns an empty directory that the cluster refuses into one that joins |
 
 mod catch_up;
 mod downtime;
+pub(crate) mod fitness;
 pub(crate) mod leaders;
 mod readiness;
 pub mod rejoin;

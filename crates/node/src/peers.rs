@@ -2,6 +2,7 @@
 
 pub(crate) mod callers;
 pub(crate) mod features;
+pub(crate) mod health;
 pub(crate) mod inbound;
 pub(crate) mod link_timers;
 pub(crate) mod origins;

@@ -249,7 +249,7 @@ async fn while_the_leaders_disk_hangs_the_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_a_successor_steps_down_and_does_not_campaign_while_its_disk_hangs() {
+async fn a_leader_stays_while_all_disks_hang() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for store in &cluster.stores {
@@ -258,13 +258,10 @@ async fn a_leader_without_a_successor_steps_down_and_does_not_campaign_while_its
     let began = term(&cluster, leader);
     let node = cluster.stores[leader].node.clone();
     let waiting = tokio::spawn(async move { node.propose(GROUP, "stuck".into()).await });
-    until("the leader to step down", || async { (!leads(&cluster, leader)).then_some(()) }).await;
-    // All disks hang, so no store can persist a vote. The former leader has detected its hang and does not
-    // campaign.
-    tokio::time::sleep(5 * TIMER).await;
-    let status = cluster.stores[leader].node.group_status(GROUP).await.expect("a replica");
-    assert_eq!(status.core.term.0, began);
-    assert!(status.last_election.is_none_or(|election| election.won_ms.is_some()), "it stood for election");
+    // No store could persist a vote, so an election would only add to the outage.
+    tokio::time::sleep(7 * TIMER).await;
+    assert!(leads(&cluster, leader));
+    assert_eq!([0, 1, 2].map(|at| term(&cluster, at)), [began; 3]);
     for store in &cluster.stores {
         store.disk.hang(false);
     }

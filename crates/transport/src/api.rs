@@ -167,6 +167,9 @@ pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
 pub const FEATURE_RECOVERY: u64 = 1 << 26;
 /// Bit of [`Inbound::features`]: the store receives several small snapshots at once.
 pub(crate) const FEATURE_SMALL_SNAPSHOTS: u64 = 1 << 31;
+/// Bit of [`Inbound::features`]: the store lets a forwarded `Lock` or `Campaign` take over the key of its earlier attempt, and
+/// never deletes a key that was taken over.
+pub const FEATURE_RESUMED_CALLS: u64 = 1 << 34;
 /// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds one such bit for all its
 /// formats and commands; other bits only negotiate what two stores send each other.
 pub const FEATURE_VERSION_0_3: u64 = 1 << 32;
@@ -189,6 +192,7 @@ pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_OPERATORS
     | FEATURE_CREDENTIALS
     | FEATURE_LIMITS
+    | FEATURE_RESUMED_CALLS
     | FEATURE_FOLLOWS
     | FEATURE_MOVES;
 

@@ -107,6 +107,8 @@ mod grpc_framing;
 mod heartbeats;
 mod identity;
 mod inbound;
+#[doc(hidden)]
+pub mod internal;
 mod link_reports;
 mod outbound;
 mod send_queue;

@@ -15,6 +15,16 @@ const EPISODES_MIN: usize = 3;
 const WINDOW: Duration = Duration::from_secs(180);
 /// Trouble within this time after the last belongs to the same episode.
 const EPISODE_GAP: Duration = Duration::from_secs(10);
+/// A probe that takes this much longer than the fastest has probably waited for TCP's retransmission timeout.
+const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
+/// A link loses many packets if this many of its last 16 sampled probes were retransmitted. It counts as lossy for [`LOSSY_FOR`].
+const RETRANSMISSIONS_MIN: u32 = 5;
+const LOSSY_FOR: Duration = Duration::from_secs(60);
+/// The shortest interval between two probes that are sampled for loss, so that one busy moment does not count several times.
+const LOSS_SAMPLE_INTERVAL: Duration = Duration::from_millis(1500);
+/// A reported disk wait counts for this long. A disk whose syncs all take seconds reports a short wait whenever one has just begun.
+const DISK_WAIT_MEMORY: Duration = Duration::from_secs(3);
+const DISK_WAITS_MAX: usize = 16;
 /// The most round-trip times that are taken from one report.
 const STORES_MAX: usize = 1024;
 
@@ -24,7 +34,7 @@ const STORES_MAX: usize = 1024;
 pub struct LinkReport {
     /// The recent round-trip time to each peer. That of an unreachable peer is the last known one.
     pub round_trips: BTreeMap<StoreId, Duration>,
-    /// Whether the store's disk, or all of its links, have failed repeatedly in the last minutes.
+    /// Whether the store's disk, or all of its links, have failed repeatedly in the last minutes. Packet loss counts too.
     pub is_unsteady: bool,
     /// Always `None`.
     #[deprecated(note = "stores no longer report their client connections")]
@@ -66,11 +76,62 @@ impl Episodes {
     }
 }
 
+/// Detects packet loss from the delays of probes.
+#[derive(Debug, Default)]
+struct Loss {
+    /// One bit for each of the last sampled probes, set if it was late.
+    late: u16,
+    sampled_at: Option<Instant>,
+    lossy_until: Option<Instant>,
+}
+
+impl Loss {
+    fn note(&mut self, is_late: bool, now: Instant) {
+        if self.sampled_at.is_some_and(|at| now < at + LOSS_SAMPLE_INTERVAL) {
+            return;
+        }
+        (self.late, self.sampled_at) = ((self.late << 1) | u16::from(is_late), Some(now));
+        if self.late.count_ones() >= RETRANSMISSIONS_MIN {
+            self.lossy_until = Some(now + LOSSY_FOR);
+        }
+    }
+}
+
+/// The sliding maximum of a peer's reported disk waits.
+#[derive(Debug, Default)]
+struct DiskWaits {
+    current: Duration,
+    /// Earlier waits, in descending order, each with the time at which another report replaced it.
+    earlier: VecDeque<(Duration, Instant)>,
+}
+
+impl DiskWaits {
+    fn note(&mut self, wait: Duration, now: Instant) {
+        let replaced = std::mem::replace(&mut self.current, wait);
+        self.earlier.retain(|(wait, at)| *wait > replaced && now < *at + DISK_WAIT_MEMORY);
+        self.earlier.truncate(DISK_WAITS_MAX - 1);
+        self.earlier.push_back((replaced, now));
+    }
+
+    fn longest(&self, now: Instant) -> Duration {
+        let recent = self.earlier.iter().find(|(_, at)| now < *at + DISK_WAIT_MEMORY);
+        recent.map_or(self.current, |(wait, _)| self.current.max(*wait))
+    }
+}
+
 #[derive(Debug, Default)]
 struct Link {
     samples: VecDeque<Duration>,
     breaks: Episodes,
+    loss: Loss,
+    disk_waits: DiskWaits,
     report: LinkReport,
+}
+
+impl Link {
+    fn is_bad(&self, now: Instant) -> bool {
+        self.breaks.are_frequent(now) || self.loss.lossy_until.is_some_and(|until| now < until)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -80,9 +141,17 @@ struct State {
 }
 
 impl State {
-    /// Returns whether this store is the likely cause of broken links: it has several, and all of them keep breaking.
-    fn all_links_break(&self, now: Instant) -> bool {
-        self.links.len() > 1 && self.links.values().all(|link| link.breaks.are_frequent(now))
+    /// Returns whether this store is the likely cause of bad links: it has several, and all of them keep breaking or lose packets.
+    fn all_links_are_bad(&self, now: Instant) -> bool {
+        self.links.len() > 1 && self.links.values().all(|link| link.is_bad(now))
+    }
+
+    /// Returns whether `peer` is unsteady, or this store for `None`.
+    fn is_unsteady(&self, peer: Option<StoreId>, now: Instant) -> bool {
+        let Some(peer) = peer else { return self.disk.are_frequent(now) || self.all_links_are_bad(now) };
+        let is_unsteady =
+            |link: &Link| link.report.is_unsteady || (link.is_bad(now) && !self.all_links_are_bad(now));
+        self.links.get(&peer).is_some_and(is_unsteady)
     }
 }
 
@@ -97,9 +166,24 @@ impl LinkReports {
 
     pub(crate) fn measured(&self, store: StoreId, round_trip: Duration) {
         let mut state = self.lock();
-        let samples = &mut state.links.entry(store).or_default().samples;
+        let Link { samples, loss, .. } = state.links.entry(store).or_default();
+        let is_late = samples.iter().min().is_some_and(|fastest| round_trip >= *fastest + RETRANSMISSION_MIN);
+        loss.note(is_late, Instant::now());
         samples.truncate(SAMPLES - 1);
         samples.push_front(round_trip);
+    }
+
+    /// Records a changed report of `store` on its disk.
+    pub(crate) fn disk_waited(&self, store: StoreId, wait: Duration, now: Instant) {
+        self.lock().links.entry(store).or_default().disk_waits.note(wait, now);
+    }
+
+    pub(crate) fn disk_wait(&self, store: StoreId, now: Instant) -> Duration {
+        self.lock().links.get(&store).map_or(Duration::ZERO, |link| link.disk_waits.longest(now))
+    }
+
+    pub(crate) fn is_unsteady(&self, peer: Option<StoreId>) -> bool {
+        self.lock().is_unsteady(peer, Instant::now())
     }
 
     pub(crate) fn broke(&self, store: StoreId, now: Instant) {
@@ -127,7 +211,7 @@ impl LinkReports {
         let fastest = |(store, link): (&StoreId, &Link)| Some((*store, *link.samples.iter().min()?));
         LinkReport {
             round_trips: state.links.iter().filter_map(fastest).collect(),
-            is_unsteady: state.disk.are_frequent(now) || state.all_links_break(now),
+            is_unsteady: state.is_unsteady(None, now),
             ..LinkReport::default()
         }
     }
@@ -135,8 +219,7 @@ impl LinkReports {
     pub(crate) fn of(&self, store: StoreId) -> LinkReport {
         let (state, now) = (self.lock(), Instant::now());
         let Some(link) = state.links.get(&store) else { return LinkReport::default() };
-        let breaks = link.breaks.are_frequent(now) && !state.all_links_break(now);
-        LinkReport { is_unsteady: link.report.is_unsteady || breaks, ..link.report.clone() }
+        LinkReport { is_unsteady: state.is_unsteady(Some(store), now), ..link.report.clone() }
     }
 }
 
@@ -165,6 +248,44 @@ mod tests {
         assert_eq!(unsteady(), [true, false, false]);
         tokio::time::sleep(WINDOW).await;
         assert_eq!(unsteady(), [false; 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn packet_loss_counts_against_the_store_that_the_lossy_links_have_in_common() {
+        let reports = LinkReports::default();
+        let unsteady = || [None, Some(PEERS[0]), Some(PEERS[1])].map(|store| reports.is_unsteady(store));
+        // Every `nth` probe to the `lossy` peers is retransmitted. All peers are 250 ms away.
+        let probe = async |lossy: &[StoreId], nth: u32, pause: u64| {
+            for n in 1..=50 {
+                for peer in PEERS {
+                    let millis = if n % nth == 0 && lossy.contains(&peer) { 700 } else { 250 };
+                    reports.measured(peer, Duration::from_millis(millis));
+                }
+                tokio::time::sleep(Duration::from_millis(pause)).await;
+            }
+        };
+        probe(&PEERS[..1], 2, 50).await;
+        probe(&PEERS[..1], 10, 2000).await;
+        assert_eq!(unsteady(), [false; 3], "a busy moment, and a rare loss");
+        probe(&PEERS[..1], 2, 2000).await;
+        assert_eq!(unsteady(), [false, true, false]);
+        probe(&PEERS, 2, 2000).await;
+        assert_eq!(unsteady(), [true, false, false]);
+        probe(&[], 2, 2000).await;
+        assert_eq!(unsteady(), [false; 3]);
+    }
+
+    #[test]
+    fn a_disk_wait_outlasts_the_start_of_the_next_sync() {
+        let (mut waits, start) = (DiskWaits::default(), Instant::now());
+        let at = |millis| start + Duration::from_millis(millis);
+        for millis in (0..15_000).step_by(100) {
+            waits.note(Duration::from_millis(millis % 1500), at(millis));
+            assert_eq!(waits.longest(at(millis)).as_millis(), u128::from(millis.min(1400)));
+        }
+        assert_eq!(waits.longest(at(60_000)).as_millis(), 1400, "it is still the latest report");
+        waits.note(Duration::ZERO, at(60_000));
+        assert_eq!([62_000, 63_000].map(|millis| waits.longest(at(millis)).as_millis()), [1400, 0]);
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! [`Transport::channel`] reaches the services of a peer listener. A *tunnel* reaches a server of the host's choice behind that
 //! listener, for calls that are too many or too large to share tonic's server with Raft. Both use the dialler and the TLS
-//! settings of the lanes, but connections of their own, so a call never delays a Raft message.
+//! settings of the lanes, but connections of their own, so a call never delays a Raft message. These connections
+//! have no failure detector: they close when the control lane finds their peer gone.
 //!
 //! A tunnel begins with [`MAGIC`], the id of its destination and a `Hello`. The acceptor applies the same checks as to a lane,
 //! and responds with the reason of a refusal, or with an empty one. If the destination is another store, the acceptor relays
@@ -25,6 +26,7 @@ use crate::identity::Claim;
 use crate::inbound::handshake::{check_hello, check_no_duplicate};
 use crate::outbound::dial::{self, CONNECT_TIMEOUT, Connection, DialError};
 use crate::outbound::lane::lock;
+use crate::outbound::socket::PeerSocket;
 use crate::shared::Shared;
 use crate::status::Lane;
 use crate::transport::Transport;
@@ -62,7 +64,9 @@ impl Shared {
 
     async fn socket(&self, store: StoreId) -> Result<Box<dyn Connection>, DialError> {
         let address = self.name_of(store).ok_or(DialError::NoPeer(store))?;
-        dial::socket(&address, self.config.tls.as_ref()).await
+        let (socket, kill) = PeerSocket::new(dial::socket(&address, self.config.tls.as_ref()).await?);
+        self.peer(store).ok_or(DialError::NoPeer(store))?.control.add_call_socket(kill);
+        Ok(Box::new(socket))
     }
 
     /// Opens a tunnel to `destination` at the store `via`, which may be the destination itself.

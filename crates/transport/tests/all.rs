@@ -22,6 +22,7 @@ mod credits;
 mod dead_dialers;
 mod dead_links;
 mod flapping;
+mod health;
 mod hello;
 mod large_messages;
 mod lineage;

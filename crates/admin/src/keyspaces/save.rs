@@ -217,7 +217,7 @@ impl AdminService {
     /// Returns a store with a voter of the group, preferably one that is reachable.
     fn voter(&self, record: &GroupRecord) -> Result<StoreId, Status> {
         let stores = record.voters().map(|voter| StoreId(voter.store));
-        let store = stores.min_by_key(|store| !self.node.transport().is_linked(*store));
+        let store = self.healthiest(stores);
         store.ok_or_else(|| Status::unavailable(format!("{:?} has no voter yet; try again", record.name)))
     }
 

@@ -13,6 +13,7 @@ use pontoon_raft_core::types::GroupId;
 use tokio::sync::watch;
 
 use crate::membership::driver::observed;
+use crate::placement::fitness::{Unfit, unfitness};
 use crate::placement::readiness::{has_available_group, rebuilding};
 use crate::replicas::dormant::Positions;
 
@@ -68,11 +69,12 @@ impl CatchUp {
     }
 
     /// Checks that this store can serve requests: a quorum confirms a read of the probed group, or that group has lost its quorum
-    /// and others have not.
+    /// and others have not. A store fails it if its disk hangs while other stores' disks do not.
     ///
     /// # Errors
     /// Returns why no read is confirmed.
     pub async fn check_serving(&self) -> Result<(), String> {
+        self.check_disk()?;
         if self.is_in_partial_outage() {
             return Ok(());
         }
@@ -88,7 +90,7 @@ impl CatchUp {
         // The stores that are down hold a rolling update. The catch-up must not start now, because it would skip for good the
         // groups that have no quorum.
         if self.is_in_partial_outage() {
-            return Ok(());
+            return self.check_disk();
         }
         self.check_serving().await?;
         self.check().await?;
@@ -98,6 +100,15 @@ impl CatchUp {
                 Err(format!("groups whose replicas are still being rebuilt: {groups}"))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Checks what a read does not show, because reads need no sync.
+    fn check_disk(&self) -> Result<(), String> {
+        let registry = Arc::clone(&self.registry.borrow());
+        match unfitness(&self.node, &registry) {
+            Some(unfit @ Unfit::Disk) => Err(unfit.to_string()),
+            Some(Unfit::Isolated) | None => Ok(()),
         }
     }
 

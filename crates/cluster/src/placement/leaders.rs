@@ -2,7 +2,7 @@
 //! groups to ask about and paces the transfers.
 //!
 //! A replica that cannot write, because its disk hangs or is full, does not wait for this task: it hands its leadership over
-//! by itself (`elections/leader_transfer.rs` in `pontoon-node`).
+//! by itself (`elections/leader_transfer.rs` in `pontoon-node`). Both read the node's view of the stores' health.
 
 mod choice;
 mod view;
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_node::internal::store_health;
 use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_node::mover::is_busy;
 use pontoon_node::{LogDigest, Node};
@@ -21,7 +22,7 @@ use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
 
 use self::choice::{Choice, Reason};
-use self::view::{View, has_slow_disk};
+use self::view::View;
 
 static TRANSFERS: LogDigest = LogDigest::new("more leaderships were transferred to better stores");
 
@@ -122,7 +123,7 @@ pub(crate) async fn run(node: Node, mut registry: watch::Receiver<Arc<Registry>>
     let mut pacing = Pacing::default();
     loop {
         let (now, current) = (Instant::now(), Arc::clone(&registry.borrow_and_update()));
-        if has_slow_disk(&node) {
+        if store_health(&node, node.store()).has_slow_disk {
             node.transport().note_disk_trouble();
         }
         let mut view = View::new(&node, &current);

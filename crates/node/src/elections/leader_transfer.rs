@@ -1,8 +1,9 @@
 //! Moves leadership away from a store whose disk hangs or is full.
 //!
 //! A disk **hangs** if a sync has been in flight for longer than the group's election timeout. That can be a sync of the log,
-//! or one that a state machine has reported to the log store. The leader then
-//! transfers leadership to its most up-to-date follower, and steps down if it still leads after twice the timeout.
+//! or one that a state machine has reported to the log store. If the voters with clearly better disks
+//! (`peers/health.rs`) form a quorum, the leader transfers leadership to its most up-to-date follower, and steps down if it still
+//! leads after twice the timeout. Otherwise it stays, because an election would wait for a stalled disk too.
 //! While the disk hangs, the replica neither campaigns nor accepts a transfer. Messages flow as usual, except that
 //! the core holds back those that depend on the sync. All of this ends when the sync completes. Quiesced groups are
 //! woken in batches (`shard/event_queue.rs`), so the store ends up leading no group.
@@ -27,10 +28,13 @@ use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{Body, Entries};
 use pontoon_raft_core::types::{Entry, GroupId, Payload, ReplicaId, StoreId};
 use pontoon_storage::{GroupLog, LogStore, Space};
+use pontoon_transport::Transport;
 use tokio::sync::oneshot;
 
+use super::first_elections::is_quorum;
 use super::full_disks::FullDisks;
 use crate::monitoring::log_digest::LogDigest;
+use crate::peers::health::StoreHealth;
 use crate::state_machine::Admitted;
 
 static REFUSED: LogDigest =
@@ -46,15 +50,6 @@ const ADMITTED_BYTES_MAX: u32 = 1 << 20;
 
 /// The approximate bytes that a command takes in the Raft log in addition to its data.
 const COMMAND_OVERHEAD_BYTES: usize = 64;
-
-/// A slow disk is reported with at most this latency. Peers take a second or more for a hang, and count the store as down.
-const SLOW_REPORT_MICROS_MAX: u64 = 900_000;
-
-/// Returns the disk wait that this store reports to its peers: that of the sync in flight, or the sync latency of a persistently
-/// slow disk. Peers offer no leadership to a store with a long wait.
-pub(crate) fn reported_disk_wait(log: &LogStore) -> Duration {
-    Duration::from_micros(log.sync_pending_micros().max(log.slow_sync_micros().min(SLOW_REPORT_MICROS_MAX)))
-}
 
 /// Decides which commands a leader still accepts when its disk is nearly full, such as those that free space.
 #[derive(Debug, Default)]
@@ -172,9 +167,13 @@ impl HandOver {
         now: u64,
         disk: DiskHealth,
         linked: &BTreeSet<StoreId>,
+        transport: &Transport,
     ) {
-        if !disk.hangs(core) {
-            if std::mem::take(&mut self.hang_logged) {
+        let (own, wait) = (core.id().store, Duration::from_millis(disk.pending_ms));
+        let is_better =
+            |store| store != own && StoreHealth::of_peer(transport, store).has_better_disk_than(wait);
+        if !disk.hangs(core) || (core.is_leader() && !is_quorum(core, is_better)) {
+            if !disk.hangs(core) && std::mem::take(&mut self.hang_logged) {
                 tracing::debug!(%group, "the disk syncs again");
             }
             self.hold_until = None;

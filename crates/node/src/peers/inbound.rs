@@ -322,7 +322,7 @@ impl EntrySource for LogEntries {
     }
 
     fn disk_waits(&self) -> Duration {
-        crate::elections::leader_transfer::reported_disk_wait(&self.log)
+        crate::peers::health::reported_disk_wait(&self.log)
     }
 
     fn is_disk_full(&self) -> bool {

@@ -77,7 +77,7 @@ impl Shard {
                 // This replica has lost its state, so its election is postponed to let other replicas
                 // campaign first.
             } else if !self.failures.is_armed() || !self.failures.postpones_election(host, now) {
-                host.hand_over.tick(&mut host.core, group, now, disk, &self.linked);
+                host.hand_over.tick(&mut host.core, group, now, disk, &self.linked, &self.transport);
             }
             self.after_beat(group, is_quiet);
         }

@@ -109,7 +109,10 @@ impl Shard {
         }
         if hangs {
             self.waking.found_out = true;
-            tracing::warn!(pending_ms = disk.pending_ms, "the disk hangs: transferring all leaderships");
+            tracing::warn!(
+                pending_ms = disk.pending_ms,
+                "the disk hangs: transferring leaderships to stores with better disks"
+            );
             for shard in self.shards.iter() {
                 let _ = shard.send(Input::DiskHangs);
             }

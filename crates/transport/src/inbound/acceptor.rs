@@ -27,6 +27,8 @@ pub(crate) struct ReceiveCounters {
     /// How long the peer's log has been waiting for a disk sync, as the peer last reported; 0 if its disk is
     /// not stalled.
     pub(crate) disk_waits_ms: AtomicU64,
+    /// The last of those reports that the application has received. It gets them only from an admitted peer.
+    pub(crate) delivered_disk_waits_ms: AtomicU64,
     /// Whether the peer's disk is almost full, as last reported.
     pub(crate) disk_full: AtomicBool,
     /// The number of groups that the peer leads, as last reported.

@@ -413,14 +413,19 @@ fn deliver(shared: &Arc<Shared>, accepted_stream: &AcceptedStream, taken: Valida
     }
     if accepted_stream.lane == Lane::Control
         && accepted_stream.admitted
-        && accepted_stream.counters.disk_waits_ms.swap(disk_waits_ms, Ordering::Relaxed) != disk_waits_ms
+        && accepted_stream.counters.delivered_disk_waits_ms.swap(disk_waits_ms, Ordering::Relaxed)
+            != disk_waits_ms
     {
         shared.inbound.disk_waits(accepted_stream.store, Duration::from_millis(disk_waits_ms));
     }
     if accepted_stream.lane == Lane::Control {
-        // This count is only a hint, and must not wait for the admission: two stores that lead none of each other's
+        // These reports are only hints, and must not wait for the admission: two stores that lead none of each other's
         // groups exchange only probes, so they never admit each other.
         accepted_stream.counters.leads.store(leads, Ordering::Relaxed);
+        if accepted_stream.counters.disk_waits_ms.swap(disk_waits_ms, Ordering::Relaxed) != disk_waits_ms {
+            let wait = Duration::from_millis(disk_waits_ms);
+            shared.reports.disk_waited(accepted_stream.store, wait, Instant::now());
+        }
         if let Some(report) = link_report {
             shared.reports.received(accepted_stream.store, report);
         }

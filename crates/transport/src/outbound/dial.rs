@@ -46,9 +46,6 @@ pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// The timeout for opening a connection that carries calls.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The ping interval of such a connection, because a partitioned store never closes it. Stores allow one ping in 5 s.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(6);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest window that HTTP/2 allows, so that stalled calls cannot block the others on their connection.
 const CALLS_WINDOW_BYTES: u32 = u32::MAX >> 1;
 
@@ -211,10 +208,7 @@ pub(crate) fn lazy_channel(dial: Box<dyn Fn() -> Dialling + Send>) -> Channel {
     // An IP address as the authority selects no keyspace.
     let endpoint = Endpoint::from_static("http://0.0.0.0")
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CALLS_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true);
+        .initial_connection_window_size(CALLS_WINDOW_BYTES);
     #[cfg(feature = "tls")]
     return pontoon_tls::lazy_channel_with(&endpoint, connector);
     #[cfg(not(feature = "tls"))]

@@ -10,6 +10,7 @@ use pontoon_raft_core::types::StoreId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::outbound::socket::KillOnDrop;
 use crate::send_queue::{QueueLimits, QueueStatus, SendQueue};
 use crate::status::{Direction, Lane, LinkErrorKind, LinkStatus};
 
@@ -22,6 +23,8 @@ pub(crate) struct Requests {
     /// A request to check that the connected peer process is alive, because a second process claims the same
     /// store id.
     pub(crate) challenge: Option<Challenge>,
+    /// A request to probe the peer, although the connection may not be idle.
+    pub(crate) probe: bool,
 }
 
 /// A request to check whether the first of two processes with the same store id is alive.
@@ -50,6 +53,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) last_error: Option<(LinkErrorKind, String)>,
     /// The round-trip time of the latest probe on the current stream.
     pub(crate) round_trip: Option<Duration>,
+    /// The time of the oldest probe after which nothing has arrived on the current stream.
+    pub(crate) unanswered_since: Option<Instant>,
     /// The peer's wall clock in its latest report on the current stream, and the time at which that arrived.
     pub(crate) clock: Option<(u64, Instant)>,
 }
@@ -65,6 +70,8 @@ pub(crate) struct OutboundLane {
     pub(crate) published: Mutex<PublishedStatus>,
     /// Round-trip times of the probes.
     pub(crate) round_trips: Histogram,
+    /// The sockets that carry calls to the peer. They have no probes of their own, and close when this connection finds the peer gone.
+    call_sockets: Mutex<Vec<KillOnDrop>>,
     pub(crate) log_failed: LogLimit,
     pub(crate) log_down: LogLimit,
 }
@@ -95,9 +102,11 @@ impl OutboundLane {
                 connected_before: Duration::ZERO,
                 last_error: None,
                 round_trip: None,
+                unanswered_since: None,
                 clock: None,
             }),
             round_trips: Histogram::default(),
+            call_sockets: Mutex::default(),
             log_failed: LogLimit::default(),
             log_down: LogLimit::default(),
         }
@@ -121,6 +130,23 @@ impl OutboundLane {
     pub(crate) fn challenge(&self, challenge: Challenge) {
         lock(&self.requests).challenge = Some(challenge);
         self.notify.notify_one();
+    }
+
+    pub(crate) fn request_probe(&self) {
+        lock(&self.requests).probe = true;
+        self.notify.notify_one();
+    }
+
+    /// Closes a socket at the next [`Self::close_call_sockets`].
+    pub(crate) fn add_call_socket(&self, socket: KillOnDrop) {
+        let mut sockets = lock(&self.call_sockets);
+        sockets.retain(KillOnDrop::has_socket);
+        sockets.push(socket);
+    }
+
+    /// Closes the sockets of the calls to the peer, which fails those calls.
+    pub(crate) fn close_call_sockets(&self) {
+        lock(&self.call_sockets).clear();
     }
 
     pub(crate) fn status(&self) -> LinkStatus {

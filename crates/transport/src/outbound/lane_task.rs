@@ -80,6 +80,7 @@ async fn run_once(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: &Cancellat
         session_started: Instant::now(),
         pings: 0,
         probed: None,
+        awaits_reply: false,
         measured_at: None,
         challenged: None,
         reports_refusal: false,
@@ -89,6 +90,7 @@ async fn run_once(shared: Arc<Shared>, lane: Arc<OutboundLane>, stop: &Cancellat
     driver.run(stop).await;
     let was_up = driver.session.take().is_some();
     driver.lane.queue.retire();
+    driver.lane.close_call_sockets();
     lock(&driver.lane.published).connected = false;
     driver.report();
     if was_up && driver.lane.lane == Lane::Control {
@@ -111,6 +113,8 @@ struct Driver {
     pings: u64,
     /// The ping number and send time of the last unanswered probe.
     probed: Option<(u64, Instant)>,
+    /// Whether nothing has arrived since a probe was sent.
+    awaits_reply: bool,
     /// The time at which the latest probe on the current stream returned.
     measured_at: Option<Instant>,
     /// Set while checking whether two live processes have the same store id. Holds the number of a ping sent
@@ -309,6 +313,10 @@ impl Driver {
             self.machine.set_backoff(0, REDIAL_BACKOFF_MAX_MS);
             self.machine.set_backoff(0, 0);
         }
+        // A peer that rejects the handshake is alive, and responds to calls or rejects them itself.
+        if error.kind() != LinkErrorKind::Rejected {
+            self.lane.close_call_sockets();
+        }
         self.lane.queue.close();
         self.report();
         if matches!(error, DialError::ConnectionRefused { .. }) && std::mem::take(&mut self.reports_refusal) {
@@ -324,10 +332,16 @@ impl Driver {
         self.pings += 1;
         self.lane.queue.ping(self.pings);
         self.probed = Some((self.pings, Instant::now()));
+        if !std::mem::replace(&mut self.awaits_reply, true) {
+            lock(&self.lane.published).unanswered_since = Some(Instant::now());
+        }
     }
 
     fn replied(&mut self, reply: &pb::LaneReply) {
         self.machine.activity(self.now());
+        if std::mem::take(&mut self.awaits_reply) {
+            lock(&self.lane.published).unanswered_since = None;
+        }
         self.lane.queue.acknowledged(reply.received_frames);
         if let Some(credit) = reply.credit {
             self.lane.queue.credited(credit);
@@ -384,6 +398,7 @@ impl Driver {
     fn session_over(&mut self, kind: LinkErrorKind, why: String) {
         self.session = None;
         self.probed = None;
+        self.awaits_reply = false;
         self.measured_at = None;
         self.challenged = None;
         self.lane.queue.close();
@@ -397,9 +412,14 @@ impl Driver {
         self.publish(|published| {
             published.disconnections += 1;
             published.round_trip = None;
+            published.unanswered_since = None;
             published.clock = None;
             published.last_error = Some((kind, why));
         });
+        // A stream that has merely broken says nothing about the peer's other connections. The next attempt does.
+        if kind != LinkErrorKind::Broken {
+            self.lane.close_call_sockets();
+        }
         // Report lost messages only after publishing the status. An application that reacts by waiting for
         // the connection must not see the old one as still up.
         self.report();
@@ -412,7 +432,10 @@ impl Driver {
 
     fn requested(&mut self) {
         self.report();
-        let Requests { address, heard, challenge } = std::mem::take(&mut *lock(&self.lane.requests));
+        let Requests { address, heard, challenge, probe } = std::mem::take(&mut *lock(&self.lane.requests));
+        if probe && self.session.is_some() && self.probed.is_none() {
+            self.probe();
+        }
         if let (Some(session), Some(Challenge { first, second })) = (&self.session, challenge)
             && session.incarnation == first
             && self.challenged.is_none()

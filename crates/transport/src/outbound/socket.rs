@@ -24,6 +24,13 @@ struct Switch {
 #[derive(Debug)]
 pub(crate) struct KillOnDrop(Arc<Switch>);
 
+impl KillOnDrop {
+    /// Returns whether the socket still exists.
+    pub(crate) fn has_socket(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+}
+
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.killed.store(true, Ordering::Release);

@@ -4,21 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pontoon_node::Node;
+use pontoon_node::internal::store_health;
 use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_raft_core::types::StoreId;
 use pontoon_transport::LinkReport;
 
 use super::choice::{Candidate, Choice, choose, is_uneven};
-use crate::net::liveness::{answers, leads, reached};
+use crate::net::liveness::{answers, leads};
 
-/// A peer that reports a disk wait of at least this long counts as slow. It is the log store's threshold for a slow sync.
-const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
 /// The age from which a link has had several probes. The first ones measure a store that is busy starting.
 const LINK_AGE_MIN: Duration = Duration::from_secs(6);
-
-pub(super) fn has_slow_disk(node: &Node) -> bool {
-    node.log().slow_sync_micros() > 0
-}
 
 #[derive(Debug)]
 pub(super) struct View {
@@ -33,20 +28,19 @@ impl View {
     pub(super) fn new(node: &Node, registry: &Registry) -> Self {
         let (own, transport) = (node.store().0, node.transport());
         let links = transport.links();
-        let (reached, reported, known) = (reached(&links), leads(&links), node.leaders());
+        let (reported, known) = (leads(&links), node.leaders());
         let voting = || registry.stores.values().filter(|record| !record.learner);
         let reports: BTreeMap<_, _> = voting().map(|it| (it.store, transport.link_report(it.id()))).collect();
         let stores = voting().map(|record| {
-            let store = record.store;
-            let waits = links.iter().any(|link| link.store.0 == store && link.disk_waits >= SLOW_DISK_WAIT);
-            let is_reached = store == own || reached.contains(&store);
+            let (store, health) = (record.store, store_health(node, record.id()));
+            let is_reached = store == own || (health.is_responsive() && !health.has_hanging_disk());
             let candidate = Candidate {
                 store,
                 // A store with a full disk would decline.
                 may_take_over: is_reached && record.stays() && registry.sites.accepts(store),
                 is_draining: registry.sites.is_draining(store),
-                has_slow_disk: if store == own { has_slow_disk(node) } else { waits },
-                is_unsteady: reports[&store].is_unsteady,
+                has_slow_disk: health.has_slow_disk,
+                is_unsteady: health.is_unsteady,
                 // The report may be stale, and the local count misses the groups without a replica here.
                 leads: reported.get(&store).max(known.get(&record.id())).copied().unwrap_or(0),
                 ..Candidate::default()

@@ -1,0 +1,111 @@
+//! The health of each store, as this store sees it. Forwarding, leader placement, readiness and the hand-over from a hanging
+//! disk all read it.
+//!
+//! Work leaves a store only for one that is clearly better off. When all disks stall together, as on shared storage, no store is
+//! better, and nothing moves.
+
+use std::time::Duration;
+
+use pontoon_raft_core::types::StoreId;
+use pontoon_storage::LogStore;
+use pontoon_transport::Transport;
+use pontoon_transport::internal::{self as links, Contact};
+
+/// A disk hangs if a sync takes longer than this.
+const HANGING_DISK_WAIT: Duration = Duration::from_secs(1);
+/// A peer's disk is slow if it reports a wait of at least this long. It is the log store's threshold for a slow sync.
+const SLOW_DISK_WAIT: Duration = Duration::from_millis(200);
+/// A slow disk is reported with at most this wait, so that it does not count as hanging.
+const SLOW_REPORT_MICROS_MAX: u64 = 900_000;
+/// A disk is better than another if its wait is shorter by this factor. The margin covers the age of a peer's report.
+const BETTER_DISK_FACTOR: u32 = 4;
+
+/// Returns the disk wait that this store reports to its peers: that of the sync in flight, or the sync latency of a persistently
+/// slow disk.
+pub(crate) fn reported_disk_wait(log: &LogStore) -> Duration {
+    Duration::from_micros(log.sync_pending_micros().max(log.slow_sync_micros().min(SLOW_REPORT_MICROS_MAX)))
+}
+
+/// The state of one store's disk and links. The default is a healthy store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreHealth {
+    /// The state of this store's link to it.
+    pub contact: Contact,
+    /// The time for which it waits for its disk. For a peer, this is the longest wait of the last seconds.
+    pub disk_wait: Duration,
+    /// Whether its syncs are slow.
+    pub has_slow_disk: bool,
+    /// Whether its disk or links have failed repeatedly in the last minutes, or its links lose many packets.
+    pub is_unsteady: bool,
+}
+
+impl StoreHealth {
+    pub(crate) fn of_peer(transport: &Transport, store: StoreId) -> Self {
+        let disk_wait = links::disk_wait(transport, store);
+        Self {
+            contact: links::contact(transport, store),
+            disk_wait,
+            has_slow_disk: disk_wait >= SLOW_DISK_WAIT,
+            is_unsteady: links::is_unsteady(transport, store),
+        }
+    }
+
+    pub(crate) fn of_own(transport: &Transport, log: &LogStore, own: StoreId) -> Self {
+        Self {
+            contact: Contact::Responsive,
+            disk_wait: reported_disk_wait(log),
+            has_slow_disk: log.slow_sync_micros() > 0,
+            is_unsteady: links::is_unsteady(transport, own),
+        }
+    }
+
+    /// Returns whether the store responds to this one.
+    #[must_use]
+    pub fn is_responsive(&self) -> bool {
+        self.contact == Contact::Responsive
+    }
+
+    /// Returns whether the store's disk hangs, whatever the other disks do.
+    #[must_use]
+    pub fn has_hanging_disk(&self) -> bool {
+        self.disk_wait > HANGING_DISK_WAIT
+    }
+
+    /// Returns whether the store responds, and its disk is clearly better than one that has waited for `wait`.
+    #[must_use]
+    pub fn has_better_disk_than(&self, wait: Duration) -> bool {
+        self.is_responsive() && self.disk_wait < wait / BETTER_DISK_FACTOR
+    }
+
+    /// Returns whether calls should leave this store for `other`.
+    #[must_use]
+    pub fn is_worse_than(&self, other: &Self) -> bool {
+        match self.is_responsive() {
+            true => self.has_hanging_disk() && other.has_better_disk_than(self.disk_wait),
+            false => other.is_responsive(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_is_worse_only_than_one_that_is_clearly_better() {
+        let disk =
+            |millis| StoreHealth { disk_wait: Duration::from_millis(millis), ..StoreHealth::default() };
+        let silent = StoreHealth { contact: Contact::Silent, ..disk(0) };
+        for (store, other, is_worse) in [
+            (disk(1500), disk(0), true),
+            (disk(900), disk(0), false),
+            (disk(1500), disk(600), false),
+            (disk(60_000), disk(1500), true),
+            (disk(1500), silent, false),
+            (silent, disk(1500), true),
+            (silent, silent, false),
+        ] {
+            assert_eq!(store.is_worse_than(&other), is_worse, "{store:?} {other:?}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+
+use std::time::Duration;
+
+use pontoon_raft_core::types::StoreId;
+use tokio::time::Instant;
+
+use crate::outbound::lane::lock;
+use crate::status::LinkErrorKind;
+use crate::transport::Transport;
+
+pub use crate::api::FEATURE_RESUMED_CALLS;
+
+/// The state of the control connection to a peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Contact {
+    /// The connection is up, and no probe is overdue.
+    #[default]
+    Responsive,
+    /// A probe is overdue, or the connection is down. The peer may be running behind a partition.
+    Silent,
+    /// The peer's machine refuses connections, so its process is not running.
+    Stopped,
+}
+
+/// Returns the state of the control connection to `store`. A probe is overdue after half of its timeout, which is a second with
+/// the default election timeout.
+#[must_use]
+pub fn contact(transport: &Transport, store: StoreId) -> Contact {
+    let Some(peer) = transport.shared.peer(store) else { return Contact::Silent };
+    let link = lock(&peer.control.published);
+    let is_overdue = link.unanswered_since.is_some_and(|since| since.elapsed() > link.probe_interval / 2);
+    match &link.last_error {
+        _ if link.connected && !is_overdue => Contact::Responsive,
+        Some((LinkErrorKind::Refused, _)) if !link.connected => Contact::Stopped,
+        _ => Contact::Silent,
+    }
+}
+
+/// Probes `store` now, unless a probe is in flight. That tests its [`contact`], and reports this store's disk to it.
+pub fn probe(transport: &Transport, store: StoreId) {
+    if let Some(peer) = transport.shared.peer(store) {
+        peer.control.request_probe();
+    }
+}
+
+/// Returns the longest wait for its disk that the peer `store` has reported in the last seconds.
+#[must_use]
+pub fn disk_wait(transport: &Transport, store: StoreId) -> Duration {
+    transport.shared.reports.disk_wait(store, Instant::now())
+}
+
+/// Returns whether the disk or the links of `store`, which may be this one, have failed repeatedly or lose many packets.
+#[must_use]
+pub fn is_unsteady(transport: &Transport, store: StoreId) -> bool {
+    let shared = &transport.shared;
+    shared.reports.is_unsteady((store != shared.config.store).then_some(store))
+}
