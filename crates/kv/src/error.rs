@@ -57,6 +57,11 @@ pub mod outcome {
         FailureCause::NoLeader.mark(Status::unavailable("etcdserver: leader changed"))
     }
 
+    /// The error for an open call whose replica has been closed.
+    pub(crate) fn replica_ended() -> Status {
+        Status::unavailable("pontoon: this store no longer serves the keyspace; continue at another store")
+    }
+
     pub(crate) fn timed_out() -> Status {
         FailureCause::Timeout.mark(Status::unavailable("etcdserver: request timed out"))
     }

@@ -94,6 +94,12 @@ pub mod repair {
     pub use crate::salvage::{LostKeys, Salvaged, StoppedEngine, StoppedState};
 }
 
+/// Items for Pontoon's own crates. They are not offered to users, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::services::resumable::{POSITION_REPORT_ID, Resumable};
+}
+
 pub use cause::FailureCause;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};

@@ -15,6 +15,7 @@ mod machine;
 mod not_reading;
 mod once;
 mod removed;
+mod resumed;
 mod retries;
 mod services;
 mod support;

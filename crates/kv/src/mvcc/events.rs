@@ -213,7 +213,7 @@ fn event(
 /// The task that reads new events for a keyspace's up-to-date watchers, until there are none or the replica
 /// is closed.
 pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
-    let (mut revision, mut ended) = (keyspace.subscribe(), keyspace.ended());
+    let (mut revision, mut ended) = (keyspace.subscribe(), std::pin::pin!(keyspace.ended()));
     let unread = &keyspace.physical.unread;
     let mut was_idle = false;
     while let Some((from, with_prev)) = keyspace.hub.wanted(unread) {
@@ -222,7 +222,7 @@ pub(crate) async fn follow(keyspace: Arc<Keyspace>) {
             pontoon_platform::select! {
                 Ok(()) = in_order(revision.changed()) => continue,
                 () = keyspace.hub.emptied.notified() => continue,
-                () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => {}
+                () = &mut ended => {}
             }
             return unread.store(i64::MAX, Ordering::Release);
         }

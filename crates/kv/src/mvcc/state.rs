@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_measure::works::Works;
+use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_proto::etcdserverpb::{
     AlarmMember, AlarmType, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
@@ -60,6 +61,8 @@ pub struct Keyspace {
     /// The ranges and read-only transactions that this store has served since it opened the keyspace.
     reads: AtomicU64,
     revision: Observable<i64>,
+    /// The compacted revision.
+    pub(crate) compaction: Observable<i64>,
     recent: Mutex<Recent>,
     leases: Mutex<Leases>,
     control: RwLock<Arc<Control>>,
@@ -106,6 +109,7 @@ impl Keyspace {
             written_bytes: AtomicU64::new(meta.written_bytes),
             reads: AtomicU64::new(0),
             revision: Observable::new(meta.revision),
+            compaction: Observable::new(meta.compact_revision),
             recent: Mutex::new(Recent::new(meta.revision, Instant::now())),
             leases: Mutex::default(),
             control: RwLock::new(Control::none()),
@@ -132,6 +136,7 @@ impl Keyspace {
         self.term.store(meta.term.0, Ordering::Release);
         self.recent().record(meta.revision, Instant::now());
         self.revision.update(|_| meta.revision);
+        self.compaction.update(|_| meta.compact_revision);
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {
@@ -154,9 +159,10 @@ impl Keyspace {
         self.ended.update(|_| true);
     }
 
-    /// Returns a receiver that changes when this replica is closed.
-    pub(crate) fn ended(&self) -> watch::Receiver<bool> {
-        self.ended.subscribe()
+    /// Completes once this replica is closed. Every call that waits for the replica's state must also wait for this.
+    pub(crate) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut ended = self.ended.subscribe();
+        async move { drop(in_order(ended.wait_for(|ended| *ended)).await) }
     }
 
     /// Freezes a soft-deleted keyspace so that it can be undeleted unchanged: no lease expires and nothing is

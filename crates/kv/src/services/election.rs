@@ -3,7 +3,7 @@
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
-use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnResponse};
+use pontoon_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnResponse};
 use pontoon_proto::mvccpb::KeyValue;
 use pontoon_proto::mvccpb::event::EventType;
 use pontoon_proto::v3electionpb::election_server::Election;
@@ -13,6 +13,7 @@ use pontoon_proto::v3electionpb::{
 };
 use tonic::{Request, Response, Status};
 
+use super::resumable::Resumable;
 use super::session::Session;
 use super::wait_queue::{check_name, if_made_at, nearest, permit_queue};
 use super::{EtcdServices, blocking, streams};
@@ -116,10 +117,11 @@ impl<C: Consensus> Election for EtcdServices<C> {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
+        let resumable = Resumable::of(request.extensions());
         let CampaignRequest { name, lease, value } = request.into_inner();
         check_name(&name)?;
         permit_queue(&keyspace, &name)?;
-        let (place, waiting) = self.enqueue(&keyspace, &name, lease, value.clone()).await?;
+        let (place, waiting) = self.enqueue(&keyspace, &name, lease, value.clone(), resumable).await?;
         if !place.has_value {
             let put =
                 PutRequest { key: place.key.clone(), value, lease: place.lease, ..PutRequest::default() };
@@ -172,9 +174,17 @@ impl<C: Consensus> Election for EtcdServices<C> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
         self.read_barrier(&keyspace).await?;
         let is_wrapped = streams::is_wrapped(&request);
+        let reported = Resumable::of(request.extensions()).position.filter(|revision| *revision > 0);
         let name = request.into_inner().name;
         permit_queue(&keyspace, &name)?;
-        let observer = Observer { services: self.clone(), keyspace, name, following: None };
+        let mut following = None;
+        if let Some(revision) = reported {
+            // Follow the leader that an earlier attempt has reported last. If that revision is compacted, begin with the current one.
+            let written = RangeRequest { revision, min_mod_revision: revision, ..nearest(&name, None) };
+            let leader = self.first(&keyspace, written).await.ok().flatten();
+            following = leader.map(|kv| (without_value(&kv), revision.saturating_add(1)));
+        }
+        let observer = Observer { services: self.clone(), keyspace, name, following };
         let answers = stream::unfold(Some(observer), |observer| async move {
             let mut observer = observer?;
             let answer = observer.next().await;

@@ -87,6 +87,7 @@ impl<C: Consensus> KeepAlives<C> {
             let leader_lost = async { services.leader_lost(session).await };
             pontoon_platform::select! {
                 () = inbox.fill(1) => {}
+                () = session.ended() => return Err(outcome::replica_ended()),
                 () = leader_lost, if *needs_leader => {
                     return Err(outcome::no_leader());
                 }
@@ -113,6 +114,7 @@ impl<C: Consensus> KeepAlives<C> {
         let read_ahead = inbox.fill(capacity).then(|()| std::future::pending());
         tokio::select! {
             biased;
+            () = session.ended() => Err(outcome::replica_ended()),
             ttls = services.renew(session, pending, elsewhere) => ttls.map(Some),
             never = read_ahead => never,
         }

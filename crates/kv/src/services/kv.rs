@@ -176,7 +176,12 @@ impl<C: Consensus> Kv for EtcdServices<C> {
         let mut response: CompactionResponse =
             self.propose(&keyspace, id, Command::Compact(r).encode()).await?;
         if r.physical {
-            keyspace.compacted(r.revision).await;
+            tokio::select! {
+                biased;
+                () = keyspace.compacted(r.revision) => {}
+                // The compaction is committed, and a closed replica removes no more versions.
+                () = keyspace.ended() => {}
+            }
         }
         self.complete(&keyspace, &mut response.header);
         self.answer(&keyspace, id, response).await

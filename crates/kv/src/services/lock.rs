@@ -5,6 +5,7 @@ use pontoon_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRe
 use tonic::{Request, Response, Status};
 
 use super::EtcdServices;
+use super::resumable::Resumable;
 use super::wait_queue::{check_name, permit_queue};
 use crate::consensus::Consensus;
 
@@ -12,10 +13,11 @@ use crate::consensus::Consensus;
 impl<C: Consensus> Lock for EtcdServices<C> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let keyspace = self.session(request.metadata(), request.extensions()).await?;
+        let resumable = Resumable::of(request.extensions());
         let LockRequest { name, lease } = request.into_inner();
         check_name(&name)?;
         permit_queue(&keyspace, &name)?;
-        let (place, waiting) = self.enqueue(&keyspace, &name, lease, "".into()).await?;
+        let (place, waiting) = self.enqueue(&keyspace, &name, lease, "".into(), resumable).await?;
         let held = self.wait_until_first(&keyspace, &name, &place).await?;
         waiting.done();
         if !held {

@@ -19,7 +19,7 @@ use super::{ETCD_VERSION, EtcdServices, blocking, put_position, snapshot};
 use crate::cause::FailureCause;
 use crate::command::Command;
 use crate::consensus::{Consensus, MoveLeaderError};
-use crate::error::{EtcdError, Fault};
+use crate::error::{EtcdError, Fault, outcome};
 
 /// The storage version that `Status` reports, which tools expect to match [`ETCD_VERSION`].
 const STORAGE_VERSION: &str = "3.6.0";
@@ -107,7 +107,11 @@ impl<C: Consensus> Maintenance for EtcdServices<C> {
         // Try to catch up first, because a compaction that another store has acknowledged may not be applied
         // here yet. As in etcd, the call also works without a quorum.
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.read_barrier(&keyspace)).await;
-        keyspace.reclaim().await.map_err(|error| Fault::from(error).status())?;
+        tokio::select! {
+            biased;
+            reclaimed = keyspace.reclaim() => reclaimed.map_err(|error| Fault::from(error).status())?,
+            () = keyspace.ended() => return Err(outcome::replica_ended()),
+        }
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 

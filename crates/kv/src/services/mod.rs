@@ -17,6 +17,7 @@ mod range_stream;
 mod rehearsal;
 mod renewals;
 mod restore;
+pub(crate) mod resumable;
 mod session;
 mod snapshot;
 mod streams;

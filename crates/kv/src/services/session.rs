@@ -12,10 +12,11 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
 use super::EtcdServices;
+use super::resumable::Resumable;
 use crate::auth::{Access, Caller};
 use crate::command::{of_caller, with_author};
 use crate::consensus::Consensus;
-use crate::error::EtcdError;
+use crate::error::{EtcdError, outcome};
 use crate::keyspace::{self, FoundKeyspace, HiddenKeyspace};
 use crate::mvcc::author::{self, ClientIdentity};
 use crate::mvcc::control::Control;
@@ -138,13 +139,15 @@ impl Session {
         self.control().auth.permit_user(&self.caller).map_err(EtcdError::status)
     }
 
-    /// Waits until `revisions` has a new value. Fails if the keyspace is fenced first, because no revision follows then.
+    /// Waits until `revisions` has a new value. Fails if the keyspace is fenced or the replica is closed first,
+    /// because no revision follows then.
     pub(super) async fn next_revision(&self, revisions: &mut watch::Receiver<i64>) -> Result<(), Status> {
         let mut fenced = self.keyspace.fenced.subscribe();
         tokio::select! {
             biased;
             changed = revisions.changed() => changed.map_err(|_| Status::unavailable("etcdserver: server stopped")),
             () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => Err(EtcdError::Fenced.status()),
+            () = self.keyspace.ended() => Err(outcome::replica_ended()),
         }
     }
 
@@ -238,12 +241,13 @@ impl<C: Consensus> EtcdServices<C> {
             self.has_leader(keyspace).await?;
         }
         let shown = Credentials::by(metadata, extensions);
-        let caller = match self.caller(keyspace, &shown) {
+        let age_seconds = Resumable::of(extensions).age_seconds;
+        let caller = match self.resolve(keyspace, &shown, age_seconds) {
             // The token may come from a login through another store, whose state is ahead of this replica's.
             // Catch up, and check it again.
             Err(EtcdError::InvalidAuthToken | EtcdError::AuthNotEnabled) => {
                 self.read_barrier(keyspace).await?;
-                match self.caller(keyspace, &shown) {
+                match self.resolve(keyspace, &shown, age_seconds) {
                     Err(EtcdError::AuthNotEnabled) => Ok(Caller::Anonymous),
                     known => known,
                 }
@@ -272,12 +276,22 @@ impl<C: Consensus> EtcdServices<C> {
     /// [`EtcdError::InvalidAuthToken`]; or [`EtcdError::AuthNotEnabled`] for a token that cannot be checked because
     /// authentication is disabled.
     pub(super) fn caller(&self, keyspace: &Keyspace, shown: &Credentials) -> Result<Caller, EtcdError> {
+        self.resolve(keyspace, shown, 0)
+    }
+
+    /// Like [`Self::caller`]. It accepts a token that had not expired `age_seconds` ago.
+    pub(super) fn resolve(
+        &self,
+        keyspace: &Keyspace,
+        shown: &Credentials,
+        age_seconds: u64,
+    ) -> Result<Caller, EtcdError> {
         let control = keyspace.control();
         let name = match shown {
             Credentials::Nothing => return Ok(Caller::Anonymous),
             Credentials::Token(_) if !control.auth.is_enabled() => return Err(EtcdError::AuthNotEnabled),
             Credentials::Token(token) => {
-                let name = control.auth.check_token(token, now_seconds());
+                let name = control.auth.check_token(token, now_seconds().saturating_sub(age_seconds));
                 name.ok_or(EtcdError::InvalidAuthToken)?.into()
             }
             // Do not check here that the certificate's user exists. The later permission checks reject an unknown user.

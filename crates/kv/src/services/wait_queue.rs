@@ -2,6 +2,9 @@
 //!
 //! A queue entry is a key `NAME/LEASE` that is attached to the lease. The key with the lowest create revision is at the
 //! front. etcd's client-side lock and election libraries use the same keys, so both kinds of client share a queue.
+//!
+//! A cancelled call deletes its key. An earlier attempt of a [resumed](Resumable) call may do that at any later time, even while the
+//! client holds the lock. So the resumed call writes the key again, and an attempt deletes only the version that it has written.
 
 use std::time::Duration;
 
@@ -11,12 +14,13 @@ use pontoon_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::etcdserverpb::response_op::Response as Done;
 use pontoon_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, TxnResponse,
+    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
+    RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use pontoon_proto::mvccpb::KeyValue;
 use tonic::{Code, Status};
 
+use super::resumable::Resumable;
 use super::session::Session;
 use super::{EtcdServices, LEASE_COST_BYTES, blocking, lease};
 use crate::auth::Access;
@@ -42,8 +46,6 @@ pub(super) struct QueueEntry {
     /// Whether the entry's key holds the value that the caller passed. A key that already existed may hold a
     /// different value.
     pub(super) has_value: bool,
-    /// Whether the current lock or campaign call created the entry's key, rather than finding it.
-    pub(super) is_new: bool,
 }
 
 /// The start and the exclusive end of a queue's keys.
@@ -77,12 +79,21 @@ fn op(request: Op) -> RequestOp {
 
 /// Builds a transaction that depends on a key's create revision; 0 means that the key does not exist.
 pub(super) fn if_made_at(key: &Bytes, revision: i64, then: Op, otherwise: Option<Op>) -> Command {
+    if_equal(key, (CompareTarget::Create, TargetUnion::CreateRevision(revision)), then, otherwise)
+}
+
+fn if_equal(
+    key: &Bytes,
+    (target, value): (CompareTarget, TargetUnion),
+    then: Op,
+    otherwise: Option<Op>,
+) -> Command {
     Command::Txn(TxnRequest {
         compare: vec![Compare {
             result: CompareResult::Equal.into(),
-            target: CompareTarget::Create.into(),
+            target: target.into(),
             key: key.clone(),
-            target_union: Some(TargetUnion::CreateRevision(revision)),
+            target_union: Some(value),
             ..Compare::default()
         }],
         success: vec![op(then)],
@@ -94,7 +105,8 @@ pub(super) fn if_made_at(key: &Bytes, revision: i64, then: Op, otherwise: Option
 pub(super) struct Waiting<C: Consensus> {
     services: EtcdServices<C>,
     keyspace: Session,
-    key: Option<Bytes>,
+    /// The key and the revision at which this call has written it; `None` if the call has only found the key.
+    key: Option<(Bytes, i64)>,
 }
 
 impl<C: Consensus> Waiting<C> {
@@ -106,11 +118,17 @@ impl<C: Consensus> Waiting<C> {
 
 impl<C: Consensus> Drop for Waiting<C> {
     fn drop(&mut self) {
-        if let (Some(key), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current()) {
+        if let (Some((key, written)), Ok(runtime)) = (self.key.take(), tokio::runtime::Handle::try_current())
+        {
             let (services, keyspace) = (self.services.clone(), self.keyspace.clone());
+            let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+            let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(written));
+            let command = if_equal(&key, unchanged, Op::RequestDeleteRange(delete), None).encode();
             // If deleting the cancelled waiter's key fails, the expiry of its lease removes it from the
             // queue.
-            runtime.spawn(async move { services.delete_key(&keyspace, key).await.map(drop) });
+            runtime.spawn(async move {
+                services.propose::<TxnResponse>(&keyspace, None, command).await.map(drop)
+            });
         }
     }
 }
@@ -132,14 +150,19 @@ impl<C: Consensus> EtcdServices<C> {
         name: &[u8],
         lease: i64,
         value: Bytes,
+        resumable: Resumable,
     ) -> Result<(QueueEntry, Waiting<C>), Status> {
         self.check_quota(keyspace, None, name.len() + value.len() + LEASE_COST_BYTES).await?;
+        let is_resumed = resumable.position.is_some();
         let lease = match lease {
             0 => {
-                let grant = LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: lease::random_id()? };
-                let granted: pontoon_proto::etcdserverpb::LeaseGrantResponse =
-                    self.propose(keyspace, None, Command::LeaseGrant(grant).encode()).await?;
-                granted.id
+                let id = if resumable.lease > 0 { resumable.lease } else { lease::random_id()? };
+                let grant = Command::LeaseGrant(LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id }).encode();
+                match self.propose::<LeaseGrantResponse>(keyspace, None, grant).await {
+                    // An earlier attempt has granted the lease.
+                    Err(status) if is_resumed && status.code() == Code::FailedPrecondition => id,
+                    granted => granted?.id,
+                }
             }
             lease => lease,
         };
@@ -147,8 +170,11 @@ impl<C: Consensus> EtcdServices<C> {
         key.extend_from_slice(format!("{lease:x}").as_bytes());
         let key = Bytes::from(key);
         let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let command = if_made_at(&key, 0, Op::RequestPut(put), Some(Op::RequestRange(get)));
+        let if_found = match is_resumed {
+            true => Op::RequestPut(PutRequest { prev_kv: true, ..put.clone() }),
+            false => Op::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() }),
+        };
+        let command = if_made_at(&key, 0, Op::RequestPut(put), Some(if_found));
         let done: Result<TxnResponse, Status> = self.propose(keyspace, None, command.encode()).await;
         let done = done.map_err(|status| match status.code() {
             // Report NOT_FOUND as UNKNOWN, as etcd does: its lock and election services call the KV service
@@ -156,20 +182,20 @@ impl<C: Consensus> EtcdServices<C> {
             Code::NotFound => Status::unknown(status.message()),
             _ => status,
         })?;
-        let mut place = QueueEntry { key, lease, since: 0, has_value: true, is_new: done.succeeded };
-        if done.succeeded {
-            place.since = done.header.map_or(0, |header| header.revision);
-        } else {
+        let revision = done.header.map_or(0, |header| header.revision);
+        let mut place = QueueEntry { key, lease, since: revision, has_value: true };
+        if !done.succeeded {
             let found = match done.responses.into_iter().next().and_then(|r| r.response) {
                 Some(Done::ResponseRange(r)) => r.kvs.into_iter().next(),
+                Some(Done::ResponsePut(r)) => r.prev_kv,
                 _ => None,
             };
             let kv = found.ok_or_else(|| {
                 outcome::internal("pontoon: the caller's key in the wait queue was neither created nor found")
             })?;
-            (place.since, place.has_value) = (kv.create_revision, kv.value == value);
+            (place.since, place.has_value) = (kv.create_revision, is_resumed || kv.value == value);
         }
-        let key = place.is_new.then(|| place.key.clone());
+        let key = (done.succeeded || is_resumed).then(|| (place.key.clone(), revision));
         Ok((place, Waiting { services: self.clone(), keyspace: keyspace.clone(), key }))
     }
 

@@ -32,6 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::progress::ProgressTimer;
+use super::resumable::{POSITION_REPORT_ID, Resumable};
 use super::session::{Credentials, needs_leader};
 use super::streams::{self, Part};
 use super::{EtcdServices, blocking};
@@ -72,8 +73,6 @@ const OVER_SHARE: &str = "pontoon: the connection or its keyspace has used up it
 
 /// The cancel reason of a refused watcher, and its cause if it counts as a failure.
 type Refusal = (String, Option<FailureCause>);
-
-const REPLICA_ENDED: &str = "pontoon: this store no longer serves the keyspace; watch at another store";
 
 struct Watcher {
     follower: Arc<SyncedWatcher>,
@@ -132,6 +131,10 @@ struct Stream<C> {
     /// The keyspace's revision at the time of an unanswered progress request.
     progress_requested: Option<i64>,
     needs_leader: bool,
+    /// Present if the stream gets [position reports](POSITION_REPORT_ID). Its position counts the watchers that are not restored yet.
+    resumable: Option<Resumable>,
+    /// The revision that the next position report must reach, if one is due.
+    position_wanted: Option<i64>,
 }
 
 impl<C: Consensus> Stream<C> {
@@ -143,7 +146,8 @@ impl<C: Consensus> Stream<C> {
         let mut leader_lost = pin!(OptionFuture::from(leader_lost));
         // A client may half-close the stream and keep receiving.
         let mut asks = true;
-        let (mut ended, mut fenced) = (self.keyspace.ended(), self.keyspace.fenced.subscribe());
+        let (mut ended, mut fenced) = (pin!(self.keyspace.ended()), self.keyspace.fenced.subscribe());
+        let mut compaction = self.keyspace.compaction.subscribe();
         loop {
             let behind = !self.lagging.is_empty();
             let (responses, mailbox) = (self.responses.clone(), Arc::clone(&self.mailbox));
@@ -160,13 +164,15 @@ impl<C: Consensus> Stream<C> {
                     Err(status) => self.end(status).boxed(),
                 },
                 () = responses.closed() => break,
-                () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => {
-                    self.end(Status::unavailable(REPLICA_ENDED)).boxed()
-                }
+                () = &mut ended => self.end_with_replica().boxed(),
                 () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => self.end(EtcdError::Fenced.status()).boxed(),
                 _ = &mut leader_lost, if self.needs_leader => self.end(outcome::no_leader()).boxed(),
                 () = progress.tick(|| self.watchers_of_store(), || self.keyspace.note_skipped_progress()) => {
                     self.notify_progress().boxed()
+                }
+                Ok(()) = in_order(compaction.changed()), if self.resumable.is_some() => {
+                    self.position_wanted = Some(self.keyspace.revision());
+                    self.report_position().boxed()
                 }
                 () = mailbox.notify.notified() => self.distribute().boxed(),
                 () = async { drop(page_permit.acquire().await) }, if behind => self.catch_up().boxed(),
@@ -213,6 +219,15 @@ impl<C: Consensus> Stream<C> {
         Err(StreamClosed)
     }
 
+    /// Ends the stream because its replica is closed. A resumable stream first gets its queued events, and its position.
+    async fn end_with_replica(&mut self) -> Result<(), StreamClosed> {
+        if self.resumable.is_some() {
+            self.position_wanted = Some(0);
+            self.distribute().await?;
+        }
+        self.end(outcome::replica_ended()).await
+    }
+
     async fn request(&mut self, request: WatchRequest) -> Result<(), StreamClosed> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(r)) => self.create(r).await,
@@ -247,7 +262,11 @@ impl<C: Consensus> Stream<C> {
         // request in memory.
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&r.key) };
         let range_end = Bytes::copy_from_slice(&r.range_end);
-        let place = match self.admit(&r, &key, &range_end) {
+        let admitted = self.admit(&r, &key, &range_end);
+        if let Some(restoring) = self.resumable.as_mut().and_then(|it| it.position.as_mut()) {
+            *restoring = restoring.saturating_sub(1);
+        }
+        let place = match admitted {
             Ok(place) => place,
             Err((cancel_reason, cause)) => {
                 if let Some(share) = &self.share {
@@ -353,7 +372,9 @@ impl<C: Consensus> Stream<C> {
         if !control.auth.is_enabled() {
             return Ok(());
         }
-        let caller = self.services.caller(&self.keyspace, &self.shown)?;
+        let restoring = self.resumable.filter(|it| it.position > Some(0));
+        let caller =
+            self.services.resolve(&self.keyspace, &self.shown, restoring.map_or(0, |it| it.age_seconds))?;
         control.auth.permit(&caller, Access::Read, key, range_end)
     }
 
@@ -429,7 +450,7 @@ impl<C: Consensus> Stream<C> {
         {
             return Ok((page, PageCharge::new(meter, &self.abort)));
         }
-        let (mut meter, mut ended) = (self.mailbox.memory.meter(), self.keyspace.ended());
+        let mut meter = self.mailbox.memory.meter();
         while !self.responses.is_closed() {
             let watchers = ids.iter().filter_map(|id| self.watchers.get(id));
             let interests: Vec<_> = watchers.map(|w| w.follower.interest.clone()).collect();
@@ -445,10 +466,10 @@ impl<C: Consensus> Stream<C> {
             meter = pontoon_platform::select! {
                 meter = self.mailbox.memory.meter_with(wanted) => meter,
                 () = self.responses.closed() => break,
-                () = async { drop(in_order(ended.wait_for(|ended| *ended)).await) } => break,
+                () = self.keyspace.ended() => break,
             };
         }
-        self.end(Status::unavailable(REPLICA_ENDED)).await
+        self.end(outcome::replica_ended()).await
     }
 
     /// Sends one page of history to the lagging watchers. Those that catch up are subscribed to new events again.
@@ -553,6 +574,7 @@ impl<C: Consensus> Stream<C> {
     /// Responds to a progress request once no watcher lags. The response carries one revision for the whole
     /// stream, so every watcher must have reached it.
     async fn answer_progress(&mut self) -> Result<(), StreamClosed> {
+        self.report_position().await?;
         if self.watchers.is_empty() {
             self.progress_requested = None;
         }
@@ -564,6 +586,18 @@ impl<C: Consensus> Stream<C> {
         let Some(revision) = self.settled(wanted.max(begun)) else { return Ok(()) };
         self.progress_requested = None;
         self.send(revision, WatchResponse { watch_id: NO_WATCHER, ..Default::default() }).await
+    }
+
+    /// Sends a position report if one is due, and no watcher lags.
+    async fn report_position(&mut self) -> Result<(), StreamClosed> {
+        if self.watchers.is_empty() || self.watchers.contains_key(&POSITION_REPORT_ID) {
+            self.position_wanted = None;
+        }
+        let Some(revision) = self.position_wanted.and_then(|wanted| self.settled(wanted)) else {
+            return Ok(());
+        };
+        self.position_wanted = None;
+        self.send(revision, WatchResponse { watch_id: POSITION_REPORT_ID, ..Default::default() }).await
     }
 
     async fn notify_progress(&mut self) -> Result<(), StreamClosed> {
@@ -620,6 +654,8 @@ impl<C: Consensus> Watch for EtcdServices<C> {
             abort: request.extensions().get().cloned().unwrap_or_default(),
             progress_requested: None,
             needs_leader,
+            resumable: request.extensions().get().copied(),
+            position_wanted: None,
         };
         let is_wrapped = streams::is_wrapped(&request);
         tokio::spawn(Box::new(task).run(Box::new(request.into_inner())));

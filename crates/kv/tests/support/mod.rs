@@ -43,6 +43,11 @@ pub struct State {
 }
 
 impl State {
+    /// Closes the replica of the keyspace `tenant`.
+    pub fn close_tenant(&mut self) {
+        self.machines.truncate(1);
+    }
+
     /// Begins a new term with its empty entry.
     pub fn elect(&mut self, leader: StoreId) {
         (self.leader, self.term) = (Some(leader), Term(self.term.0 + 1));
@@ -67,7 +72,7 @@ impl Consensus for Alone {
             return Err(e.clone());
         }
         let term = state.term;
-        let machine = &mut state.machines[group.0 as usize];
+        let machine = state.machines.get_mut(group.0 as usize).ok_or(ProposeError::NoReplica { group })?;
         let index = machine.applied().next();
         let id = EntryId(u128::from(index.0));
         let entry = Committed { index, term, id, command: Some(command), wants_reply: true };
@@ -100,7 +105,7 @@ impl Consensus for Alone {
 
     fn status(&self, group: GroupId) -> Option<ReplicaStatus> {
         let state = self.0.lock().unwrap();
-        let applied = state.machines[group.0 as usize].applied();
+        let applied = state.machines.get(group.0 as usize)?.applied();
         Some(ReplicaStatus {
             leader: state.leader,
             term: state.term,
