@@ -1,7 +1,7 @@
 //! Forwards requests that this store cannot serve to a store that can, without decoding them.
 //!
 //! Every store accepts every call. A store without a replica of the keyspace acts as an HTTP/2 proxy, so streams, trailers
-//! and statuses pass through unchanged.
+//! and statuses pass through unchanged. Long-lived calls outlive the replica that serves them (`forward/resume.rs`).
 //!
 //! A starting store completes the startup handshake with its peers before it opens its replicas. Requests wait for that.
 //!
@@ -11,10 +11,13 @@
 pub(crate) mod channels;
 pub(crate) mod leases;
 pub(crate) mod lookup;
+mod ranking;
 pub(crate) mod relay;
 mod response;
+mod resume;
 mod unsent;
 
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -24,6 +27,7 @@ use http::{HeaderValue, Request, Response};
 use pontoon_cluster::{KeyspaceDirectory, dormant};
 use pontoon_kv::keyspace::{Directory as _, FoundKeyspace, HiddenKeyspace, dialled_address, with_name};
 use pontoon_kv::{CertificateUser, ClientIdentity, Keyspace, outcome};
+use pontoon_node::internal::store_health;
 use pontoon_node::meta::Registry;
 use pontoon_node::{Need, Node};
 use pontoon_proto::keyspace::PATH_PREFIX;
@@ -36,6 +40,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service, ServiceExt as _};
 
+use self::ranking::Candidate;
 use self::response::ForwardedBody;
 use self::unsent::Unsent;
 use crate::access::callers::{Caller, hops};
@@ -59,9 +64,6 @@ pub(crate) const HOPS_MAX: u8 = 2;
 /// milliseconds, unless the disk or CPU is overloaded or the startup handshake lacks a quorum.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Stores whose round-trip times differ by less than about this count as equally near.
-const NEAR_MS: u128 = 10;
-
 /// The polling interval while a request waits for its keyspace to open and the keyspace directory signals no
 /// change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,6 +84,9 @@ struct Shared {
     channels: Channels,
     limiter: DistributedLimiter,
     pools: Arc<Pools>,
+    receiving: ReceivingLayer,
+    /// Makes the forwarded long-lived calls check the health of their stores.
+    health_changed: watch::Sender<()>,
 }
 
 impl ForwardLayer {
@@ -92,10 +97,33 @@ impl ForwardLayer {
         stages: Stages,
         channels: Channels,
         pools: Arc<Pools>,
+        receiving: ReceivingLayer,
     ) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let limiter = DistributedLimiter::default();
-        Self(Arc::new(Shared { node, directory, registry, stages, lookups, channels, limiter, pools }))
+        let health_changed = watch::Sender::new(());
+        Self(Arc::new(Shared {
+            node,
+            directory,
+            registry,
+            stages,
+            lookups,
+            channels,
+            limiter,
+            pools,
+            receiving,
+            health_changed,
+        }))
+    }
+
+    /// Returns the stores that serve forwarded calls now.
+    pub(crate) fn upstreams(&self) -> Vec<StoreId> {
+        self.0.channels.with_forwarded_calls()
+    }
+
+    /// Moves long-lived calls away from stores that are worse than others.
+    pub(crate) fn check_upstreams(&self) {
+        self.0.health_changed.send_replace(());
     }
 
     /// Runs distributed rate limiting for this store's keyspaces until the future is dropped.
@@ -164,9 +192,20 @@ fn not_executed(message: impl Into<String>) -> Status {
     outcome::mark(Status::unavailable(message), outcome::NOT_EXECUTED)
 }
 
+fn not_open(name: &str) -> Status {
+    not_executed(format!(
+        "pontoon: the keyspace {name:?} is not open on this store yet; try again, or ask another store"
+    ))
+}
+
 impl Shared {
-    /// Routes a request using only local state.
-    fn route<B>(&self, request: &Request<B>) -> Route {
+    /// Returns the id of the running request's connection.
+    fn connection(&self) -> u64 {
+        Account::current_in(&self.pools).connection()
+    }
+
+    /// Routes a request using only local state. `connection` returns the id of its connection.
+    fn route<B>(&self, request: &Request<B>, connection: impl FnOnce() -> u64) -> Route {
         let path = request.uri().path();
         if !["/etcdserverpb.", "/v3lockpb.", "/v3electionpb.", "/pontoon.v1.Restore/", PATH_PREFIX]
             .iter()
@@ -194,7 +233,12 @@ impl Shared {
                 return Route::NotOpen(name.to_owned());
             }
             let (channels, pools) = (self.channels.clone(), Arc::clone(&self.pools));
-            Route::Remote(Upstream { name: name.to_owned(), stores: self.ranked(&stores), channels, pools })
+            Route::Remote(Upstream {
+                name: name.to_owned(),
+                stores: self.ranked(&stores, connection()),
+                channels,
+                pools,
+            })
         });
         // Route a request with a malformed keyspace name locally: the service rejects it.
         route.unwrap_or(Route::Local(None))
@@ -207,7 +251,7 @@ impl Shared {
             if Instant::now() >= until {
                 return Route::Refused(outcome::mark(outcome::no_leader(), outcome::NOT_EXECUTED));
             }
-            match self.route(request) {
+            match self.route(request, || self.connection()) {
                 Route::Starting => {}
                 settled => return settled,
             }
@@ -216,7 +260,7 @@ impl Shared {
                 let _ = with_name(request.headers(), request.extensions(), |name| self.ask_for(name));
             }
         }
-        self.route(request)
+        self.route(request, || self.connection())
     }
 
     /// Requests that a keyspace be opened with priority, if it belongs on this store.
@@ -265,7 +309,7 @@ impl Shared {
         }
         let settled = async {
             loop {
-                match self.route(request) {
+                match self.route(request, || self.connection()) {
                     Route::Unknown(_) | Route::NotOpen(_) => {}
                     settled => return settled,
                 }
@@ -276,27 +320,32 @@ impl Shared {
                 let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
             }
         };
-        tokio::time::timeout(OPEN_TIMEOUT, settled).await.unwrap_or_else(|_| {
-            Route::Refused(not_executed(format!(
-                "pontoon: the keyspace {name:?} is not open on this store yet; try again, or ask another store"
-            )))
-        })
+        tokio::time::timeout(OPEN_TIMEOUT, settled).await.unwrap_or_else(|_| Route::Refused(not_open(name)))
     }
 
-    /// Prefers stores with a live link, then those that are not being removed and so are not losing their replicas, and then
-    /// the nearest.
-    fn ranked(&self, stores: &[StoreId]) -> Vec<StoreId> {
+    fn ranked(&self, stores: &[StoreId], connection: u64) -> Vec<StoreId> {
         let registry = Arc::clone(&self.registry.borrow());
-        let transport = self.node.transport();
-        let down = |store: &StoreId| !transport.is_linked(*store);
-        let distance =
-            |store: &StoreId| transport.distance(*store).map_or(0, |time| time.as_millis() / NEAR_MS);
-        let goes = |store: &StoreId| registry.stores.get(&store.0).is_none_or(|record| record.goes());
-        let mut stores = stores.to_vec();
-        stores.sort_by_key(|store| (down(store), goes(store), distance(store)));
-        // A connection attempt to a store without a link can last until its timeout, so try at most one of them.
-        stores.truncate(stores.partition_point(|store| !down(store)).max(1));
-        stores
+        let candidate = |&store: &StoreId| Candidate {
+            store,
+            health: store_health(&self.node, store),
+            is_leaving: registry.stores.get(&store.0).is_none_or(|record| record.goes()),
+            distance: self.node.transport().distance(store).unwrap_or_default(),
+        };
+        ranking::ranked(&stores.iter().map(candidate).collect::<Vec<_>>(), connection)
+    }
+
+    /// Serves a request on this store, within the limits of its keyspace.
+    async fn serve_here<S: Service<Request<Body>, Response = Response<Body>>>(
+        &self,
+        found: Option<FoundKeyspace>,
+        mut inner: S,
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>, S::Error> {
+        if let Some((found, limited)) = rate_limits::limited(found.as_ref()) {
+            return rate_limits::serve(found, limited, self.limiter.clone(), inner, request).await;
+        }
+        attach_keyspace(found, &mut request);
+        inner.call(request).await
     }
 }
 
@@ -374,9 +423,8 @@ async fn forward(upstream: Upstream, mut request: Request<Body>) -> Response<Bod
 
 impl<S> Service<Request<Body>> for Forward<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send + 'static,
-    S::Error: Send + 'static,
 {
     type Response = Response<Body>;
     type Error = S::Error;
@@ -387,29 +435,20 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let route = self.shared.route(&request);
+        let route = self.shared.route(&request, || self.shared.connection());
         if let Err(status) = assign_tenant(&request, || self.shared.tenant(&route, &request)) {
             return ForwardFuture::Boxed(Box::pin(async move { Ok(status.into_http()) }));
         }
-        let early = match route {
-            Route::Local(found) => {
-                if let Some((found, limited)) = rate_limits::limited(found.as_ref()) {
-                    let clone = self.inner.clone();
-                    let inner = std::mem::replace(&mut self.inner, clone);
-                    let limiter = self.shared.limiter.clone();
-                    let served = rate_limits::serve(found, limited, limiter, inner, request);
-                    return ForwardFuture::Boxed(Box::pin(served));
-                }
+        let resumable = resume::Kind::of(&mut request, &self.shared);
+        let route = match route {
+            Route::Local(found) if resumable.is_none() && rate_limits::limited(found.as_ref()).is_none() => {
                 attach_keyspace(found, &mut request);
                 return ForwardFuture::Inner(Box::pin(self.inner.call(request)));
             }
-            Route::Refused(status) => {
-                return ForwardFuture::Boxed(Box::pin(async move { Ok(status.into_http()) }));
-            }
-            Route::Remote(upstream) => {
+            Route::Remote(upstream) if resumable.is_none() => {
                 return ForwardFuture::Boxed(Box::pin(async move { Ok(forward(upstream, request).await) }));
             }
-            early @ (Route::Starting | Route::Unknown(_) | Route::NotOpen(_)) => early,
+            route => route,
         };
         // tower requires that the instance that was polled ready handles the request, so move it out and keep
         // the clone.
@@ -419,26 +458,22 @@ where
         ForwardFuture::Boxed(Box::pin(async move {
             let (head, body) = request.into_parts();
             let head = Request::from_parts(head, ());
-            let mut route = early;
+            let mut route = route;
             if let Route::Starting = route {
                 route = shared.route_during_startup(&head).await;
             }
             if let Route::Unknown(name) | Route::NotOpen(name) = route {
                 route = shared.route_after_lookup(&head, &name).await;
             }
-            let mut request = head.map(|()| body);
+            let request = head.map(|()| body);
+            if let (Some(kind), Route::Local(Some(_)) | Route::Remote(_)) = (resumable, &route) {
+                drop(route);
+                return Ok(Box::pin(resume::serve(shared, resume::Local::new(inner), kind, request)).await);
+            }
             match route {
-                Route::Remote(upstream) => Ok(forward(upstream, request).await),
+                Route::Remote(upstream) => Ok(Box::pin(forward(upstream, request)).await),
                 Route::Refused(status) => Ok(status.into_http()),
-                Route::Local(found) => match rate_limits::limited(found.as_ref()) {
-                    Some((found, limited)) => {
-                        rate_limits::serve(found, limited, shared.limiter.clone(), inner, request).await
-                    }
-                    None => {
-                        attach_keyspace(found, &mut request);
-                        inner.call(request).await
-                    }
-                },
+                Route::Local(found) => shared.serve_here(found, inner, request).await,
                 // The local service tells the client that the keyspace is unknown.
                 Route::Starting | Route::Unknown(_) | Route::NotOpen(_) => inner.call(request).await,
             }

@@ -7,6 +7,7 @@
 //! | `listener/unread_body.rs` | keeps or closes an HTTP/1.1 connection after an early response |
 //! | `listener/dismissal.rs` | ends the connection of a client that another store must serve |
 //! | `listener/open_connections.rs` | lists the client connections, and dismisses them gradually |
+//! | `listener/health_monitor.rs` | moves calls and clients away from stores that cannot serve them |
 //! | `listener/http2.rs` | dispatches HTTP/2 requests |
 //! | `listener/stream_queue.rs` | lets requests pass a storm of resuming streams |
 //! | `listener/fast_path.rs` | serves small KV calls without the layer stack |
@@ -16,6 +17,7 @@
 pub(crate) mod connections;
 mod dismissal;
 pub(crate) mod fast_path;
+mod health_monitor;
 pub(crate) mod http2;
 mod open_connections;
 pub(crate) mod router;

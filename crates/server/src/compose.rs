@@ -273,6 +273,7 @@ impl Store {
         runtime.background(tls.watch());
         runtime.background(self.exposure.clone().log_token_expiry());
         runtime.background(server.run_distributed_limits());
+        runtime.background(server.follow_health());
         runtime.spawn(runtime.tasks.lasting(server.clone().serve_tunnels(tunnels, runtime.stop.clone())));
         for listener in clients {
             runtime.spawn(runtime.tasks.lasting(server.clone().run(listener, runtime.stop.clone())));

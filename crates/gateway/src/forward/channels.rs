@@ -97,6 +97,18 @@ impl Channels {
         self.reserve(store, Traffic::Own).map(|(channel, _)| channel)
     }
 
+    /// Returns the stores with forwarded calls in flight.
+    pub(crate) fn with_forwarded_calls(&self) -> Vec<StoreId> {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_busy = |connections: &Connections| {
+            connections.0.iter().any(|(_, slots)| Arc::strong_count(&slots.0) > 1)
+        };
+        let busy = open.iter().filter(|((_, traffic), (_, connections))| {
+            *traffic == Traffic::Forwarded && is_busy(connections)
+        });
+        busy.map(|((store, _), _)| *store).collect()
+    }
+
     /// Returns a channel to `store` that has capacity for one more stream, and the slot that reserves that
     /// capacity. Hold the slot until the call has ended.
     ///

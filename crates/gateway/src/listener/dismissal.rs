@@ -6,7 +6,7 @@
 //! - A fence, local or forwarded, rejects a request: the name will point to the new primary. Open streams are still served,
 //!   which matters on a connection that several keyspaces share.
 //! - The client's address or keyspace holds its share of the store's connections, and the client has dialled a shared name.
-//! - The store stops (`listener/open_connections.rs`). Watch and keep-alive streams then end too, because they would hold the
+//! - The store stops, or cannot serve (`listener/open_connections.rs`). Watch and keep-alive streams then end too, because they would hold the
 //!   connection open. etcd's clients resume them.
 
 use std::sync::OnceLock;

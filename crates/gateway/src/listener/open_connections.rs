@@ -1,7 +1,7 @@
 //! The list of a store's client connections, through which it sends its clients to other stores.
 //!
-//! A store that can serve a client never ends its connection, because many clients do not resume their streams. A stopping store
-//! dismisses its connections gradually, because each costs another store a handshake.
+//! A store that can serve a client never ends its connection, because many clients do not resume their streams. A store that stops
+//! or cannot serve dismisses its connections gradually, because each costs another store a handshake.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -83,6 +83,22 @@ impl OpenConnections {
             let mut open = self.lock();
             batch.iter().filter_map(|id| open.remove(id)).for_each(|dismissal| dismissal.send_away());
         }
+    }
+
+    pub(super) fn registry(&self) -> Arc<Registry> {
+        Arc::clone(&self.registry.borrow())
+    }
+
+    /// Dismisses the oldest connections that were dialled through a shared name: as many as other stores can accept in `time`.
+    /// The other clients would only come back to this store.
+    pub(super) fn dismiss_movable(&self, time: Duration) {
+        let steps = usize::try_from(time.as_millis() / STEP.as_millis()).unwrap_or(usize::MAX);
+        let mut open = self.lock();
+        let count =
+            MOVABLE_PER_STEP.saturating_mul(steps).max(open.len().saturating_mul(steps) / STOP_STEPS_MAX);
+        let movable: Vec<_> =
+            open.iter().filter(|(_, it)| it.is_movable()).map(|(id, _)| *id).take(count).collect();
+        movable.iter().filter_map(|id| open.remove(id)).for_each(|dismissal| dismissal.send_away());
     }
 
     /// Dismisses all connections.

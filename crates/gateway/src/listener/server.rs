@@ -45,6 +45,7 @@ use crate::health::{self, KeyspaceEndpoint};
 use crate::json::JsonLayer;
 use crate::listener::connections;
 use crate::listener::fast_path::FastPath;
+use crate::listener::health_monitor;
 use crate::listener::http2::ListenerState;
 use crate::listener::open_connections::OpenConnections;
 use crate::listener::router::InnerRouter;
@@ -162,6 +163,7 @@ impl ClientServer {
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));
         let open = OpenConnections::new(registry.clone());
         let pools = Arc::new(Pools::new(places.max(), etcd.watchers_max(), etcd.pools().into()));
+        let receiving = ReceivingLayer::new(Arc::clone(&pools), etcd.message_bytes_max());
         let forward = ForwardLayer::new(
             node.clone(),
             directory,
@@ -169,10 +171,11 @@ impl ClientServer {
             stages.clone(),
             channels,
             Arc::clone(&pools),
+            receiving.clone(),
         );
         Self {
             node,
-            receiving: ReceivingLayer::new(Arc::clone(&pools), etcd.message_bytes_max()),
+            receiving,
             open,
             keyspace_metrics: None,
             etcd,
@@ -305,10 +308,20 @@ impl ClientServer {
         self.run_distributed_limits()
     }
 
-    /// Does nothing, and never completes.
-    #[deprecated(note = "a store no longer ends connections that it can serve")]
+    /// Moves calls and clients away from stores that cannot serve them, this one included, until the future is dropped.
+    pub fn follow_health(&self) -> impl Future<Output = ()> + Send + use<> {
+        health_monitor::run(
+            self.node.clone(),
+            self.stages.clone(),
+            self.forward.clone(),
+            Arc::clone(&self.open),
+        )
+    }
+
+    /// Runs [`Self::follow_health`].
+    #[deprecated(note = "a store no longer ends connections that it can serve; use `follow_health`")]
     pub fn balance_connections(&self) -> impl Future<Output = ()> + Send + use<> {
-        std::future::pending()
+        self.follow_health()
     }
 
     /// Closes the client listeners and fails the readiness probe. Then asks the clients to reconnect, a few at a time, and serves

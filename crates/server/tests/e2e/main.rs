@@ -17,6 +17,7 @@ mod conformance;
 mod connections;
 mod console;
 mod console_actions;
+mod continuity;
 mod control_planes;
 mod crash;
 mod damage;

@@ -1,0 +1,394 @@
+//! Continues a long-lived call at another replica, on the same stream of its client.
+//!
+//! Many clients never resume a watch or a keep-alive stream, and none repeats a `Lock`. So the store that a client has called makes
+//! one *attempt* after another, at its own replica or at another store. An attempt is replaced when it fails with UNAVAILABLE, as
+//! it does when its replica has moved, and when its store is [worse](pontoon_node::internal::StoreHealth::is_worse_than) than another. The client
+//! gets the error only if no other replica is left, or if two replicas find no leader.
+//!
+//! | file | job |
+//! |---|---|
+//! | `resume/framing.rs` | holds back incomplete messages |
+//! | `resume/progress.rs`, `resume/watch.rs` | follow a call's messages, and build the requests that continue it |
+//! | `resume/requests.rs` | lends the client's requests to the current attempt |
+//! | `resume/metadata.rs` | tells another store which attempt it serves |
+
+mod framing;
+mod metadata;
+mod progress;
+mod requests;
+mod watch;
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt as _, StreamExt as _};
+use http::{Request, Response};
+use http_body::{Body as _, Frame};
+use pontoon_kv::internal::Resumable;
+use pontoon_kv::keyspace::{FoundKeyspace, with_name};
+use pontoon_kv::{FailureCause, Keyspace, outcome};
+use pontoon_node::internal::store_health;
+use pontoon_proto::metadata::FENCED;
+use pontoon_raft_core::types::{GroupId, StoreId};
+use pontoon_transport::internal::FEATURE_RESUMED_CALLS;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::util::BoxCloneService;
+
+use self::framing::Framer;
+use self::progress::{KeepAlives, Observation, Progress, Wait};
+use self::requests::Requests;
+use self::watch::Watches;
+use super::{OPEN_TIMEOUT, POLL_INTERVAL, Route, Shared, Upstream, forward, not_open};
+use crate::access::callers::hops;
+use crate::access::grant::trailers;
+use crate::admission::{self, Account};
+
+/// A response up to this size is passed on only when it is complete. A call ends if its attempt fails within a larger one.
+const HELD_BYTES_MAX: usize = 256 << 10;
+/// A call does not return to a replica for this long after an attempt has failed there.
+const FAILURE_MEMORY: Duration = Duration::from_secs(5);
+/// A call ends if two attempts within this time find no leader or time out, because the keyspace then has no quorum.
+const STALL_MEMORY: Duration = Duration::from_secs(30);
+
+/// The services of this store's replicas.
+pub(super) type Local = BoxCloneService<Request<Body>, Response<Body>, Infallible>;
+
+/// The calls that can be resumed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Watch,
+    KeepAlive,
+    Wait,
+    Observe,
+}
+
+impl Kind {
+    /// Returns the kind of a call that this store must resume: one that comes from a client. If another store resumes the call,
+    /// this adds [`Resumable`] to the request.
+    pub(super) fn of<B>(request: &mut Request<B>, shared: &Shared) -> Option<Self> {
+        let kind = match request.uri().path() {
+            "/etcdserverpb.Watch/Watch" => Self::Watch,
+            "/etcdserverpb.Lease/LeaseKeepAlive" => Self::KeepAlive,
+            "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign" => Self::Wait,
+            "/v3electionpb.Election/Observe" => Self::Observe,
+            _ => return None,
+        };
+        metadata::read(request, || do_all_stores_resume(shared));
+        (hops(request.headers()) == 0).then_some(kind)
+    }
+
+    fn progress(self) -> Box<dyn Progress> {
+        match self {
+            Self::Watch => Box::<Watches>::default(),
+            Self::KeepAlive => Box::<KeepAlives>::default(),
+            Self::Wait => Box::<Wait>::default(),
+            Self::Observe => Box::<Observation>::default(),
+        }
+    }
+}
+
+fn do_all_stores_resume(shared: &Shared) -> bool {
+    let registry = Arc::clone(&shared.registry.borrow());
+    shared.node.all_know(&registry, FEATURE_RESUMED_CALLS).is_ok()
+}
+
+/// A replica that can serve an attempt.
+#[derive(Clone, Debug)]
+enum Target {
+    /// A replica that is opened again on this store is another target.
+    Local(Weak<Keyspace>),
+    Remote(StoreId),
+}
+
+impl PartialEq for Target {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Local(one), Self::Local(other)) => one.ptr_eq(other),
+            (Self::Remote(one), Self::Remote(other)) => one == other,
+            _ => false,
+        }
+    }
+}
+
+struct Call {
+    shared: Arc<Shared>,
+    local: Local,
+    kind: Kind,
+    head: Request<()>,
+    account: Arc<Account>,
+    name: String,
+    /// The keyspace's id. Its name may be given to another one.
+    group: Option<GroupId>,
+    requests: Requests,
+    resumable: Resumable,
+    began: Instant,
+    /// The replica of the current attempt.
+    target: Option<Target>,
+    failures: Vec<(Target, Instant)>,
+    stalled_at: Option<Instant>,
+    health: tokio::sync::watch::Receiver<()>,
+    responses: Framer,
+}
+
+/// Serves a call, with as many attempts as it needs.
+pub(super) async fn serve(
+    shared: Arc<Shared>,
+    local: Local,
+    kind: Kind,
+    request: Request<Body>,
+) -> Response<Body> {
+    let (head, body) = shared.receiving.wrap(request).into_parts();
+    let name = with_name(&head.headers, &head.extensions, str::to_owned).unwrap_or_default();
+    let random = || pontoon_platform::random::bytes().map_or(0, |bytes| i64::from_le_bytes(bytes) & i64::MAX);
+    let mut call = Box::new(Call {
+        local,
+        kind,
+        head: Request::from_parts(head, ()),
+        account: Account::current_in(&shared.pools),
+        group: shared.group_named(&name),
+        name,
+        requests: Requests::new(Body::new(body), kind.progress()),
+        resumable: Resumable { lease: if kind == Kind::Wait { random() } else { 0 }, ..Resumable::default() },
+        began: Instant::now(),
+        target: None,
+        failures: Vec::new(),
+        stalled_at: None,
+        health: shared.health_changed.subscribe(),
+        responses: Framer::default(),
+        shared,
+    });
+    let response = match call.open(None).await {
+        Ok(response) => response,
+        Err(status) => return status.into_http(),
+    };
+    response.map(|body| {
+        let frames = stream::unfold(Some((call, body)), |open| async move {
+            let (mut call, mut body) = open?;
+            let frame = call.next_frame(&mut body).await?;
+            let is_data = frame.as_ref().is_ok_and(Frame::is_data);
+            Some((frame, is_data.then_some((call, body))))
+        });
+        Body::new(Frames(frames.fuse().boxed()))
+    })
+}
+
+fn outdone() -> Status {
+    Status::unavailable(
+        "pontoon: the store of the keyspace cannot be reached: it is silent, or its disk hangs",
+    )
+}
+
+impl Call {
+    /// Returns the keyspace's replicas that can serve now, best first.
+    fn targets(&self) -> Vec<Target> {
+        match self.shared.route(&self.head, || self.account.connection()) {
+            Route::Local(Some(FoundKeyspace(keyspace))) => vec![Target::Local(Arc::downgrade(&keyspace))],
+            Route::Remote(upstream) => upstream.stores.into_iter().map(Target::Remote).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn is_untried(&self, target: &Target) -> bool {
+        !self.failures.iter().any(|(failed, at)| failed == target && at.elapsed() < FAILURE_MEMORY)
+    }
+
+    /// Returns the replica for the next attempt. Waits while the keyspace's only replica is being opened.
+    async fn next_target(&mut self) -> Option<Target> {
+        let began = Instant::now();
+        while self.shared.group_named(&self.name) == self.group && began.elapsed() < OPEN_TIMEOUT {
+            let targets = self.targets();
+            if !targets.is_empty() {
+                return targets.into_iter().find(|target| self.is_untried(target));
+            }
+            self.shared.ask_for(&self.name);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        None
+    }
+
+    fn can_resume(&self) -> bool {
+        // A store of release 0.3 may delete the key of an abandoned attempt, although the client holds the lock by then.
+        let is_unsafe =
+            self.kind == Kind::Wait && self.requests.has_sent() && !do_all_stores_resume(&self.shared);
+        !is_unsafe && !self.responses.is_within_message() && self.requests.can_resume()
+    }
+
+    /// Completes when the attempt should leave its store for a healthier one.
+    async fn until_outdone(&mut self) {
+        if let Some(Target::Remote(store)) = self.target {
+            while self.health.changed().await.is_ok() {
+                let node = &self.shared.node;
+                let health = store_health(node, store);
+                let is_better = |target: &Target| {
+                    let other = if let Target::Remote(other) = target { *other } else { node.store() };
+                    self.is_untried(target) && health.is_worse_than(&store_health(node, other))
+                };
+                if self.targets().iter().any(is_better) && self.can_resume() {
+                    return;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Records the failure of the current attempt. Returns whether another one may succeed.
+    fn fail(&mut self, status: &Status) -> bool {
+        self.requests.end_attempt();
+        let Some(target) = self.target.take() else { return false };
+        // A replica that is being removed finds no leader either.
+        let is_stall =
+            matches!(FailureCause::of(status), Some(FailureCause::NoLeader | FailureCause::Timeout))
+                && self.targets().contains(&target);
+        let has_no_quorum =
+            is_stall && self.stalled_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < STALL_MEMORY);
+        self.failures.retain(|(_, at)| at.elapsed() < FAILURE_MEMORY);
+        self.failures.push((target, Instant::now()));
+        !has_no_quorum && self.can_resume()
+    }
+
+    fn attempt(&mut self, target: Target) -> BoxFuture<'static, Response<Body>> {
+        let (body, position) = self.requests.begin_attempt();
+        self.resumable.position = position;
+        self.resumable.age_seconds = position.map_or(0, |_| self.began.elapsed().as_secs() + 1);
+        let mut request = self.head.clone().map(|()| body);
+        let (shared, local, name) = (Arc::clone(&self.shared), self.local.clone(), self.name.clone());
+        let response = match self.target.insert(target) {
+            Target::Local(keyspace) => {
+                request.extensions_mut().insert(self.resumable);
+                let found = keyspace.upgrade().map(FoundKeyspace);
+                async move {
+                    let Some(found) = found else { return not_open(&name).into_http() };
+                    let Ok(response) = shared.serve_here(Some(found), local, request).await;
+                    response
+                }
+                .boxed()
+            }
+            Target::Remote(store) => {
+                metadata::write(self.resumable, &mut request);
+                let (channels, pools) = (shared.channels.clone(), Arc::clone(&shared.pools));
+                forward(Upstream { name, stores: vec![*store], channels, pools }, request).boxed()
+            }
+        };
+        admission::scope(Arc::clone(&self.account), response).boxed()
+    }
+
+    /// Makes attempts until one has begun its response. `failure` has ended the previous one.
+    async fn open(&mut self, mut failure: Option<Status>) -> Result<Response<Body>, Status> {
+        // Cancelling a `Lock` gives up its place in the queue, so an attempt that is still running is cancelled last.
+        let mut _abandoned = None;
+        while let Some(target) = self.next_target().await {
+            let mut attempt = self.attempt(target);
+            let response = tokio::select! {
+                biased;
+                response = &mut attempt => Some(response),
+                () = self.until_outdone() => None,
+            };
+            let status = match response {
+                Some(response) => match Status::from_header_map(response.headers()) {
+                    Some(status) if status.code() != Code::Ok => status,
+                    _ => return Ok(response),
+                },
+                None => {
+                    _abandoned = Some(attempt);
+                    outdone()
+                }
+            };
+            // A store that is overloaded, or has not opened the keyspace, does not end a call that another one has admitted.
+            let is_refusal =
+                failure.is_some() && matches!(status.code(), Code::ResourceExhausted | Code::NotFound);
+            if !is_transient(&status) && !is_refusal {
+                return Err(self.with_outcome(status));
+            }
+            let goes_on = self.fail(&status);
+            failure = if is_refusal { failure } else { Some(status) };
+            if !goes_on {
+                break;
+            }
+        }
+        Err(self.with_outcome(failure.unwrap_or_else(|| not_open(&self.name))))
+    }
+
+    /// Removes the claim that the call had no effect, if that holds only for its last attempt.
+    fn with_outcome(&self, mut status: Status) -> Status {
+        if self.resumable.position.is_some() {
+            status.metadata_mut().remove(outcome::METADATA);
+        }
+        status
+    }
+
+    /// Returns the next frame for the client. `body` is the response of the current attempt.
+    async fn next_frame(&mut self, body: &mut Body) -> Option<Result<Frame<Bytes>, Status>> {
+        let mut failure = None;
+        loop {
+            if let Some(chunk) = self.responses.output.pop_front() {
+                if let Some(status) = failure {
+                    *body = Body::new(Frames(stream::iter([Err(status)]).boxed()));
+                }
+                return Some(Ok(Frame::data(chunk)));
+            }
+            if let Some(status) = failure.take() {
+                *body = Body::empty();
+                self.responses.take_held();
+                if !is_transient(&status) || !self.fail(&status) {
+                    return Some(trailers(&status));
+                }
+                // Boxed, so that an idle stream is small.
+                match Box::pin(self.open(Some(status))).await {
+                    Ok(response) => *body = response.into_body(),
+                    Err(status) => return Some(trailers(&status)),
+                }
+            }
+            let frame = tokio::select! {
+                biased;
+                frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)) => frame?,
+                () = self.until_outdone() => Err(outdone()),
+            };
+            failure = match frame.map(Frame::into_data) {
+                Ok(Ok(chunk)) => {
+                    (!self.requests.respond(&mut self.responses, chunk, HELD_BYTES_MAX)).then(refused)
+                }
+                Ok(Err(frame)) => {
+                    match frame.trailers_ref().and_then(Status::from_header_map).filter(is_transient) {
+                        Some(status) => Some(status),
+                        None => return Some(Ok(frame)),
+                    }
+                }
+                Err(status) => Some(status),
+            };
+        }
+    }
+}
+
+/// Returns whether another replica of the keyspace may serve a call that has failed with this status.
+fn is_transient(status: &Status) -> bool {
+    status.code() == Code::Unavailable && !status.metadata().contains_key(FENCED)
+}
+
+fn refused() -> Status {
+    Status::unavailable(
+        "pontoon: the stream's replica is gone, and no other one accepts its watchers; watch again",
+    )
+}
+
+struct Frames(BoxStream<'static, Result<Frame<Bytes>, Status>>);
+
+impl http_body::Body for Frames {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.poll_next_unpin(cx)
+    }
+}

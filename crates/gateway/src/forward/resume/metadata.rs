@@ -1,0 +1,63 @@
+//! Carries [`Resumable`] from the store that a client has called to the store that serves an attempt. Stores of release 0.3
+//! ignore it.
+
+use http::{HeaderValue, Request};
+use pontoon_kv::internal::Resumable;
+
+use crate::access::forwarded_identity::ForwardedIdentity;
+
+/// The value is `LEASE` for a first attempt, and otherwise `LEASE,POSITION,AGE_SECONDS`.
+const RESUMABLE: &str = "pontoon-resumable";
+
+pub(super) fn write<B>(resumable: Resumable, request: &mut Request<B>) {
+    let Resumable { lease, position, age_seconds } = resumable;
+    let text =
+        position.map_or_else(|| lease.to_string(), |position| format!("{lease},{position},{age_seconds}"));
+    request
+        .headers_mut()
+        .insert(RESUMABLE, HeaderValue::from_str(&text).expect("it has only digits and commas"));
+}
+
+fn parse(value: &HeaderValue) -> Option<Resumable> {
+    let mut fields = value.to_str().ok()?.split(',');
+    let lease = fields.next()?.parse().ok()?;
+    let position = fields.next().map(str::parse).transpose().ok()?;
+    Some(Resumable { lease, position, age_seconds: fields.next().map_or(Ok(0), str::parse).ok()? })
+}
+
+/// Turns the metadata into a request extension if another store has sent it, and removes a client's. A store of release 0.3 passes
+/// a client's metadata on, so the age, which excuses an expired token, counts only if `all_stores_remove_it`.
+pub(super) fn read<B>(request: &mut Request<B>, all_stores_remove_it: impl FnOnce() -> bool) {
+    if request.extensions().get::<ForwardedIdentity>().is_none() {
+        request.headers_mut().remove(RESUMABLE);
+    } else if let Some(mut resumable) = request.headers().get(RESUMABLE).and_then(parse) {
+        if resumable.age_seconds > 0 && !all_stores_remove_it() {
+            resumable.age_seconds = 0;
+        }
+        request.extensions_mut().insert(resumable);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_store_can_claim_that_a_call_is_resumed() {
+        let resumed = Resumable { lease: 7, position: Some(2), age_seconds: 900 };
+        let receive = |sent, is_from_store: bool, are_all_new: bool| {
+            let mut request = Request::new(());
+            write(sent, &mut request);
+            if is_from_store {
+                request.extensions_mut().insert(ForwardedIdentity::default());
+            }
+            read(&mut request, || are_all_new);
+            assert_eq!(request.headers().contains_key(RESUMABLE), is_from_store);
+            request.extensions().get::<Resumable>().copied()
+        };
+        assert_eq!(receive(resumed, true, true), Some(resumed));
+        assert_eq!(receive(Resumable::default(), true, true), Some(Resumable::default()));
+        assert_eq!(receive(resumed, true, false), Some(Resumable { age_seconds: 0, ..resumed }));
+        assert_eq!(receive(resumed, false, true), None);
+    }
+}

@@ -1,0 +1,59 @@
+//! Acts on the node's view of the stores' health.
+//!
+//! - It probes the stores that serve forwarded calls, so that a silent one is noticed before its clients' leases expire.
+//! - It reports a stall of this store's disk to all peers, also to those that exchange no Raft messages with it.
+//! - It makes long-lived calls leave a store that is worse than another.
+//! - It sends this store's clients away while other stores can serve them and this one cannot.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_cluster::internal::unfitness;
+use pontoon_node::Node;
+use pontoon_node::internal::{StoreHealth, store_health};
+use pontoon_node::meta::StoreRecord;
+use pontoon_transport::internal::probe;
+
+use crate::forward::ForwardLayer;
+use crate::listener::open_connections::OpenConnections;
+use crate::listener::stage::Stages;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Clients are sent away once this many checks in a row have found the store unfit. A process that was suspended finds its
+/// peers silent for a moment.
+const UNFIT_CHECKS_MIN: u32 = 5;
+/// A disk wait of this length is reported at once.
+const REPORTED_DISK_WAIT_MIN: Duration = Duration::from_millis(250);
+
+pub(super) async fn run(node: Node, stages: Stages, forward: ForwardLayer, open: Arc<OpenConnections>) {
+    let (mut contacts, mut was_waiting, mut unfit_checks) = (Vec::new(), false, 0);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let registry = open.registry();
+        let stores: Vec<_> = registry.stores.values().map(StoreRecord::id).collect();
+        let is_waiting = Duration::from_micros(node.log().sync_pending_micros()) >= REPORTED_DISK_WAIT_MIN;
+        let must_report = std::mem::replace(&mut was_waiting, is_waiting) || is_waiting;
+        let probed = if must_report { stores.clone() } else { forward.upstreams() };
+        probed.into_iter().for_each(|store| probe(node.transport(), store));
+
+        let health: Vec<_> = stores.iter().map(|store| store_health(&node, *store)).collect();
+        let before = std::mem::replace(&mut contacts, health.iter().map(|it| it.contact).collect());
+        if before != contacts || health.iter().any(StoreHealth::has_hanging_disk) {
+            forward.check_upstreams();
+        }
+
+        let Some(reason) = unfitness(&node, &registry).filter(|_| stages.is_ready()) else {
+            if std::mem::take(&mut unfit_checks) >= UNFIT_CHECKS_MIN {
+                tracing::info!("this store keeps its clients again");
+            }
+            continue;
+        };
+        unfit_checks = unfit_checks.saturating_add(1);
+        if unfit_checks == UNFIT_CHECKS_MIN {
+            tracing::warn!(%reason, "sending the clients of shared endpoints to other stores");
+        }
+        if unfit_checks >= UNFIT_CHECKS_MIN {
+            open.dismiss_movable(INTERVAL);
+        }
+    }
+}
