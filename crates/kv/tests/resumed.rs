@@ -14,7 +14,7 @@ use pontoon_proto::etcdserverpb::{
 };
 use pontoon_proto::v3electionpb::election_server::Election as _;
 use pontoon_proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
-use pontoon_proto::v3lockpb::lock_server::Lock as _;
+use pontoon_proto::v3lockpb::lock_server::Lock;
 use pontoon_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -43,7 +43,7 @@ fn lock(
 ) -> JoinHandle<Result<Response<LockResponse>, Status>> {
     let (services, resumable) = (server.services.clone(), Resumable { lease, position, age_seconds: 0 });
     tokio::spawn(async move {
-        services.lock(request(LockRequest { name: "l".into(), lease: 0 }, resumable)).await
+        Lock::lock(&services, request(LockRequest { name: "l".into(), lease: 0 }, resumable)).await
     })
 }
 
@@ -148,7 +148,7 @@ async fn a_resumed_call_outlives_its_token() {
         let resumable = Resumable { lease: 1, position: Some(0), age_seconds };
         let mut request = request(LockRequest { name: "l".into(), lease: 0 }, resumable);
         request.metadata_mut().insert("token", login.get_ref().token.parse().unwrap());
-        server.services.lock(request).await.map(drop).map_err(|status| status.code())
+        Lock::lock(&server.services, request).await.map(drop).map_err(|status| status.code())
     };
     while lock(0).await.is_ok() {
         sleep(Duration::from_millis(100)).await;
