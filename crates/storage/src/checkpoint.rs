@@ -375,7 +375,7 @@ impl<'a> Checkpoint<'a> {
                 // `reached` records in `MARKER` a write batch that is known to be durable. Do not use
                 // `start_batch`, the first batch of the next segment: it may not be synced yet if the writer
                 // has just switched to that segment.
-                m.reached = m.reached.max(durable);
+                shared.advance_reached(m, durable);
             })
             .map_err(io("writing MARKER"))?;
         tracing::debug!(segment, "checkpoint marked");
@@ -408,7 +408,9 @@ impl<'a> Checkpoint<'a> {
         );
         drop(guard);
         if shared.options.repair {
-            crate::outline::remove(&*shared.disk, &outline::file_name(segment));
+            let name = outline::file_name(segment);
+            crate::outline::remove(&*shared.disk, &name);
+            shared.outlines.settle(&name);
         }
         // A damaged file is never recycled, because its blocks may be bad.
         if is_damaged {

@@ -15,7 +15,6 @@ pub(crate) mod syndrome;
 
 pub(crate) use self::entry::*;
 pub(crate) use self::primitive::*;
-pub(crate) use self::syndrome::*;
 
 const TAG_BATCH: u8 = 0;
 const TAG_GROUP: u8 = 1;

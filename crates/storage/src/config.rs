@@ -63,7 +63,8 @@ pub struct Options {
     ///
     /// The store may then open with [damaged entries](crate::LogStore::damaged_entries) or
     /// [in doubt](crate::RecoveryReport::doubt). It also keeps a copy of its `HEADER` file, and *outlines*:
-    /// second copies of everything in the log except the data of commands. They take about 50 bytes for each entry.
+    /// second copies of the cold tier, and of the journal without the data of its commands. The journal's take about 50
+    /// bytes for each entry.
     pub repair: bool,
 }
 

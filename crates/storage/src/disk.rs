@@ -15,6 +15,8 @@ pub use pontoon_platform::fs::make_directory;
 use crate::journal::blocks::BLOCK;
 
 pub mod memory;
+pub(crate) mod overlay;
+pub(crate) mod unreadable;
 
 /// A flat directory of files. File names contain no path separators.
 pub trait Disk: Send + Sync + fmt::Debug {
@@ -142,29 +144,22 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     }
 }
 
-/// Reads an entire file of at most `bytes_max`. Returns `None` if the file does not exist.
+/// Reads a file up to `bytes_max`, with garbage for its unreadable blocks. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// Returns any file system error, or `InvalidData` if the file is larger than `bytes_max`.
+/// Returns any other file system error.
 pub(crate) fn read_small(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open(name) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(e),
     };
-    let len = file.len()?;
-    if len > bytes_max {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the file exceeds the maximum size for its type",
-        ));
-    }
-    let mut bytes = vec![0; len as usize];
-    file.read_at(0, &mut bytes)?;
+    let mut bytes = vec![0; file.len()?.min(bytes_max) as usize];
+    unreadable::read_around_damage(&mut bytes, |at, out| file.read_at(at, out))?;
     Ok(Some(bytes))
 }
 
-/// Replaces a small file atomically: a crash leaves either the old or the new contents.
+/// Replaces a file atomically: a crash leaves either the old or the new contents.
 ///
 /// # Errors
 /// Returns any file system error. The old file may or may not have been replaced.
@@ -330,7 +325,11 @@ impl RealFile {
         let (mut buffer, len) = (vec![0; REWRITE_CHUNK_BYTES], self.len()?);
         for offset in (0..len).step_by(REWRITE_CHUNK_BYTES) {
             let chunk = &mut buffer[..(len - offset).min(REWRITE_CHUNK_BYTES as u64) as usize];
-            self.file.read_exact_at(chunk, offset)?;
+            match self.file.read_exact_at(chunk, offset) {
+                // Recovery finds the damage.
+                Err(error) if unreadable::is_unreadable(&error) => continue,
+                read => read?,
+            }
             self.file.write_all_at(chunk, offset)?;
         }
         self.file.sync_all()

@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::disk::unreadable::is_unreadable;
+
 /// Remedy for a data directory that can no longer be trusted. The other stores may be damaged too, or there may be none.
 pub(crate) const REPLACE: &str = "keep this data directory, which may hold the only copy of some data, and replace the store with a new one";
 
@@ -153,9 +155,41 @@ pub enum OpenError {
         /// The invariant that the group's log or state violates.
         what: String,
     },
+    /// The log could be repaired, but has lost writes of which no other copy exists.
+    #[error("{what}")]
+    WritesLost {
+        /// The lost writes, and the remedy.
+        what: String,
+    },
 }
 
 impl OpenError {
+    /// Returns whether the directory's contents are wrong or unreadable, so that a retry cannot help but a repair may.
+    pub(crate) fn is_damage(&self) -> bool {
+        !matches!(
+            self,
+            Self::Locked { .. }
+                | Self::NoStore { .. }
+                | Self::Io { .. }
+                | Self::NewerFormat { .. }
+                | Self::Foreign { .. }
+                | Self::WritesLost { .. }
+        )
+    }
+
+    /// Converts the error of a read that begins at `offset` of `file`.
+    pub(crate) fn read(file: &str, offset: u64) -> impl FnOnce(io::Error) -> Self {
+        move |source| match file.to_owned() {
+            file if is_unreadable(&source) => Self::Damaged {
+                file,
+                offset,
+                what: "a block at or after this offset is unreadable".to_owned(),
+                evidence: format!("the disk reports \"{source}\""),
+            },
+            path => Self::Io { action: "read", path, source },
+        }
+    }
+
     pub(crate) fn io(action: &'static str, path: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { action, path, source }

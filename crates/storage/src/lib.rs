@@ -95,8 +95,8 @@
 //! - `checkpoint`: the thread that moves live data from the journal to the cold tier.
 //! - `cold`: the cold tier.
 //! - `metadata`: the files `HEADER`, `MARKER` and `LOCK`.
-//! - `outline`: the second copy of votes, terms and log positions.
-//! - `recovery`: opening a store.
+//! - `outline`, `outline_retry`: the second copy of votes, terms and log positions.
+//! - `recovery`: validates and repairs a directory. `opening` runs it for a store, and `records` on an overlay.
 //! - `damage`, `scrub`: the record of damage, and the search for it.
 //! - [`records`]: read-only access to a stopped store.
 //! - [`check`]: checks the records of several stores against Raft's safety properties.
@@ -123,10 +123,14 @@ mod damage;
 pub mod disk;
 mod error;
 mod index;
+#[doc(hidden)]
+pub mod internal;
 mod journal;
 mod log_store;
 mod metadata;
+mod opening;
 mod outline;
+mod outline_retry;
 mod reader;
 pub mod records;
 mod recovery;

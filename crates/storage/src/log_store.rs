@@ -30,8 +30,10 @@ use crate::journal::spares;
 use crate::journal::sync_limit::WAITING_BYTES_MAX;
 use crate::metadata::header::Header;
 use crate::metadata::lock::Lock;
+use crate::opening::{self, Approval};
 use crate::reader;
-use crate::recovery::{self, RecoveryReport};
+use crate::records::dry_run::DryRun;
+use crate::recovery::RecoveryReport;
 use crate::space::{NoSpace, Space, SpaceReport};
 use crate::state::{Done, Note, Pending, Shared, State};
 use crate::stats::Stats;
@@ -75,6 +77,22 @@ impl fmt::Debug for LogStore {
     }
 }
 
+/// Like [`LogStore::open`], but repairs a damaged directory only if `check` accepts the result of a dry run, which has the
+/// entries of the groups in `whole`.
+///
+/// # Errors
+/// As `LogStore::open`, or the error of `check`.
+pub fn open_approved(
+    dir: &Path,
+    options: Options,
+    whole: &[GroupId],
+    check: &dyn Fn(DryRun) -> Result<(), OpenError>,
+) -> Result<(LogStore, RecoveryReport), OpenError> {
+    let disk = RealDisk::new(dir).map_err(OpenError::io("open directory", dir.display().to_string()))?;
+    let lock = Lock::acquire(dir)?;
+    LogStore::start(Arc::new(disk), options, Some(lock), Approval { whole, check })
+}
+
 impl LogStore {
     /// Opens the store in `dir` and locks the directory until the store is closed. Creates a new store if the
     /// directory is empty or missing.
@@ -83,10 +101,7 @@ impl LogStore {
     /// Fails if another process has locked the directory or its contents are inconsistent. See [`OpenError`]
     /// for the remedies.
     pub fn open(dir: &Path, options: Options) -> Result<(Self, RecoveryReport), OpenError> {
-        let place = dir.display().to_string();
-        let disk = RealDisk::new(dir).map_err(OpenError::io("open directory", place))?;
-        let lock = Lock::acquire(dir)?;
-        Self::start(Arc::new(disk), options, Some(lock))
+        open_approved(dir, options, Approval::ALWAYS.whole, Approval::ALWAYS.check)
     }
 
     /// Opens a store on any [`Disk`], without locking. For tests and simulations. If the disk is not backed
@@ -95,15 +110,16 @@ impl LogStore {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_on(disk: Arc<dyn Disk>, options: Options) -> Result<(Self, RecoveryReport), OpenError> {
-        Self::start(disk, options, None)
+        Self::start(disk, options, None, Approval::ALWAYS)
     }
 
     fn start(
         disk: Arc<dyn Disk>,
         options: Options,
         lock: Option<Lock>,
+        approval: Approval<'_>,
     ) -> Result<(Self, RecoveryReport), OpenError> {
-        let recovered = recovery::repair::open(&disk, &options.bounded())?;
+        let recovered = opening::open(&disk, options.bounded(), approval)?;
         let shared = Arc::new(recovered.shared);
         let spawn = |name: &'static str, f: Box<dyn FnOnce() + Send>| {
             let shared = Arc::clone(&shared);
@@ -183,7 +199,6 @@ impl LogStore {
             state.committing = true;
             drop(state);
             committer::commit(&self.inner.committer, &[encoded.pending(number, Box::new(|_| ()))])?;
-            committer::flush_outline(&self.inner.committer);
         } else {
             let (sender, receiver) = mpsc::channel();
             let done = Box::new(move |outcome| {

@@ -1,21 +1,24 @@
-//! Outlines: second copies of everything in the log except the data of commands ([`Options::repair`]).
+//! Outlines: second copies of the log, without the data of the journal's commands ([`Options::repair`]).
 //!
 //! A replica must never forget a vote, a term, a member or the position of an entry, whereas it can fetch the effect of a
 //! command from its peers. With an outline, damage to any one file therefore costs only commands. This follows Alagappan et
 //! al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
 //!
 //! Each journal segment has an outline (`journal/outline.rs`), and so has the cold tier (`cold/outline.rs`). No
-//! acknowledgement waits for an outline, and one that cannot be written is deleted. Opening the store writes it again.
+//! acknowledgement waits for the sync of an outline. One that cannot be written is deleted, reported, and written again
+//! later (`outline_retry.rs`).
 //!
 //! An outline is a sequence of *frames*, each a length, a checksum and a payload. The first frame is a header.
 //!
 //! [`Options::repair`]: crate::Options::repair
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::codec::{self, Decoder};
+use crate::disk::unreadable::read_around_damage;
 use crate::disk::{self, Disk, DiskFile};
 
 /// The beginning of the names of all outlines.
@@ -23,7 +26,7 @@ pub(crate) const PREFIX: &str = "outline-";
 const MAGIC: &[u8; 8] = b"PTNOUTL\0";
 /// The format version. An outline of any other version counts as missing.
 const FORMAT: u32 = 1;
-/// A larger file counts as missing.
+/// The most bytes of a segment's outline that are read.
 const FILE_BYTES_MAX: u64 = 4 << 30;
 
 /// Appends a frame whose payload `fill` writes.
@@ -82,16 +85,100 @@ impl<const FIELDS: usize> Frames<FIELDS> {
         Some(Self { fields, is_intact: end == bytes.len(), bytes, payloads })
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &[u8]> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.payloads.iter().map(|range| &self.bytes[range.clone()])
     }
 }
 
-/// An outline that is being appended to. After its first error, it deletes the file and ignores all writes, because an
-/// outline that lags far behind would understate what the log had.
+/// Reads the frames of an outline that may not fit in memory.
+pub(crate) struct FrameReader {
+    file: Arc<dyn DiskFile>,
+    at: u64,
+    len: u64,
+}
+
+impl FrameReader {
+    /// Returns `None` unless the outline exists and starts with `header`.
+    pub(crate) fn open(disk: &dyn Disk, name: &str, header: &[u8]) -> Option<Self> {
+        let file = disk.open(name).ok()?;
+        let reader = Self { at: header.len() as u64, len: file.len().ok()?, file };
+        (reader.read(0, header.len()).ok()?? == header).then_some(reader)
+    }
+
+    fn read(&self, start: u64, len: usize) -> io::Result<Option<Vec<u8>>> {
+        if start + len as u64 > self.len {
+            return Ok(None);
+        }
+        let mut bytes = vec![0; len];
+        read_around_damage(&mut bytes, |at, out| self.file.read_at(start + at, out))?;
+        Ok(Some(bytes))
+    }
+
+    /// Returns `None` at the end of the file, and at a frame that is torn or damaged.
+    pub(crate) fn next_payload(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let len = self.read(self.at, 4)?.and_then(|bytes| Decoder::new(&bytes).u32().ok());
+        let Some(len) = len else { return Ok(None) };
+        let Some(frame) = self.read(self.at + 4, len as usize)? else { return Ok(None) };
+        let Ok(payload) = codec::strip_checksum(&frame) else { return Ok(None) };
+        self.at += 4 + u64::from(len);
+        Ok(Some(payload.to_vec()))
+    }
+
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.at == self.len
+    }
+}
+
+/// The outlines of an open store.
+#[derive(Debug)]
+pub(crate) struct Outlines {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) journal: u64,
+    /// The outlines that could not be written, each with the error.
+    failures: Mutex<BTreeMap<String, String>>,
+}
+
+impl Outlines {
+    pub(crate) fn new(disk: Arc<dyn Disk>, journal: u64) -> Arc<Self> {
+        Arc::new(Self { disk, journal, failures: Mutex::default() })
+    }
+
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn has_failures(&self) -> bool {
+        !self.failures().is_empty()
+    }
+
+    pub(crate) fn failure(&self, name: &str) -> Option<String> {
+        self.failures().get(name).cloned()
+    }
+
+    /// Records a failed write and deletes the outline, because one that lags far behind would understate what the log had.
+    pub(crate) fn abandon(&self, name: &str, error: &io::Error) {
+        remove(&*self.disk, name);
+        if self.failures().insert(name.to_owned(), error.to_string()).is_none() {
+            tracing::warn!(file = name, %error, "cannot write an outline: this part of the log has no second copy for now");
+        }
+    }
+
+    /// Forgets the failure of an outline that was written again, or is no longer needed.
+    pub(crate) fn settle(&self, name: &str) {
+        self.failures().remove(name);
+    }
+}
+
+/// An open outline with its name.
+pub(crate) type NamedFile = (String, Arc<dyn DiskFile>);
+
+/// A function that appends bytes to a file.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+
+/// An outline that is being appended to. After its first error, it abandons the file and ignores all writes.
 #[derive(Debug)]
 pub(crate) struct Appender {
-    disk: Arc<dyn Disk>,
+    outlines: Arc<Outlines>,
     name: String,
     file: Option<Arc<dyn DiskFile>>,
     len: u64,
@@ -99,27 +186,44 @@ pub(crate) struct Appender {
 
 impl Appender {
     /// Creates the file with `header`, and does not sync it.
-    pub(crate) fn create(disk: &Arc<dyn Disk>, name: String, header: &[u8]) -> Self {
-        let mut appender = Self::of(disk, disk.create(&name), name);
+    pub(crate) fn create(outlines: &Arc<Outlines>, name: String, header: &[u8]) -> Self {
+        let mut appender = Self::of(outlines, outlines.disk.create(&name), name);
         appender.append(header);
         appender
     }
 
     /// Continues an existing file.
-    pub(crate) fn resume(disk: &Arc<dyn Disk>, name: String) -> Self {
-        Self::of(disk, disk.open(&name), name)
+    pub(crate) fn resume(outlines: &Arc<Outlines>, name: String) -> Self {
+        Self::of(outlines, outlines.disk.open(&name), name)
     }
 
-    /// Durably replaces the file with `contents`, and continues it.
-    pub(crate) fn replace(disk: &Arc<dyn Disk>, name: String, contents: io::Result<Vec<u8>>) -> Self {
-        let written = contents.and_then(|bytes| disk::replace_small(&**disk, &name, &bytes));
-        Self::of(disk, written.and_then(|()| disk.open(&name)), name)
+    /// Durably replaces the file with the bytes that `fill` writes, and continues it.
+    pub(crate) fn replace(
+        outlines: &Arc<Outlines>,
+        name: String,
+        fill: impl FnOnce(Sink<'_>) -> io::Result<()>,
+    ) -> Self {
+        let (disk, tmp, mut len) = (&*outlines.disk, format!("{name}.tmp"), 0);
+        let written = disk.create(&tmp).and_then(|file| {
+            fill(&mut |bytes| file.write_at(len, bytes).map(|()| len += bytes.len() as u64))?;
+            file.sync()?;
+            disk.rename(&tmp, &name)?;
+            disk.sync_names()?;
+            disk.open(&name)
+        });
+        if written.is_err() {
+            remove(disk, &tmp);
+        }
+        Self::of(outlines, written, name)
     }
 
-    fn of(disk: &Arc<dyn Disk>, file: io::Result<Arc<dyn DiskFile>>, name: String) -> Self {
-        let mut appender = Self { disk: Arc::clone(disk), name, file: None, len: 0 };
+    fn of(outlines: &Arc<Outlines>, file: io::Result<Arc<dyn DiskFile>>, name: String) -> Self {
+        let mut appender = Self { outlines: Arc::clone(outlines), name, file: None, len: 0 };
         match file.and_then(|file| Ok((file.len()?, file))) {
-            Ok((len, file)) => (appender.len, appender.file) = (len, Some(file)),
+            Ok((len, file)) => {
+                outlines.settle(&appender.name);
+                (appender.len, appender.file) = (len, Some(file));
+            }
             Err(error) => appender.abandon(&error),
         }
         appender
@@ -139,8 +243,9 @@ impl Appender {
         }
     }
 
-    pub(crate) fn file(&self) -> Option<Arc<dyn DiskFile>> {
-        self.file.clone()
+    /// Returns the name and the file, so that another thread can sync it.
+    pub(crate) fn file(&self) -> Option<NamedFile> {
+        Some((self.name.clone(), self.file.clone()?))
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -148,9 +253,8 @@ impl Appender {
     }
 
     fn abandon(&mut self, error: &io::Error) {
-        tracing::warn!(file = self.name, %error, "cannot write an outline: this part of the log has no second copy for now");
         (self.file, self.len) = (None, 0);
-        remove(&*self.disk, &self.name);
+        self.outlines.abandon(&self.name, error);
     }
 }
 

@@ -8,8 +8,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_raft_core::types::{
@@ -17,19 +15,16 @@ use pontoon_raft_core::types::{
 };
 
 use crate::batch::GroupState;
-use crate::codec::{self, Change};
-use crate::cold::tier::ColdLocation;
+use crate::codec::{self, Change, Kind, Slot};
 use crate::cold::{self, Cold, Key, Meta, Tombstone};
 use crate::config::Options;
-use crate::disk::{Disk, RealDisk};
+use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::journal::segment;
 use crate::metadata::header::Header;
-use crate::metadata::lock::Lock;
-use crate::metadata::marker;
-use crate::recovery::replay::Replay;
-use crate::recovery::scan::{self, Files, Replayed, ReplayedItem};
-use crate::recovery::{self, TornTail};
+use crate::recovery::scan::{Replayed, ReplayedItem};
+use crate::recovery::{Loaded, Observer, TornTail};
+
+pub(crate) mod dry_run;
 
 /// The records read from one store's data directory.
 #[derive(Debug)]
@@ -65,9 +60,11 @@ pub struct GroupRecords {
     pub state: Option<GroupState>,
     /// The most recently destroyed local replica, unless the group has been re-created.
     pub tombstone: Option<ReplicaId>,
-    /// The complete log entries. Empty unless the caller listed this group in the `whole` argument of
+    /// The complete log entries, except the `lost` ones. Empty unless the caller listed this group in the `whole` argument of
     /// `StoreRecords::read`.
     pub entries: Vec<Entry>,
+    /// The entries of the log whose contents were lost with a damaged file, sorted. Their terms are known.
+    pub lost: Vec<LogIndex>,
 }
 
 /// One event in a group's history on this store, with the write batch that recorded it.
@@ -125,12 +122,15 @@ pub struct Base {
     pub entries: Vec<Option<EntryMark>>,
 }
 
+/// The [`EntryMark::crc`] of a lost entry.
+pub(crate) const LOST_CRC: u32 = 0;
+
 /// A digest of an entry, for comparing entries without their payloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryMark {
     /// The entry's term.
     pub term: Term,
-    /// The checksum over the group, the index and everything in the entry.
+    /// The checksum over the group, the index and everything in the entry; 0 if the entry is lost.
     pub crc: u32,
     /// The configuration, if this is a configuration entry.
     pub configuration: Option<Arc<Configuration>>,
@@ -147,13 +147,7 @@ impl StoreRecords {
     /// Fails if another process has locked the directory, it contains no store, or it is corrupt. Corruption
     /// gives the same error as opening the store.
     pub fn read(dir: &Path, whole: &[GroupId]) -> Result<Self, OpenError> {
-        let place = || dir.display().to_string();
-        let _lock = Lock::acquire_existing(dir)?;
-        let disk = RealDisk::read_only(dir).map_err(OpenError::io("open directory", place()))?;
-        let copies = tempfile::tempdir().map_err(OpenError::io("make a directory in", temp_place()))?;
-        let records = Self::read_with(Arc::new(disk), copies.path(), whole);
-        remove(copies);
-        records
+        dry_run::in_directory(dir, &Options::default(), whole).map(|run| run.records)
     }
 
     /// Like `read`, for a store on any [`Disk`]. The disk is not modified.
@@ -161,60 +155,38 @@ impl StoreRecords {
     /// # Errors
     /// As [`read`](Self::read).
     pub fn read_on(disk: Arc<dyn Disk>, whole: &[GroupId]) -> Result<Self, OpenError> {
-        Self::read_with(disk, Path::new(""), whole)
+        dry_run::on_disk(disk, None, &Options::default(), whole).map(|run| run.records)
     }
 
-    fn read_with(disk: Arc<dyn Disk>, copies: &Path, whole: &[GroupId]) -> Result<Self, OpenError> {
-        let header = Header::read(&*disk)?;
-        let marker = recovery::read_marker(&*disk)?;
-        let Some(marker) = marker else { return Err(no_marker(&*disk, header.is_some())) };
-        let files = Files::read(&*disk, &marker)?;
-        let place = ColdLocation::new(disk, Options::default().cold_cache_bytes);
-        let name = place.name(marker.cold_generation);
-        if !place.has(marker.cold_generation).map_err(OpenError::io("look for", &name))? {
-            let rule = "MARKER says that this store has a cold tier";
-            return Err(OpenError::MissingFile { file: name, rule });
-        }
-        let unusable = OpenError::cold(&name);
-        let cold = place.open_copy(marker.cold_generation, copies).map_err(unusable)?;
-        let mut replay = Replay::default();
-        replay.load_cold(&*cold, &marker, &name, files.entries_max())?;
-        let mut gathered = HistoryBuilder { whole, ..HistoryBuilder::default() };
-        gathered.read_cold(&*cold).map_err(unusable)?;
-        drop(cold);
-        let mut refused = None;
-        let scanned = scan::run(&files, &marker, |found| {
-            let damaged = gathered.add(&found).err();
-            // Remember the first error that would fail recovery, but keep reading the journal, so that the
-            // offline checker can name the violated safety property.
-            if refused.is_none() {
-                refused = replay.apply(found).err().or(damaged);
+    fn of(loaded: Loaded, history: HistoryBuilder<'_>) -> Self {
+        let Loaded { header, marker, scanned, replayed, .. } = loaded;
+        // A group's members are unknown without such an entry, so its replica cannot be opened.
+        let replayed = replayed.and_then(|outcome| {
+            let mut lost = history.lost.iter().filter(|(_, kind)| **kind == Kind::Configuration);
+            match lost
+                .find(|((id, index), _)| outcome.groups.get(id).and_then(|it| it.place(*index)).is_some())
+            {
+                Some(((id, index), _)) => Err(OpenError::Group {
+                    group: id.0,
+                    what: format!("entry {index}, a change of members, is lost"),
+                }),
+                None => Ok(outcome),
             }
-            Ok(())
-        })?;
-        let mut groups = gathered.finish();
-        let outcome = match refused {
-            Some(refused) => Err(refused),
-            None => replay.finish(),
-        };
-        let refused = match outcome {
-            Ok(outcome) => {
-                for (id, index) in outcome.groups {
-                    let group = groups.entry(id).or_default();
-                    let (first, last) = (index.first_index(), index.last_index());
-                    group.entries.retain(|entry| (first..=last).contains(&entry.index));
-                    group.tombstone = None;
-                    group.state = Some(index.state());
-                }
-                for (id, tomb) in outcome.tombs {
-                    let group = groups.entry(id).or_default();
-                    group.tombstone = group.state.is_none().then_some(tomb.replica);
-                }
-                None
+        });
+        let mut groups = history.finish();
+        let refused = replayed.map(|outcome| {
+            for (id, index) in outcome.groups {
+                let (group, log) = (groups.entry(id).or_default(), index.first_index()..=index.last_index());
+                group.entries.retain(|entry| log.contains(&entry.index));
+                group.lost.retain(|index| log.contains(index));
+                group.state = Some(index.state());
             }
-            Err(refused) => Some(refused),
-        };
-        Ok(Self {
+            for (id, tomb) in outcome.tombs {
+                let group = groups.entry(id).or_default();
+                group.tombstone = group.state.is_none().then_some(tomb.replica);
+            }
+        });
+        Self {
             header,
             format: marker.format,
             groups,
@@ -222,42 +194,8 @@ impl StoreRecords {
             last_batch: scanned.next_batch - 1,
             torn_tail: scanned.torn,
             doubt: marker.doubt,
-            refused,
-        })
-    }
-}
-
-fn temp_place() -> String {
-    std::env::temp_dir().display().to_string()
-}
-
-/// Removes the temporary copy of the sled database, with retries: sled's threads may hold its files briefly
-/// after its handle is dropped.
-fn remove(copies: tempfile::TempDir) {
-    const ATTEMPTS_MAX: u32 = 100;
-    let path = copies.path().to_owned();
-    for _ in 0..ATTEMPTS_MAX {
-        if std::fs::remove_dir_all(&path).is_ok() {
-            return;
+            refused: refused.err(),
         }
-        thread::sleep(Duration::from_millis(10));
-    }
-    tracing::warn!(path = %path.display(), "cannot remove a temporary directory");
-}
-
-/// Returns the error for a missing `MARKER` file: either the directory never held a store, or the store is
-/// damaged.
-fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
-    let missing = |rule| OpenError::MissingFile { file: marker::FILE.to_owned(), rule };
-    if has_header {
-        return missing("there is a HEADER, so this was a working store");
-    }
-    match disk.list() {
-        Ok(names) if names.iter().any(|name| segment::file_number(name).is_some()) => {
-            missing("there are journal segments")
-        }
-        Ok(_) => OpenError::NoStore { dir: disk.place() },
-        Err(e) => OpenError::io("list", disk.place())(e),
     }
 }
 
@@ -267,15 +205,16 @@ struct HistoryBuilder<'a> {
     whole: &'a [GroupId],
     histories: BTreeMap<GroupId, Vec<Recorded>>,
     entries: BTreeMap<GroupId, BTreeMap<LogIndex, Entry>>,
+    lost: BTreeMap<(GroupId, LogIndex), Kind>,
     metas: BTreeMap<GroupId, Meta>,
     tombstones: BTreeMap<GroupId, Tombstone>,
     cold_marks: BTreeMap<GroupId, Vec<(LogIndex, EntryMark)>>,
 }
 
-impl HistoryBuilder<'_> {
-    /// Loads the sled database, which has already been verified. Skips unreadable entries: they are either
-    /// obsolete or reported as missing later.
-    fn read_cold(&mut self, cold: &dyn Cold) -> io::Result<()> {
+impl Observer for HistoryBuilder<'_> {
+    /// Skips incomplete entries: they are either obsolete or reported as missing later.
+    fn begin(&mut self, cold: &dyn Cold) -> io::Result<()> {
+        *self = Self { whole: self.whole, ..Self::default() };
         let mut found = Vec::new();
         cold.scan(&mut |key, value| {
             match cold::parse_key(key)? {
@@ -288,48 +227,44 @@ impl HistoryBuilder<'_> {
         })?;
         for (group, index) in found {
             let Ok(Some(bytes)) = cold::get_entry(cold, group, index) else { continue };
-            let bytes = Bytes::from(bytes);
-            if let Ok(mark) = self.mark(&bytes, group, index) {
-                self.cold_marks.entry(group).or_default().push((index, mark));
-            }
+            let Ok(slot) = codec::entry_slot(&bytes) else { continue };
+            let mark = self.mark(&bytes, group, index, slot);
+            self.cold_marks.entry(group).or_default().push((index, mark));
         }
         Ok(())
     }
 
-    /// Returns the entry's digest. Also keeps the entry itself if the caller asked for the complete log of
-    /// its group.
-    fn mark(
-        &mut self,
-        bytes: &[u8],
-        group: GroupId,
-        index: LogIndex,
-    ) -> Result<EntryMark, codec::DecodeError> {
-        let crc = codec::checked_entry(bytes, group, index)?;
-        let slot = codec::entry_slot(bytes)?;
-        let mut configuration = None;
-        let keep = self.whole.contains(&group);
-        if keep || slot.shape.is_configuration() {
-            let entry = codec::decode_entry(Bytes::copy_from_slice(bytes), group, index)?;
-            if let Payload::Configuration(c) = &entry.payload {
-                configuration = Some(Arc::new(c.clone()));
-            }
-            if keep {
-                self.entries.entry(group).or_default().insert(index, entry);
-            }
-        }
-        Ok(EntryMark { term: slot.term, crc, configuration })
-    }
-
-    fn add(&mut self, found: &Replayed<'_>) -> Result<(), OpenError> {
-        let batch = found.batch;
+    fn item(&mut self, found: &Replayed<'_>) {
         match &found.item {
-            ReplayedItem::Note(..) => Ok(()),
-            ReplayedItem::Leads(group, term) => {
-                self.push(*group, batch, Event::Leads(*term));
-                Ok(())
-            }
+            ReplayedItem::Note(..) => {}
+            ReplayedItem::Leads(group, term) => self.push(*group, found.batch, Event::Leads(*term)),
             ReplayedItem::Group(change) => self.add_change(found, change),
         }
+    }
+}
+
+impl HistoryBuilder<'_> {
+    /// Returns the entry's digest. Also keeps the entry itself if the caller asked for the complete log of
+    /// its group. An entry that the store would fail to read counts as lost.
+    fn mark(&mut self, bytes: &[u8], group: GroupId, index: LogIndex, slot: Slot) -> EntryMark {
+        let keep = self.whole.contains(&group);
+        let decode = || codec::parse_entry(Bytes::copy_from_slice(bytes), index);
+        let read = codec::checked_entry(bytes, group, index)
+            .and_then(|crc| Ok((crc, (keep || slot.shape.is_configuration()).then(decode).transpose()?)));
+        let Ok((crc, entry)) = read else {
+            self.lost.insert((group, index), slot.shape.kind());
+            self.entries.get_mut(&group).and_then(|entries| entries.remove(&index));
+            return EntryMark { term: slot.term, crc: LOST_CRC, configuration: None };
+        };
+        self.lost.remove(&(group, index));
+        let configuration = match entry.as_ref().map(|entry| &entry.payload) {
+            Some(Payload::Configuration(configuration)) => Some(Arc::new(configuration.clone())),
+            _ => None,
+        };
+        if let Some(entry) = entry.filter(|_| keep) {
+            self.entries.entry(group).or_default().insert(index, entry);
+        }
+        EntryMark { term: slot.term, crc, configuration }
     }
 
     fn push(&mut self, group: GroupId, batch: u64, event: Event) {
@@ -337,24 +272,13 @@ impl HistoryBuilder<'_> {
     }
 
     /// Records the events of `change` in the order in which the store applies them.
-    fn add_change(&mut self, found: &Replayed<'_>, change: &Change<'_>) -> Result<(), OpenError> {
+    fn add_change(&mut self, found: &Replayed<'_>, change: &Change<'_>) {
         let (group, batch) = (change.group, found.batch);
-        let mut damaged = Ok(());
         let mut marks = Vec::with_capacity(change.slots.len());
         for (n, slot) in change.slots.iter().enumerate() {
             let (at, index) = (slot.offset as usize, change.first + n as u64);
             let bytes = &found.body[at..at + slot.shape.encoded_len()];
-            let mark = self.mark(bytes, group, index).unwrap_or_else(|e| {
-                damaged = Err(OpenError::Damaged {
-                    file: found.file.to_owned(),
-                    offset: u64::from(found.body_at) + at as u64,
-                    what: format!("group {group}, entry {index}: {e}"),
-                    evidence: "the record's checksum is valid, so it was written with this content"
-                        .to_owned(),
-                });
-                EntryMark { term: slot.term, crc: 0, configuration: None }
-            });
-            marks.push(mark);
+            marks.push(self.mark(bytes, group, index, *slot));
         }
         let append = (!marks.is_empty()).then_some(Event::Append { first: change.first, entries: marks });
         let events = [
@@ -370,7 +294,6 @@ impl HistoryBuilder<'_> {
         for event in events.into_iter().flatten() {
             self.push(group, batch, event);
         }
-        damaged
     }
 
     /// Inserts each group's checkpointed state from sled into its history, after the last event that the
@@ -395,6 +318,9 @@ impl HistoryBuilder<'_> {
         }
         for (id, entries) in self.entries {
             groups.entry(id).or_default().entries = entries.into_values().collect();
+        }
+        for (id, index) in self.lost.into_keys() {
+            groups.entry(id).or_default().lost.push(index);
         }
         groups
     }

@@ -1,11 +1,15 @@
 //! Crash recovery: validates the data directory and rebuilds the in-memory state when a store is opened.
 //!
+//! [`load`] validates a directory, for the store and for the offline tools. [`finish`] makes the changes that the store
+//! needs before it writes.
+//!
 //! The only repair is truncating a torn last record. At most one record is in flight at a time, so only the
 //! last one can be incomplete. Any other inconsistency is returned as an error, and the data is left
 //! unchanged. `repair` handles some of these errors if the caller allows it.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher as _;
+use std::io;
 use std::sync::Arc;
 
 use pontoon_platform::hash::{RandomState, process_salt};
@@ -18,21 +22,23 @@ use crate::cold::{self, Changes, Cold};
 use crate::config::Options;
 use crate::damage::DamageTracker;
 use crate::disk::Disk;
+use crate::disk::unreadable::is_unreadable;
 use crate::error::OpenError;
 use crate::journal::batch_cache::BatchCache;
 use crate::journal::outline;
 use crate::journal::record::HEAD_BYTES;
 use crate::journal::segment::{self, RECORDS_AT, Segment};
-use crate::metadata::header::Header;
+use crate::metadata::header::{self, Header};
 use crate::metadata::marker::{self, Marker, MarkerFile, Unreadable};
+use crate::outline::Outlines;
 use crate::state::{LiveSegment, Shared, State};
 
 pub(crate) mod repair;
 pub(crate) mod replay;
 pub(crate) mod scan;
 
-use replay::Replay;
-use scan::{Files, Scanned};
+use replay::{Outcome, Replay};
+use scan::{Files, Replayed, Scanned};
 
 /// Maximum size of a new store's first segment, which keeps store creation fast.
 const FIRST_SEGMENT_BYTES_MAX: u64 = 4 << 20;
@@ -94,38 +100,127 @@ pub(crate) struct Recovered {
     pub(crate) report: RecoveryReport,
 }
 
-fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, OpenError> {
-    let opened = Instant::now();
-    let header = Header::read(&*disk)?;
-    let found = read_marker(&*disk)?;
-    let place = ColdLocation::new(Arc::clone(&disk), options.cold_cache_bytes);
-    let (mut marker, created) = match found {
+/// A directory that recovery has read.
+pub(crate) struct Loaded {
+    pub(crate) header: Option<Header>,
+    pub(crate) marker: Marker,
+    pub(crate) scanned: Scanned,
+    /// The state, or the invariant that a group's log violates although all files are intact.
+    pub(crate) replayed: Result<Outcome, OpenError>,
+    files: Files,
+    cold: Arc<dyn Cold>,
+    contents: Contents,
+    created: bool,
+}
+
+/// Receives what recovery reads.
+pub(crate) trait Observer {
+    /// Starts again with a verified cold tier.
+    fn begin(&mut self, cold: &dyn Cold) -> io::Result<()>;
+    fn item(&mut self, item: &Replayed<'_>);
+}
+
+impl Observer for () {
+    fn begin(&mut self, _: &dyn Cold) -> io::Result<()> {
+        Ok(())
+    }
+    fn item(&mut self, _: &Replayed<'_>) {}
+}
+
+/// Loads a store without repairs, or creates one in an empty directory.
+pub(crate) fn load_or_create(disk: &Arc<dyn Disk>, options: &Options) -> Result<Loaded, OpenError> {
+    let header = read_header(&**disk, options)?;
+    let place = ColdLocation::new(Arc::clone(disk), options.cold_cache_bytes);
+    let (marker, created) = match read_marker(&**disk)? {
         Some(marker) => (marker, false),
-        None => (create(&*disk, &place, &options, header.is_some())?, true),
+        None => (create(&**disk, &place, options, header.is_some())?, true),
     };
     if !created && !marker.clean {
-        read_from_disk(&*disk, &place, marker.cold_generation)?;
+        read_from_disk(disk)?;
     }
-    let files = Files::read(&*disk, &marker)?;
-    let mut cold = open_cold(&place, marker.cold_generation, true)?;
+    let loaded = load(disk, options, header, marker, &mut ())?;
+    Ok(Loaded { created, replayed: Ok(loaded.replayed?), ..loaded })
+}
+
+/// Validates all files against `marker`, and replays the journal. Only sled writes meanwhile, to its own files.
+fn load(
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+    header: Option<Header>,
+    mut marker: Marker,
+    observer: &mut dyn Observer,
+) -> Result<Loaded, OpenError> {
+    let place = ColdLocation::new(Arc::clone(disk), options.cold_cache_bytes);
+    let files = Files::read(&**disk, &marker)?;
     let mut replay = Replay::default();
-    let name = place.name(marker.cold_generation);
-    let contents = replay.load_cold(&*cold, &marker, &name, files.entries_max())?;
+    let (mut cold, contents) = load_cold(&place, &marker, &files, &mut replay)?;
+    observer.begin(&*cold).map_err(OpenError::cold(&place.name(marker.cold_generation)))?;
     if contents.keys > REOPEN_AFTER_KEYS {
         drop(cold);
         cold = open_cold(&place, marker.cold_generation, true)?;
     }
-    let outlined = options.repair.then(|| outline::last_record(&*disk, marker.journal, marker.start_segment));
-    let (first_outlined, last_outlined) = outlined.flatten().unwrap_or_default();
-    // The loss of the last record alone is handled like a torn write. Any greater loss needs a repair.
-    marker.reached = marker.reached.max(first_outlined.saturating_sub(1));
-    let scanned = scan::run(&files, &marker, |change| replay.apply(change))?;
-    marker.doubt |= scanned.next_batch <= last_outlined;
     if options.repair {
-        cold = cold::outline::attach(&disk, marker.journal, marker.cold_generation, cold);
+        // A record is outlined after its sync, so it cannot be torn.
+        marker.reached =
+            marker.reached.max(outline::last_batch(&**disk, marker.journal, marker.start_segment));
     }
-    let tier = ColdTier::new(place, marker.cold_generation, cold, contents);
-    finish(disk, tier, options, marker, header, replay, files, scanned, created, opened)
+    // Keep reading after a violated invariant, so that the offline checker can name the violated safety property.
+    let mut violation = None;
+    let scanned = scan::run(&files, &marker, |item| {
+        observer.item(&item);
+        if violation.is_none() {
+            violation = replay.apply(item).err();
+        }
+    });
+    let scanned = scanned.map_err(|error| violation.take().unwrap_or(error))?;
+    let replayed = violation.map_or_else(|| replay.finish(), Err);
+    Ok(Loaded { header, marker, scanned, replayed, files, cold, contents, created: false })
+}
+
+/// Opens the cold tier, and verifies it while `replay` loads it.
+fn load_cold(
+    place: &ColdLocation,
+    marker: &Marker,
+    files: &Files,
+    replay: &mut Replay,
+) -> Result<(Arc<dyn Cold>, Contents), OpenError> {
+    let path = place.name(marker.cold_generation);
+    let loaded = open_cold(place, marker.cold_generation, true).and_then(|cold| {
+        let contents = replay.load_cold(&*cold, marker, &path, files.entries_max())?;
+        Ok((cold, contents))
+    });
+    loaded.map_err(|error| match error {
+        OpenError::Io { source, .. } if place.is_unreadable(marker.cold_generation) => {
+            OpenError::Cold { path, reason: source.to_string() }
+        }
+        error => error,
+    })
+}
+
+/// Reads `HEADER`. A store is uninitialised without that file, unless its copy shows that the file was lost.
+fn read_header(disk: &dyn Disk, options: &Options) -> Result<Option<Header>, OpenError> {
+    let header = Header::read(disk)?;
+    // A copy without a journal is left over from a directory that was emptied.
+    if header.is_none()
+        && options.repair
+        && matches!(Header::read_file(disk, header::COPY), Ok(Some(_)))
+        && !segment::names(disk).map_err(OpenError::io("list", disk.place()))?.is_empty()
+    {
+        return Err(OpenError::MissingFile { file: header::FILE.to_owned(), rule: "its copy exists" });
+    }
+    Ok(header)
+}
+
+/// Returns the error for a missing `MARKER` file: either the directory never held a store, or the store is
+/// damaged.
+fn no_marker(disk: &dyn Disk, has_header: bool) -> OpenError {
+    let missing = |rule| OpenError::MissingFile { file: marker::FILE.to_owned(), rule };
+    match segment::names(disk) {
+        _ if has_header => missing("there is a HEADER, so this was a working store"),
+        Ok(names) if names.is_empty() => OpenError::NoStore { dir: disk.place() },
+        Ok(_) => missing("there are journal segments"),
+        Err(e) => OpenError::io("list", disk.place())(e),
+    }
 }
 
 /// Evicts the journal and the sled database from the page cache. The previous process may have exited because
@@ -134,19 +229,22 @@ fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Recovered, OpenError> {
 ///
 /// This is cheap if the journal is written with direct I/O. The metadata files need no eviction, because they
 /// are replaced atomically and only after a successful sync.
-fn read_from_disk(disk: &dyn Disk, place: &ColdLocation, cold_generation: u64) -> Result<(), OpenError> {
-    for name in disk.list().map_err(OpenError::io("list", disk.place()))? {
-        if segment::file_number(&name).is_some() {
-            let read = disk.open(&name).and_then(|file| file.read_from_disk());
-            read.map_err(OpenError::io("read from the disk", &name))?;
-        }
+pub(crate) fn read_from_disk(disk: &Arc<dyn Disk>) -> Result<(), OpenError> {
+    for name in segment::names(&**disk).map_err(OpenError::io("list", disk.place()))? {
+        let read = disk.open(&name).and_then(|file| file.read_from_disk());
+        read.map_err(OpenError::io("read from the disk", &name))?;
     }
-    let read = place.read_from_disk(cold_generation);
-    read.map_err(OpenError::io("read from the disk", place.name(cold_generation)))
+    let place = ColdLocation::new(Arc::clone(disk), 0);
+    for generation in place.generations().map_err(OpenError::io("list", disk.place()))? {
+        place
+            .read_from_disk(generation)
+            .map_err(OpenError::io("read from the disk", place.name(generation)))?;
+    }
+    Ok(())
 }
 
 /// Reads the `MARKER` file, which records the journal's start, if it exists.
-pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<Marker>, OpenError> {
+fn read_marker(disk: &dyn Disk) -> Result<Option<Marker>, OpenError> {
     let file = marker::FILE.to_owned();
     Marker::read(disk).map_err(|unreadable| match unreadable {
         Unreadable::Io(source) => OpenError::Io { action: "read", path: file, source },
@@ -158,20 +256,24 @@ pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<Marker>, OpenError> 
     })
 }
 
-#[expect(clippy::too_many_arguments, reason = "the second half of `open`, split off for readability")]
-fn finish(
+/// Prepares a loaded store for writes. `opened` is the time at which recovery began.
+pub(crate) fn finish(
     disk: Arc<dyn Disk>,
-    tier: ColdTier,
     options: Options,
-    mut marker: Marker,
-    header: Option<Header>,
-    replay: Replay,
-    files: Files,
-    scanned: Scanned,
-    created: bool,
+    loaded: Loaded,
     opened: Instant,
 ) -> Result<Recovered, OpenError> {
-    let replayed = replay.finish()?;
+    let Loaded { header, mut marker, scanned, replayed, files, mut cold, contents, created } = loaded;
+    let replayed = replayed?;
+    let outlines = Outlines::new(Arc::clone(&disk), marker.journal);
+    if options.repair {
+        cold = cold::outline::attach(&outlines, marker.cold_generation, cold);
+        if let Some(header) = &header {
+            header.restore_files(&*disk).map_err(OpenError::io("write", header::FILE))?;
+        }
+    }
+    let place = ColdLocation::new(Arc::clone(&disk), options.cold_cache_bytes);
+    let tier = ColdTier::new(place, marker.cold_generation, cold, contents);
     let next_file = files.next_number();
     let name = scanned.active.name.clone();
     let last_batch = scanned.next_batch - 1;
@@ -199,7 +301,6 @@ fn finish(
     marker.clean = false;
     marker.doubt |= scanned.torn.is_some();
     marker.reached = marker.reached.max(last_batch);
-    let journal = marker.journal;
     let doubt = marker.doubt;
     marker.write(&*disk).map_err(OpenError::io("write", marker::FILE))?;
     if let Some(torn) = &scanned.torn {
@@ -228,7 +329,7 @@ fn finish(
     segments
         .entry(scanned.active.id)
         .or_insert_with(|| LiveSegment::new(Arc::clone(&scanned.active), scanned.next_batch));
-    let outline = options.repair.then(|| complete_outlines(&disk, &marker, &segments));
+    let outline = options.repair.then(|| complete_outlines(&outlines, &marker, &segments));
     let entries = replayed.entries;
     let report = RecoveryReport {
         created,
@@ -264,12 +365,13 @@ fn finish(
         damage: DamageTracker::default(),
         wants_rewrite: false,
         unsynced_outlines: Vec::new(),
+        wants_outline: false,
         failed: None,
         stopping: false,
         writer_gone: false,
     };
     let marker = MarkerFile::new(marker);
-    let shared = Shared::new(options, disk, tier, marker, journal, opened, report.seconds, state);
+    let shared = Shared::new(options, disk, tier, marker, outlines, opened, report.seconds, state);
     for (group, index) in replayed.placeholders {
         shared.entry_damaged(&mut shared.lock(), group, index, codec::PLACEHOLDER.0, true);
     }
@@ -278,10 +380,11 @@ fn finish(
 
 /// Gives each live segment a complete outline, and deletes the outlines of other files. Returns that of the newest segment.
 fn complete_outlines(
-    disk: &Arc<dyn Disk>,
+    outlines: &Arc<Outlines>,
     marker: &Marker,
     segments: &BTreeMap<u32, LiveSegment>,
 ) -> outline::Writer {
+    let disk = &outlines.disk;
     let mut used: Vec<_> = segments.keys().copied().map(outline::file_name).collect();
     used.push(cold::outline::file_name(marker.cold_generation));
     for name in disk.list().unwrap_or_default() {
@@ -291,7 +394,7 @@ fn complete_outlines(
     }
     let mut newest = None;
     for live in segments.values() {
-        newest = Some(outline::complete(disk, marker.journal, &live.segment, live.last_batch_at()));
+        newest = Some(outline::complete(outlines, &live.segment, live.last_batch_at()));
     }
     outline::Writer::new(newest.expect("there is always a segment to write to"))
 }
@@ -324,7 +427,8 @@ fn create(
     for name in names.iter().filter(|name| segment::file_number(name).is_some()) {
         let file = disk.open(name).map_err(OpenError::io("open", name))?;
         let mut head = [0; HEAD_BYTES];
-        if file.read_at(RECORDS_AT, &mut head).is_ok() && head != [0; HEAD_BYTES] {
+        let read = file.read_at(RECORDS_AT, &mut head);
+        if read.map_or_else(|error| is_unreadable(&error), |()| head != [0; HEAD_BYTES]) {
             return Err(missing("there are journal segments with records"));
         }
     }

@@ -15,17 +15,18 @@ use pontoon_raft_core::GroupMap;
 use pontoon_raft_core::types::{GroupId, LogIndex, ReplicaId};
 
 use crate::background::BackgroundBudget;
-use crate::codec::Change;
+use crate::codec::{self, Change};
 use crate::cold::tier::ColdTier;
 use crate::config::Options;
 use crate::damage::{DamageTracker, Finding, Part};
-use crate::disk::{Disk, DiskFile};
+use crate::disk::Disk;
 use crate::error::StoreFailed;
 use crate::index::{CLEAN, ColdGarbage, GroupIndex};
 use crate::journal::batch_cache::BatchCache;
 use crate::journal::segment::Segment;
 use crate::metadata::header::Header;
-use crate::metadata::marker::MarkerFile;
+use crate::metadata::marker::{Marker, MarkerFile};
+use crate::outline::{NamedFile, Outlines};
 use crate::space::{AtomicSpace, Space, SpaceReport};
 use crate::stats::Counters;
 
@@ -145,7 +146,9 @@ pub(crate) struct State {
     /// Set from a scrub's request to rewrite the cold tier until the attempt has ended.
     pub(crate) wants_rewrite: bool,
     /// The outlines that the thread which preallocates segments syncs next. It does so about once a second.
-    pub(crate) unsynced_outlines: Vec<Arc<dyn DiskFile>>,
+    pub(crate) unsynced_outlines: Vec<NamedFile>,
+    /// Whether the next group commit first writes the outline of its segment again.
+    pub(crate) wants_outline: bool,
     pub(crate) failed: Option<StoreFailed>,
     pub(crate) stopping: bool,
     pub(crate) writer_gone: bool,
@@ -208,6 +211,7 @@ pub(crate) struct Shared {
     /// Serializes access to the `HEADER` file.
     pub(crate) header_writes: Mutex<()>,
     pub(crate) journal: u64,
+    pub(crate) outlines: Arc<Outlines>,
     pub(crate) counters: Counters,
     pub(crate) space: AtomicSpace,
     /// The free-space status of the disk that holds the state machine.
@@ -235,7 +239,7 @@ impl Shared {
         disk: Arc<dyn Disk>,
         cold: ColdTier,
         marker: MarkerFile,
-        journal: u64,
+        outlines: Arc<Outlines>,
         opened: Instant,
         recovery_seconds: f64,
         state: State,
@@ -246,7 +250,8 @@ impl Shared {
             cold,
             marker,
             header_writes: Mutex::new(()),
-            journal,
+            journal: outlines.journal,
+            outlines,
             counters: Counters::default(),
             space: AtomicSpace::default(),
             state_space: SpaceReport::default(),
@@ -314,6 +319,22 @@ impl Shared {
         self.checkpoint_work.notify();
     }
 
+    /// Makes the writer run a group commit even if the store is idle.
+    pub(crate) fn queue_empty_batch(&self, state: &mut State) {
+        let mut bytes = Vec::new();
+        codec::encode_batch_begin(&mut bytes);
+        let bytes = Bytes::from(bytes);
+        let number = state.number(&bytes);
+        state.queue.push_back(Pending { number, bytes, entries: 0, may_wait: false, done: Box::new(|_| ()) });
+        self.work.notify();
+    }
+
+    /// Records in the `marker` of a running store that the batch `durable` is durable. With outlines, the marker stays one batch
+    /// behind them. That shows a later repair that they are not left from an earlier run.
+    pub(crate) fn advance_reached(&self, marker: &mut Marker, durable: u64) {
+        marker.reached = marker.reached.max(durable.saturating_sub(self.options.repair.into()));
+    }
+
     pub(crate) fn wake_all(&self) {
         self.work.notify();
         self.spare_work.notify();
@@ -373,8 +394,8 @@ impl State {
         Ok(())
     }
 
-    pub(crate) fn sync_outline_soon(&mut self, file: Arc<dyn DiskFile>) {
-        if !self.unsynced_outlines.iter().any(|known| Arc::ptr_eq(known, &file)) {
+    pub(crate) fn sync_outline_soon(&mut self, file: NamedFile) {
+        if !self.unsynced_outlines.iter().any(|(_, known)| Arc::ptr_eq(known, &file.1)) {
             self.unsynced_outlines.push(file);
         }
     }

@@ -501,7 +501,7 @@ fn garbage_in_any_file_is_refused_or_read() {
 }
 
 /// Returns the path and contents of every file under `dir`.
-fn contents(dir: &std::path::Path) -> Vec<(String, Vec<u8>)> {
+pub(crate) fn contents(dir: &std::path::Path) -> Vec<(String, Vec<u8>)> {
     let mut found = Vec::new();
     for file in std::fs::read_dir(dir).unwrap() {
         let path = file.unwrap().path();

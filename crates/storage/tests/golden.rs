@@ -247,6 +247,32 @@ fn votes_and_positions_are_restored_from_outlines() {
     assert_eq!(store.damaged_entries().len(), 100);
 }
 
+/// `tests/golden/outline-1-full` has only the `MARKER` and the outlines of a store. `PONTOON_WRITE_GOLDEN_FULL_OUTLINE` names a
+/// directory to write them to.
+#[test]
+fn commands_are_restored_from_the_outline_of_the_cold_tier() {
+    let entries = [entry(1, 1, 1, 100), entry(1, 2, 1, 40_000)];
+    if let Some(to) = std::env::var_os("PONTOON_WRITE_GOLDEN_FULL_OUTLINE").map(PathBuf::from) {
+        let disk = MemoryDisk::new();
+        let (store, _) = open_memory(&disk, repairing()).unwrap();
+        let write = GroupWrite { hard_state: hard_state(1), entries: entries.to_vec(), ..write(1) };
+        put(&store, vec![create(1), write]).unwrap();
+        while store.stats().checkpoint_entries < 2 {
+            store.put_note("padding", &[0; 4096]).unwrap();
+        }
+        store.close();
+        std::fs::create_dir_all(&to).unwrap();
+        for name in Disk::list(&disk).unwrap().iter().filter(|name| name.starts_with(['M', 'o'])) {
+            std::fs::write(to.join(name), disk.read(name).unwrap()).unwrap();
+        }
+    }
+    let disk = MemoryDisk::new();
+    for path in files_below(&golden().join("outline-1-full")) {
+        disk.put(path.file_name().unwrap().to_str().unwrap(), std::fs::read(&path).unwrap());
+    }
+    assert_eq!(all_entries(&open_memory(&disk, repairing()).unwrap().0, 1), entries);
+}
+
 #[test]
 fn every_version_is_read_with_sled() {
     let versions = versions("-sled");

@@ -50,7 +50,7 @@ fn fill_store(store: &LogStore, random: &mut Random, batches: u64) -> Model {
     model
 }
 
-/// Flips two bits in the data of an entry, which is more than can be corrected.
+/// Flips two bits in the data of an entry.
 fn damage_entry(disk: &MemoryDisk, file: &str, data: &[u8]) {
     disk.damage(file, |bytes| {
         let at = bytes.windows(data.len()).position(|window| window == data).unwrap();
@@ -164,8 +164,8 @@ fn a_checkpoint_passes_a_damaged_entry_which_stays_reported_until_it_is_compacte
 
 #[test]
 fn a_power_cut_during_a_repair_never_yields_wrong_data() {
-    let disk = MemoryDisk::new();
-    let (store, _) = open_memory(&disk, small()).unwrap();
+    let (disk, options) = (MemoryDisk::new(), repairing());
+    let (store, _) = open_memory(&disk, options.clone()).unwrap();
     let mut model = Model::default();
     for write in [create(1), append(1, 1, 3, 1, 1000), create(2), append(2, 1, 3, 1, 1000)] {
         model.apply(&write);
@@ -177,8 +177,6 @@ fn a_power_cut_during_a_repair_never_yields_wrong_data() {
     scrub(&store);
     until("the repair", || store.damage().is_empty() && disk.read(SEGMENT).is_none());
     store.close();
-    let mut options = small();
-    options.repair = true;
     for at in 0..=disk.recorded() {
         for seed in 0..4 {
             let (cut, _) = disk.after_power_cut(at, seed);

@@ -3,25 +3,19 @@
 use pontoon_raft_core::types::*;
 use pontoon_storage::disk::Disk;
 use pontoon_storage::disk::memory::MemoryDisk;
-use pontoon_storage::{GroupWrite, Header, LogStore, Options};
+use pontoon_storage::{GroupWrite, Header, LogStore};
 
 use crate::common::*;
 
 const SEGMENT: &str = "journal-00000001.seg";
 
-fn repairing() -> Options {
-    let mut options = small();
-    options.repair = true;
-    options
-}
-
-fn fill_and_close(store: LogStore, seed: u64, batches: u64) -> Model {
+pub(crate) fn fill_and_close(store: LogStore, seed: u64, batches: u64) -> Model {
     let model = fill_store(&store, seed, batches);
     store.close();
     model
 }
 
-fn fill_store(store: &LogStore, seed: u64, batches: u64) -> Model {
+pub(crate) fn fill_store(store: &LogStore, seed: u64, batches: u64) -> Model {
     store.initialize(Header { cluster: 1, ..Header::default() }).unwrap();
     let (mut model, mut random) = (Model::default(), Random(seed));
     for _ in 0..batches {
@@ -35,14 +29,10 @@ fn fill_store(store: &LogStore, seed: u64, batches: u64) -> Model {
 }
 
 /// Returns the files of a store whose process was killed.
-fn killed(seed: u64, batches: u64) -> (MemoryDisk, Model) {
+pub(crate) fn killed(seed: u64, batches: u64) -> (MemoryDisk, Model) {
     let disk = MemoryDisk::new();
     let (store, _) = open_memory(&disk, repairing()).unwrap();
     let model = fill_store(&store, seed, batches);
-    // The outline may lack the last record, and the loss of its own last record counts as a torn write.
-    for _ in 0..2 {
-        store.put_note("end", b"").unwrap();
-    }
     (disk.copy(), model)
 }
 
@@ -53,7 +43,7 @@ fn remove_outlines(disk: &MemoryDisk) {
 }
 
 /// Damages a file at a random place within its used part: zeroes or garbles a range, or truncates it.
-fn damage_randomly(bytes: &mut Vec<u8>, random: &mut Random) {
+pub(crate) fn damage_randomly(bytes: &mut Vec<u8>, random: &mut Random) {
     let used = bytes.iter().rposition(|b| *b != 0).unwrap_or(0) as u64;
     let (at, len) = (random.between(0, used + 32) as usize, 1 << random.between(0, 13));
     match random.between(0, 3) {
@@ -63,14 +53,14 @@ fn damage_randomly(bytes: &mut Vec<u8>, random: &mut Random) {
     }
 }
 
-fn stopped(seed: u64, batches: u64) -> (MemoryDisk, Model) {
+pub(crate) fn stopped(seed: u64, batches: u64) -> (MemoryDisk, Model) {
     let disk = MemoryDisk::new();
     let model = fill_and_close(open_memory(&disk, repairing()).unwrap().0, seed, batches);
     (disk, model)
 }
 
 /// Checks that the store equals the model, apart from the entries that it reports as damaged.
-fn check(store: &LogStore, model: &Model) {
+pub(crate) fn check(store: &LogStore, model: &Model) {
     let mut model = model.clone();
     for (group, index) in store.damaged_entries() {
         assert!(store.entries(group, index..index.next(), u64::MAX).is_err());
@@ -101,7 +91,7 @@ fn a_flipped_bit_in_the_journal_or_a_metadata_file_is_repaired() {
             });
             let (store, report) =
                 open_memory(&disk, repairing()).unwrap_or_else(|e| panic!("{name}, byte {at}: {e}"));
-            assert!(!report.doubt, "{name}, byte {at}");
+            assert_eq!(report.doubt, name == "MARKER", "{name}, byte {at}");
             repaired += store.damage_found();
             check(&store, &model);
         }
@@ -197,6 +187,38 @@ fn a_zeroed_end_of_the_journal_is_restored_in_doubt() {
     }
 }
 
+/// Its outline shows that the record was acknowledged, so it is no torn write.
+#[test]
+fn the_last_record_of_a_killed_store_is_restored() {
+    let disk = MemoryDisk::new();
+    let (store, _) = open_memory(&disk, repairing()).unwrap();
+    put(&store, vec![create(1)]).unwrap();
+    let (copied, copy) = std::sync::mpsc::channel();
+    let original = disk.clone();
+    store
+        .submit(of(vec![append(1, 1, 1, 1, 2000)]), Box::new(move |_| copied.send(original.copy()).unwrap()));
+    let disk = copy.recv().unwrap();
+    disk.damage(SEGMENT, |bytes| bytes[4096 + 1000..][..100].fill(0));
+    let (store, report) = open_memory(&disk, repairing()).unwrap();
+    assert!(report.doubt);
+    assert_eq!(store.damaged_entries(), [(GroupId(1), LogIndex(1))]);
+}
+
+#[test]
+fn a_lost_marker_and_a_second_file_are_repaired_together() {
+    let (disk, model) = stopped(3, 120);
+    disk.remove("MARKER").unwrap();
+    // A segment's header has its id at byte 24, and a live segment has an outline.
+    let is_live = |name: &str| disk.read(&format!("outline-{:08x}", disk.read(name).unwrap()[24])).is_some();
+    let names = disk.list().unwrap();
+    for name in names.iter().filter(|name| name.starts_with('C') || (name.starts_with('j') && is_live(name)))
+    {
+        let disk = disk.copy();
+        disk.damage(name, |bytes| bytes.iter_mut().skip(4096).take(4096).for_each(|byte| *byte = 0));
+        check(&open_memory(&disk, repairing()).unwrap_or_else(|e| panic!("{name}: {e}")).0, &model);
+    }
+}
+
 #[test]
 fn a_damaged_outline_does_not_vouch_for_the_end_of_the_journal() {
     let (disk, _) = killed(1, 5);
@@ -226,7 +248,7 @@ fn power_cuts_leave_outlines_that_raise_no_alarm() {
 }
 
 #[test]
-fn a_bit_in_a_large_command_is_not_guessed() {
+fn a_command_with_a_flipped_bit_is_lost() {
     let disk = MemoryDisk::new();
     let (store, _) = open_memory(&disk, repairing()).unwrap();
     put(&store, vec![create(1), append(1, 1, 1, 1, 2000)]).unwrap();
@@ -316,7 +338,7 @@ fn a_segment_that_lost_only_unused_space_is_extended() {
 
 /// Runs on the real sled.
 #[test]
-fn the_cold_tier_is_rebuilt_from_its_data_file_or_from_its_outline() {
+fn the_cold_tier_is_rebuilt_from_its_outline_with_all_its_commands() {
     let garble: fn(&mut Vec<u8>) = |bytes| *bytes = vec![0xa5; 100];
     let zero_block: fn(&mut Vec<u8>) = |bytes| bytes.iter_mut().take(4096).for_each(|b| *b = 0);
     let invert: fn(&mut Vec<u8>) = |bytes| {
@@ -325,8 +347,8 @@ fn the_cold_tier_is_rebuilt_from_its_data_file_or_from_its_outline() {
     };
     for (batches, file, damage, has_outline) in [
         (5, "db", garble, true),
-        (150, "conf", garble, false),
-        (150, "snap.FFFFFFFFFFFFFFFF", garble, false),
+        (150, "conf", garble, true),
+        (150, "snap.FFFFFFFFFFFFFFFF", garble, true),
         (150, "db", garble, true),
         (150, "db", zero_block, true),
         (150, "db", invert, true),
@@ -349,11 +371,11 @@ fn the_cold_tier_is_rebuilt_from_its_data_file_or_from_its_outline() {
         damage(&mut bytes);
         std::fs::write(cold.join(file), bytes).unwrap();
         let opened = LogStore::open(dir.path(), repairing());
-        assert_eq!(opened.is_ok(), has_outline || file != "db", "{file}: {opened:?}");
+        assert_eq!(opened.is_ok(), has_outline, "{file}: {opened:?}");
         assert_eq!(list("cold").len(), 1);
         if let Ok((store, report)) = opened {
             assert!(store.damage_found() > 0 && !report.doubt, "{file}");
-            check(&store, &model);
+            model.check(&store);
         }
     }
 }

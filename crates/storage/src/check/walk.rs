@@ -8,7 +8,7 @@ use pontoon_raft_core::confchange::{self, ConfigurationChange};
 use pontoon_raft_core::types::{Configuration, GroupId, HardState, LogIndex, ReplicaId, SnapshotMeta, Term};
 
 use crate::check::{Rule, Violation};
-use crate::records::{Base, EntryMark, Event, Recorded};
+use crate::records::{Base, EntryMark, Event, LOST_CRC, Recorded};
 
 /// Consecutive entries with the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -360,7 +360,9 @@ impl Walk<'_> {
             life.log.configurations.push((index, Arc::clone(new)));
         }
         life.log.entries.push_back(Some((mark.term, mark.crc)));
-        self.facts.appended.push(Seen { index, term: mark.term, crc: mark.crc });
+        if mark.crc != LOST_CRC {
+            self.facts.appended.push(Seen { index, term: mark.term, crc: mark.crc });
+        }
     }
 
     fn commit(&mut self, life: &mut ReplicaState, commit: LogIndex) {

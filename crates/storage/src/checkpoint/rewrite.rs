@@ -58,9 +58,10 @@ pub(super) fn on_request(shared: &Shared) -> Result<(), Failure> {
 }
 
 fn if_space_allows(shared: &Shared) -> Result<(), Failure> {
-    // The old and the new database both occupy disk space during the copy.
+    // The new database and its outline occupy disk space in addition to the old ones.
+    let copies = if shared.options.repair { 3 } else { 2 };
     let (free, live_bytes) = (shared.disk.free_bytes().unwrap_or(0), shared.cold.contents().bytes);
-    if free < 2 * live_bytes + shared.options.space_reserve_bytes {
+    if free < copies * live_bytes + shared.options.space_reserve_bytes {
         tracing::warn!(free, live_bytes, "not enough disk space to rewrite the cold tier; will retry");
         return Ok(());
     }
@@ -102,7 +103,7 @@ fn write(shared: &Shared, generation: u64) -> Result<NewGeneration<'_>, Failure>
     }
     let mut cold = place.open(generation).map_err(io("making a new cold tier"))?;
     if shared.options.repair {
-        cold = cold::outline::attach(&shared.disk, shared.journal, generation, cold);
+        cold = cold::outline::attach(&shared.outlines, generation, cold);
     }
     let mut new = NewGeneration {
         shared,
@@ -221,6 +222,7 @@ fn is_last(old: &Arc<dyn Cold>) -> bool {
 }
 
 fn remove(shared: &Shared, generation: u64) {
+    shared.outlines.settle(&cold::outline::file_name(generation));
     let removed: io::Result<()> = shared.cold.place.remove(generation);
     if let Err(e) = removed {
         tracing::warn!(error = %e, generation, "cannot remove an unused cold tier; the next opening will try again");

@@ -64,10 +64,8 @@ impl Salvage {
                 continue;
             }
             drop(state);
-            if !codec::correct_entry(&mut bytes, id, index) {
-                codec::make_placeholder(&mut bytes, id, index, term, place.shape);
-                self.lost.insert((id, index));
-            }
+            codec::make_placeholder(&mut bytes, id, index, term, place.shape);
+            self.lost.insert((id, index));
             return Ok(Some(bytes));
         }
     }

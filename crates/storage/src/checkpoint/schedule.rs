@@ -10,14 +10,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use pontoon_platform::sync::MutexGuard;
 use pontoon_platform::time::Instant;
 
-use crate::codec;
 use crate::damage::Part;
 use crate::journal::segment::Segment;
-use crate::state::{Pending, Shared, State};
+use crate::state::{Shared, State};
 
 /// Retry interval for a checkpoint or a repair that is blocked by a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,12 +49,7 @@ pub(super) struct Scheduler {
 /// Makes the writer leave a damaged segment even if the store is idle, by queueing an empty batch.
 fn leave_damaged_segment(shared: &Shared, state: &mut State) {
     if state.leaves_segment() && state.queue.is_empty() && !state.committing {
-        let mut bytes = Vec::new();
-        codec::encode_batch_begin(&mut bytes);
-        let bytes = Bytes::from(bytes);
-        let number = state.number(&bytes);
-        state.queue.push_back(Pending { number, bytes, entries: 0, may_wait: false, done: Box::new(|_| ()) });
-        shared.work.notify();
+        shared.queue_empty_batch(state);
     }
 }
 

@@ -4,15 +4,11 @@ use bytes::{Buf, Bytes};
 use pontoon_raft_core::types::{ENTRY_OVERHEAD_BYTES, Entry, EntryId, GroupId, LogIndex, Payload, Term};
 
 use super::primitive::{DecodeError, Decoder, put_configuration, put_u64};
-use super::syndrome::correct_bit;
 
 /// Size of an entry's header: crc u32, data length u32, term u64, id u128, kind u8.
 pub(crate) const ENTRY_HEAD: usize = 33;
 /// Exclusive limit on an entry's encoded size. The index stores the length in 30 bits.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 30;
-/// The size of the largest entry in which a flipped bit is corrected. Other damage in such an entry passes
-/// for one bit with a probability of about 2^-20, and a bad sector does not fit in it.
-pub(crate) const CORRECTABLE_BYTES_MAX: usize = 512;
 /// The error for an entry that [`make_placeholder`] has encoded.
 pub(crate) const PLACEHOLDER: DecodeError = DecodeError("the entry was lost with a damaged file");
 
@@ -144,12 +140,6 @@ pub(crate) fn checked_entry(bytes: &[u8], group: GroupId, index: LogIndex) -> Re
         u32::MAX => Err(PLACEHOLDER),
         _ => Err(DecodeError("the entry's checksum does not match")),
     }
-}
-
-/// Corrects a single flipped bit in a small entry. Returns whether it did.
-pub(crate) fn correct_entry(bytes: &mut [u8], group: GroupId, index: LogIndex) -> bool {
-    bytes.len() <= CORRECTABLE_BYTES_MAX
-        && correct_bit(bytes, |bytes| checked_entry(bytes, group, index).is_ok())
 }
 
 /// Turns the remains of a damaged entry into a placeholder: an entry with the right length, term and kind, and

@@ -17,19 +17,6 @@ pub fn flipped_bit(syndrome: u32, len: usize) -> Option<(usize, u8)> {
     })
 }
 
-/// Corrects one flipped bit in a small structure by trying each bit. Returns `false` and leaves `bytes`
-/// unchanged if no flip makes `is_valid` hold.
-pub(crate) fn correct_bit(bytes: &mut [u8], is_valid: impl Fn(&[u8]) -> bool) -> bool {
-    (0..bytes.len() * 8).any(|bit| {
-        bytes[bit / 8] ^= 1 << (bit % 8);
-        let is_corrected = is_valid(bytes);
-        if !is_corrected {
-            bytes[bit / 8] ^= 1 << (bit % 8);
-        }
-        is_corrected
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

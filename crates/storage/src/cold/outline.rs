@@ -1,93 +1,179 @@
-//! The outline of the cold tier: every batch that was applied to it, without the data of commands. Its header has the
-//! generation, and its frames are those of `plain.rs`.
+//! The outline of the cold tier: a copy of every batch that was applied to it. Its header has the generation, and its frames
+//! are those of `plain.rs`. An entry is not split into chunks, but stored under the key of its first one.
 //!
 //! The outline is synced with the database. Any prefix that includes the last checkpoint is therefore a state that the
 //! database could have had after a crash.
+//!
+//! An outline that release 0.3.0 has written has only the length and the header of each command. Opening the store
+//! replaces it.
 
-use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, PoisonError};
+use std::{io, mem};
 
 use pontoon_platform::sync::{Mutex, MutexGuard};
+use pontoon_raft_core::types::{GroupId, LogIndex};
 
-use crate::codec::{self, ENTRY_HEAD, Kind, LenAndKind};
+use crate::codec::{self, DecodeError, Decoder, LenAndKind};
 use crate::cold::{self, Changes, Cold, Key, Visit, plain};
 use crate::disk::Disk;
-use crate::outline::{self, Appender, Frames};
+use crate::outline::{self, Appender, FrameReader, Outlines, Sink};
 
-/// The first chunk of an entry starts with the entry's length.
-const LEN_BYTES: usize = 4;
+/// The size at which a copy of a whole database begins a new frame.
+const FRAME_BYTES: usize = 256 << 10;
 
 pub(crate) fn file_name(generation: u64) -> String {
     format!("{}cold-{generation:08x}", outline::PREFIX)
 }
 
-/// Returns the part of a value that the outline keeps, or `None` if it omits the key.
-fn outlined<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
-    match cold::parse_key(key) {
-        Ok(Key::Entry(_, _, 1..)) => None,
-        Ok(Key::Entry(..)) if value.get(LEN_BYTES + ENTRY_HEAD - 1) == Some(&(Kind::Command as u8)) => {
-            Some(&value[..LEN_BYTES + ENTRY_HEAD])
+/// Splits the value of an entry into the entry's length and the bytes that are there.
+fn split_entry(value: &[u8]) -> Result<(usize, &[u8]), DecodeError> {
+    let mut fields = Decoder::new(value);
+    Ok((fields.u32()? as usize, &value[fields.pos()..]))
+}
+
+fn is_whole_entry(value: &[u8]) -> bool {
+    split_entry(value).is_ok_and(|(len, bytes)| bytes.len() >= len)
+}
+
+/// Builds a frame from changes in key order, and joins the chunks of each entry.
+#[derive(Default)]
+struct Frame {
+    payload: Vec<u8>,
+    /// The key and the value of the entry whose further chunks may follow.
+    entry: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Frame {
+    fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
+        match (cold::parse_key(key), value) {
+            // A surplus chunk is left from a longer entry that was stored at this index before.
+            (Ok(Key::Entry(_, _, 1..)), Some(chunk)) => {
+                if let Some((first, joined)) = &mut self.entry
+                    && key.starts_with(first)
+                    && !is_whole_entry(joined)
+                {
+                    joined.extend_from_slice(chunk);
+                }
+            }
+            (Ok(Key::Entry(..)), Some(chunk)) => {
+                self.end_entry();
+                self.entry = Some((key.to_vec(), chunk.to_vec()));
+            }
+            _ => {
+                self.end_entry();
+                plain::put_change(&mut self.payload, key, value);
+            }
         }
-        _ => Some(value),
+    }
+
+    fn end_entry(&mut self) {
+        if let Some((key, value)) = self.entry.take() {
+            plain::put_change(&mut self.payload, &key, Some(&value));
+        }
+    }
+
+    fn encode(mut self) -> Vec<u8> {
+        self.end_entry();
+        let mut out = Vec::new();
+        outline::put_frame(&mut out, |out| out.extend_from_slice(&self.payload));
+        out
     }
 }
 
-/// The keys and values of an outline.
-pub(crate) struct Outline {
-    map: BTreeMap<Vec<u8>, Vec<u8>>,
-}
+/// An outline that is being read.
+pub(crate) struct Outline(FrameReader);
 
 impl Outline {
-    pub(crate) fn read(disk: &dyn Disk, journal: u64, generation: u64) -> Option<Self> {
-        let mut map = BTreeMap::new();
-        frames(disk, journal, generation)?.iter().try_for_each(|frame| plain::replay(frame, &mut map))?;
-        Some(Self { map })
+    pub(crate) fn open(disk: &dyn Disk, journal: u64, generation: u64) -> Option<Self> {
+        FrameReader::open(disk, &file_name(generation), &outline::header(journal, &[generation])).map(Self)
     }
 
-    /// Passes the contents of a new database to `apply`, in batches. The data of commands comes from `remains`, the damaged
-    /// database. A command that it cannot supply becomes a placeholder.
+    /// Passes the batches of a new database to `apply`. A command that the outline lacks comes from `remains`, the damaged
+    /// database, or else becomes a placeholder.
     pub(crate) fn restore(
-        self,
+        mut self,
         remains: Option<&dyn Cold>,
         mut apply: impl FnMut(Changes) -> io::Result<()>,
     ) -> io::Result<()> {
-        const BATCH_BYTES: usize = 256 << 10;
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let mut changes = Changes::default();
-        for (key, value) in self.map {
-            match cold::parse_key(&key).map_err(invalid)? {
-                Key::Contents => {}
-                Key::Entry(group, index, _) => {
-                    let mut fields = codec::Decoder::new(&value);
-                    let (len, kept) = (fields.u32().map_err(invalid)? as usize, &value[LEN_BYTES..]);
-                    let slot = codec::entry_slot(kept).map_err(invalid)?;
-                    if !(kept.len()..codec::ENTRY_BYTES_MAX).contains(&len) {
-                        return Err(invalid(codec::DecodeError("an entry's length is out of range")));
+        while let Some(frame) = self.0.next_payload()? {
+            let mut changes = Changes::default();
+            for (key, value) in plain::changes(&frame).ok_or(io::ErrorKind::InvalidData)? {
+                match (cold::parse_key(key).map_err(invalid)?, value) {
+                    (Key::Contents, _) => {}
+                    (_, None) => changes.remove(key.to_vec()),
+                    (Key::Entry(group, index, _), Some(value)) => {
+                        let bytes = restore_entry(value, group, index, remains).map_err(invalid)?;
+                        cold::put_entry(&mut changes, group, index, &bytes);
                     }
-                    let is_intact = |bytes: &Vec<u8>| {
-                        bytes.starts_with(kept) && codec::checked_entry(bytes, group, index).is_ok()
-                    };
-                    let stored = || cold::get_entry(remains?, group, index).ok()?.filter(is_intact);
-                    let bytes = Some(kept.to_vec()).filter(is_intact).or_else(stored).unwrap_or_else(|| {
-                        let (mut bytes, shape) = (kept.to_vec(), LenAndKind::new(len, slot.shape.kind()));
-                        codec::make_placeholder(&mut bytes, group, index, slot.term, shape);
-                        bytes
-                    });
-                    cold::put_entry(&mut changes, group, index, &bytes);
+                    (_, Some(value)) => changes.put(key.to_vec(), value.to_vec()),
                 }
-                _ => changes.put(key, value),
             }
-            if changes.bytes >= BATCH_BYTES {
-                apply(std::mem::take(&mut changes))?;
+            apply(changes)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the digest in the last batch, if the outline is intact and lacks no command.
+    fn digest(mut self) -> Option<Vec<u8>> {
+        let mut digest = None;
+        while let Some(frame) = self.0.next_payload().ok()? {
+            digest = None;
+            for (key, value) in plain::changes(&frame)? {
+                match (cold::parse_key(key).ok()?, value) {
+                    (Key::Contents, _) => digest = value.map(<[u8]>::to_vec),
+                    (Key::Entry(..), Some(value)) if !is_whole_entry(value) => return None,
+                    _ => {}
+                }
             }
         }
-        apply(changes)
+        digest.filter(|_| self.0.is_at_end())
     }
 }
 
-fn frames(disk: &dyn Disk, journal: u64, generation: u64) -> Option<Frames<1>> {
-    Frames::read(disk, &file_name(generation), journal).filter(|frames| frames.fields == [generation])
+fn restore_entry(
+    value: &[u8],
+    group: GroupId,
+    index: LogIndex,
+    remains: Option<&dyn Cold>,
+) -> Result<Vec<u8>, DecodeError> {
+    let (len, kept) = split_entry(value)?;
+    let slot = codec::entry_slot(kept)?;
+    if !(kept.len()..codec::ENTRY_BYTES_MAX).contains(&len) {
+        return Err(DecodeError("an entry's length is out of range"));
+    }
+    if kept.len() == len {
+        return Ok(kept.to_vec());
+    }
+    let stored = remains.and_then(|remains| cold::get_entry(remains, group, index).ok()?);
+    let is_intact =
+        |bytes: &Vec<u8>| bytes.starts_with(kept) && codec::checked_entry(bytes, group, index).is_ok();
+    Ok(stored.filter(is_intact).unwrap_or_else(|| {
+        let mut bytes = kept.to_vec();
+        codec::make_placeholder(&mut bytes, group, index, slot.term, LenAndKind::new(len, slot.shape.kind()));
+        bytes
+    }))
+}
+
+/// Writes all of `cold` as frames. The journal's id and the checkpoint's number come last, so that recovery rejects any prefix.
+fn copy(cold: &dyn Cold, write: Sink<'_>) -> io::Result<()> {
+    let (mut frame, mut last, mut written) = (Frame::default(), Frame::default(), Ok(()));
+    cold.scan(&mut |key, value| {
+        match cold::parse_key(key)? {
+            Key::Checkpoint | Key::Journal | Key::Contents => last.push(key, Some(value)),
+            Key::Entry(_, _, 1..) => frame.push(key, Some(value)),
+            _ => {
+                if frame.payload.len() >= FRAME_BYTES {
+                    let full = mem::take(&mut frame).encode();
+                    written = mem::replace(&mut written, Ok(())).and_then(|()| write(&full));
+                }
+                frame.push(key, Some(value));
+            }
+        }
+        Ok(())
+    })?;
+    written?;
+    [frame, last].into_iter().try_for_each(|frame| write(&frame.encode()))
 }
 
 /// A database together with its outline.
@@ -97,33 +183,17 @@ struct Outlined {
     appender: Mutex<Appender>,
 }
 
-/// Returns a database that keeps the outline of `cold` up to date. Writes the outline first, unless its last batch has the
-/// digest of `cold`. The caller must have verified that digest.
-pub(crate) fn attach(
-    disk: &Arc<dyn Disk>,
-    journal: u64,
-    generation: u64,
-    cold: Arc<dyn Cold>,
-) -> Arc<dyn Cold> {
-    let last_digest =
-        frames(&**disk, journal, generation).filter(|frames| frames.is_intact).and_then(|frames| {
-            let mut last = BTreeMap::new();
-            plain::replay(frames.iter().next_back()?, &mut last)?;
-            last.remove(&cold::contents_key())
-        });
-    let appender = if last_digest.is_some() && cold.get(&cold::contents_key()).ok() == Some(last_digest) {
-        Appender::resume(disk, file_name(generation))
+/// Returns a database that keeps the outline of `cold` up to date. Writes the outline first, unless it is a full copy of
+/// `cold`. The caller must have verified the digest of `cold`.
+pub(crate) fn attach(outlines: &Arc<Outlines>, generation: u64, cold: Arc<dyn Cold>) -> Arc<dyn Cold> {
+    let digest = Outline::open(&*outlines.disk, outlines.journal, generation).and_then(Outline::digest);
+    let appender = if digest.is_some() && cold.get(&cold::contents_key()).ok() == Some(digest) {
+        Appender::resume(outlines, file_name(generation))
     } else {
-        let (mut out, mut scanned) = (outline::header(journal, &[generation]), Ok(()));
-        outline::put_frame(&mut out, |out| {
-            scanned = cold.scan(&mut |key, value| {
-                if let Some(value) = outlined(key, value) {
-                    plain::put_change(out, key, Some(value));
-                }
-                Ok(())
-            });
-        });
-        Appender::replace(disk, file_name(generation), scanned.map(|()| out))
+        Appender::replace(outlines, file_name(generation), |write| {
+            write(&outline::header(outlines.journal, &[generation]))?;
+            copy(&*cold, write)
+        })
     };
     Arc::new(Outlined { cold, appender: Mutex::new(appender) })
 }
@@ -136,17 +206,10 @@ impl Outlined {
 
 impl Cold for Outlined {
     fn apply(&self, changes: Changes) -> io::Result<()> {
-        let mut frame = Vec::new();
-        outline::put_frame(&mut frame, |out| {
-            for (key, value) in changes.iter() {
-                match value.map(|value| outlined(key, value)) {
-                    Some(None) => {}
-                    value => plain::put_change(out, key, value.flatten()),
-                }
-            }
-        });
+        let mut frame = Frame::default();
+        changes.iter().for_each(|(key, value)| frame.push(key, value));
         self.cold.apply(changes)?;
-        self.appender().append(&frame);
+        self.appender().append(&frame.encode());
         Ok(())
     }
 

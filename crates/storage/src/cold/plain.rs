@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::codec::{self, Decoder};
 use crate::cold::{Changes, Cold, Visit};
+use crate::disk::unreadable::read_around_damage;
 use crate::disk::{Disk, DiskFile};
 use crate::outline::{put_frame, take_frame};
 
@@ -39,10 +40,16 @@ impl PlainCold {
             Err(e) => return Err(e),
         };
         let mut bytes = vec![0; file.len()? as usize];
-        file.read_at(0, &mut bytes)?;
+        read_around_damage(&mut bytes, |at, out| file.read_at(at, out))?;
         let mut state = State { map: BTreeMap::new(), end: 0, left_over: 0 };
         let mut frames = Decoder::new(&bytes);
-        while take_frame(&mut frames).and_then(|frame| replay(frame, &mut state.map)).is_some() {
+        while let Some(changes) = take_frame(&mut frames).and_then(changes) {
+            for (key, value) in changes {
+                match value {
+                    Some(value) => state.map.insert(key.to_vec(), value.to_vec()),
+                    None => state.map.remove(key),
+                };
+            }
             state.end = frames.pos() as u64;
         }
         state.left_over = bytes.len() - state.end as usize;
@@ -63,19 +70,17 @@ pub(super) fn put_change(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
     }
 }
 
-/// Applies the changes in the frame of a batch to `map`.
-pub(super) fn replay(frame: &[u8], map: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Option<()> {
-    let mut inside = Decoder::new(frame);
+/// A key with its new value, or with `None` if it is removed.
+type Change<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// Decodes the frame of a batch.
+pub(super) fn changes(frame: &[u8]) -> Option<Vec<Change<'_>>> {
+    let (mut inside, mut changes) = (Decoder::new(frame), Vec::new());
     while !inside.is_empty() {
-        let put = inside.flag().ok()?;
-        let key = inside.bytes().ok()?.to_vec();
-        if put {
-            map.insert(key, inside.bytes().ok()?.to_vec());
-        } else {
-            map.remove(&key);
-        }
+        let (is_put, key) = (inside.flag().ok()?, inside.bytes().ok()?);
+        changes.push((key, is_put.then(|| inside.bytes()).transpose().ok()?));
     }
-    Some(())
+    Some(changes)
 }
 
 impl Cold for PlainCold {

@@ -1,7 +1,9 @@
 //! The cold tier (the sled database) of an open store, with the digest of its contents. Each rewrite to
 //! reclaim space creates a separate database, called a *generation*.
 
+use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -12,7 +14,8 @@ use crate::cold::fingerprint::{Fingerprint, Hasher, Open};
 use crate::cold::plain::{self, PlainCold};
 use crate::cold::sled::{self, SledCold};
 use crate::cold::{self, Changes, Cold};
-use crate::disk::{Disk, RealDisk};
+use crate::disk::Disk;
+use crate::disk::unreadable::read_around_damage;
 
 /// Directory name of the first sled database. Each rewrite creates a new database (a generation), whose name
 /// has its number appended.
@@ -48,7 +51,8 @@ impl ColdLocation {
 
     /// Returns the name of the database with this generation number, for use in messages.
     pub(crate) fn name(&self, generation: u64) -> String {
-        self.path(generation).map_or_else(|| self.file_name(generation), |path| path.display().to_string())
+        let name = self.file_name(generation);
+        if self.disk.directory().is_some() { format!("{}/{name}", self.disk.place()) } else { name }
     }
 
     /// Returns whether the sled database with this generation number (its rewrite count) exists.
@@ -63,7 +67,7 @@ impl ColdLocation {
     /// ones.
     pub(crate) fn generations(&self) -> io::Result<Vec<u64>> {
         let names = match self.disk.directory() {
-            Some(dir) => std::fs::read_dir(dir)?
+            Some(dir) => fs::read_dir(dir)?
                 .map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default()))
                 .collect::<io::Result<Vec<_>>>()?,
             None => self.disk.list()?,
@@ -116,47 +120,58 @@ impl ColdLocation {
         }
     }
 
-    /// Copies a database into the directory `to` and opens the copy, because sled modifies any database that
-    /// it opens. On a simulated disk, which does not use sled, the database is opened in place and only read.
-    pub(crate) fn open_copy(&self, generation: u64, to: &Path) -> io::Result<Arc<dyn Cold>> {
-        let Some(from) = self.path(generation) else { return self.open(generation) };
-        copy_files(&from, &to.join(SLED_DIR))?;
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new(to)?);
-        Self::new(disk, self.cache_bytes).open(0)
+    /// Copies all sled databases into the directory `to`, with garbage for unreadable blocks.
+    pub(crate) fn copy_to(&self, to: &Path) -> io::Result<()> {
+        for generation in self.generations()? {
+            if let Some(from) = self.path(generation).filter(|from| from.is_dir()) {
+                read_files(&from, Some(&to.join(self.file_name(generation))))?;
+            }
+        }
+        Ok(())
     }
 
-    /// Creates the generation `to` from only the data of the generation `from`. When sled opens it, it rebuilds
-    /// its other files, `conf` and `snap.*`, and syncs the data.
-    pub(crate) fn copy_data(&self, from: u64, to: u64) -> io::Result<()> {
-        let (from, to) = self.path(from).zip(self.path(to)).ok_or(io::ErrorKind::Unsupported)?;
-        std::fs::create_dir(&to)?;
-        std::fs::copy(from.join("db"), to.join("db")).map(drop)
+    /// Returns whether a file of this sled database has an unreadable block. sled's errors do not distinguish that from a
+    /// failed write.
+    pub(crate) fn is_unreadable(&self, generation: u64) -> bool {
+        self.path(generation).is_some_and(|dir| matches!(read_files(&dir, None), Ok(false)))
     }
 
     /// Removes the sled database with this generation number (its rewrite count). It must not be open.
     pub(crate) fn remove(&self, generation: u64) -> io::Result<()> {
         crate::outline::remove(&*self.disk, &cold::outline::file_name(generation));
         match self.path(generation) {
-            Some(dir) => std::fs::remove_dir_all(dir)?,
+            Some(dir) => fs::remove_dir_all(dir)?,
             None => self.disk.remove(&self.file_name(generation))?,
         }
         self.disk.sync_names()
     }
 }
 
-/// Copies a directory recursively.
-fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
+/// Reads a directory recursively, and copies it if `to` is given. Returns whether all blocks were readable.
+fn read_files(from: &Path, to: Option<&Path>) -> io::Result<bool> {
+    const CHUNK_BYTES: usize = 1 << 20;
+    to.map_or(Ok(()), fs::create_dir_all)?;
+    let (mut is_readable, zeros) = (true, vec![0; CHUNK_BYTES]);
+    for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let kind = entry.file_type()?;
+        let (kind, to) = (entry.file_type()?, to.map(|to| to.join(entry.file_name())));
         if kind.is_dir() {
-            copy_files(&entry.path(), &to.join(entry.file_name()))?;
+            is_readable &= read_files(&entry.path(), to.as_deref())?;
         } else if kind.is_file() {
-            std::fs::copy(entry.path(), to.join(entry.file_name()))?;
+            let (file, copy) = (File::open(entry.path())?, to.map(File::create).transpose()?);
+            let len = file.metadata()?.len();
+            for start in (0..len).step_by(CHUNK_BYTES) {
+                let mut chunk = vec![0; (len - start).min(CHUNK_BYTES as u64) as usize];
+                is_readable &= read_around_damage(&mut chunk, |at, out| file.read_exact_at(out, start + at))?;
+                // sled's file is sparse, and its copy stays so.
+                if let Some(copy) = copy.as_ref().filter(|_| !zeros.starts_with(&chunk)) {
+                    copy.write_all_at(&chunk, start)?;
+                }
+            }
+            copy.map_or(Ok(()), |copy| copy.set_len(len))?;
         }
     }
-    Ok(())
+    Ok(is_readable)
 }
 
 /// The current sled database. Any thread may read it; only recovery and then the checkpoint thread write to

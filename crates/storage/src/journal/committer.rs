@@ -5,6 +5,7 @@
 //! switches.
 
 use std::io;
+use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
@@ -52,7 +53,6 @@ pub(crate) fn run(shared: &Shared, committer: &Mutex<Committer>) {
         for pending in round.drain(..) {
             (pending.done)(outcome.clone());
         }
-        flush_outline(committer);
     }
     if let Some(outline) = &mut committer.lock().unwrap_or_else(PoisonError::into_inner).outline {
         outline.sync();
@@ -137,22 +137,6 @@ pub(crate) fn commit(committer: &Mutex<Committer>, round: &[Pending]) -> Result<
     })
 }
 
-/// Writes the outline of the committed records. Call it after their callbacks, so that no client waits for it.
-pub(crate) fn flush_outline(committer: &Mutex<Committer>) {
-    let Committer { shared, outline: Some(outline), .. } =
-        &mut *committer.lock().unwrap_or_else(PoisonError::into_inner)
-    else {
-        return;
-    };
-    // A write that hangs here delays the next group commit, so it counts as a stalled disk.
-    shared.counters.round_began.store(shared.micros() + 1, Relaxed);
-    let critical = outline.flush();
-    shared.counters.round_began.store(0, Relaxed);
-    if let Some(file) = critical {
-        shared.lock().sync_outline_soon(file);
-    }
-}
-
 /// Backpressure: returns how long to delay a group commit when checkpoints have fallen behind. Without it,
 /// sustained load above the checkpoint rate would grow the journal without bound. At two segments over the
 /// limit, writes are throttled to the checkpoint rate, and each further segment divides that rate by four.
@@ -195,9 +179,16 @@ impl Committer {
 
     fn commit(&mut self, round: &[Pending]) -> Result<(), StoreFailed> {
         let shared = Arc::clone(&self.shared);
-        let (failed, too_many, leaves_segment) = {
-            let state = shared.lock();
-            (state.failed.clone(), state.excess_segments(&shared.options), state.leaves_segment())
+        let (failed, too_many, leaves_segment, outlined_to) = {
+            let mut state = shared.lock();
+            let outlined_to =
+                mem::take(&mut state.wants_outline).then(|| state.newest_segment().last_batch_at());
+            (
+                state.failed.clone(),
+                state.excess_segments(&shared.options),
+                state.leaves_segment(),
+                outlined_to,
+            )
         };
         shared.background.note_request();
         // Sleep before starting to time the write, so that throttling is not mistaken for a slow disk.
@@ -205,6 +196,10 @@ impl Committer {
             thread::sleep(rest);
         }
         shared.counters.round_began.store(shared.micros() + 1, Relaxed);
+        if let Some(last_batch_at) = outlined_to.filter(|_| failed.is_none()) {
+            let appender = outline::rewrite(&shared.outlines, &self.segment, last_batch_at);
+            self.outline = Some(outline::Writer::new(appender));
+        }
         let outcome = failed.map_or_else(|| self.write(round, leaves_segment), Err);
         shared.counters.round_began.store(0, Relaxed);
         let mut state = shared.lock();
@@ -255,11 +250,13 @@ impl Committer {
         counters.last_sync_micros.store(micros, Relaxed);
         counters.sync_micros_max.fetch_max(micros, Relaxed);
 
-        if let Some(outline) = &mut self.outline {
-            outline.push(first_batch, round.iter().map(|pending| &pending.bytes[..]));
-        }
+        let batches = round.iter().map(|pending| &pending.bytes[..]);
+        let unsynced = self.outline.as_mut().and_then(|outline| outline.append(first_batch, batches));
 
         let mut state = shared.lock();
+        if let Some(file) = unsynced {
+            state.sync_outline_soon(file);
+        }
         assert_eq!(first_batch, state.durable + 1, "batches become durable in order");
         let live = state.segments.get_mut(&self.segment.id).expect("the segment being written is live");
         debug_assert_eq!(live.next_batch(), first_batch, "a segment has the offset of each of its batches");
@@ -342,7 +339,7 @@ impl Committer {
         shared.segment.store(spare.id, Relaxed);
         drop(state);
         if let Some(outline) = &mut self.outline
-            && let Some(finished) = outline.switch_to(&shared.disk, shared.journal, &spare)
+            && let Some(finished) = outline.switch_to(&shared.outlines, &spare)
         {
             shared.lock().sync_outline_soon(finished);
         }

@@ -5,17 +5,18 @@
 //! frame  = first batch u64, batches u32, body length u32, part*                one for each record
 //! part   = length u32, bytes of the body, length u32 of the command's data that follows them
 //! ```
-//! A record is outlined after its sync, so the journal is never rightly shorter than its outline.
+//! A record is outlined after its sync, so the journal is never rightly shorter than its outline. It is outlined before its
+//! acknowledgement, so the outline of a killed process has every acknowledged record.
 
 use std::io;
 use std::mem;
 use std::sync::Arc;
 
 use crate::codec::{self, Decoder, ENTRY_HEAD, Item, Kind};
-use crate::disk::{Disk, DiskFile};
+use crate::disk::Disk;
 use crate::journal::record::{self, Found, HEAD_BYTES};
 use crate::journal::segment::{self, RECORDS_AT, Segment};
-use crate::outline::{self, Appender, Frames};
+use crate::outline::{self, Appender, Frames, NamedFile, Outlines};
 
 /// The capacity that the buffer of frames keeps between group commits.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -144,83 +145,77 @@ impl Outline {
     }
 }
 
-/// Returns the first and the last batch of the newest record that any outline has.
-pub(crate) fn last_record(disk: &dyn Disk, journal: u64, start: u32) -> Option<(u64, u64)> {
-    list(disk, start).ok()?.into_iter().rev().find_map(|id| {
-        Outline::read(disk, journal, id)?.records().last().map(|last| (last.first_batch, last.last_batch))
-    })
+/// Returns the last batch that any outline has, or 0.
+pub(crate) fn last_batch(disk: &dyn Disk, journal: u64, start: u32) -> u64 {
+    let last = |id| Some(Outline::read(disk, journal, id)?.records().last()?.last_batch);
+    list(disk, start).unwrap_or_default().into_iter().rev().find_map(last).unwrap_or(0)
 }
 
 /// Returns the outline of a segment that recovery has verified, and writes it first unless it has exactly the segment's
 /// records. `last_batch_at` is the offset of the segment's last batch, or 0.
-pub(crate) fn complete(
-    disk: &Arc<dyn Disk>,
-    journal: u64,
-    segment: &Segment,
-    last_batch_at: u64,
-) -> Appender {
-    let is_complete = Outline::read(&**disk, journal, segment.id).is_some_and(|outline| {
+pub(crate) fn complete(outlines: &Arc<Outlines>, segment: &Segment, last_batch_at: u64) -> Appender {
+    let is_complete = Outline::read(&*outlines.disk, outlines.journal, segment.id).is_some_and(|outline| {
         let last = outline.records().last().map_or(0..1, |last| last.at as u64..last.end() as u64);
         outline.is_intact() && outline.segment_name() == segment.name && last.contains(&last_batch_at)
     });
     if is_complete {
-        return Appender::resume(disk, file_name(segment.id));
+        Appender::resume(outlines, file_name(segment.id))
+    } else {
+        rewrite(outlines, segment, last_batch_at)
     }
-    let mut bytes = vec![0; segment.bytes as usize];
-    let contents = segment.file.read_at(0, &mut bytes).map(|()| {
-        let (mut out, mut at) = (header(journal, segment), RECORDS_AT as usize);
+}
+
+/// Writes the outline of a segment from its records, which must be intact up to the offset `last_batch_at`.
+pub(crate) fn rewrite(outlines: &Arc<Outlines>, segment: &Segment, last_batch_at: u64) -> Appender {
+    Appender::replace(outlines, file_name(segment.id), |write| {
+        let mut bytes = vec![0; segment.bytes as usize];
+        segment.file.read_at(0, &mut bytes)?;
+        let (mut out, mut at) = (header(outlines.journal, segment), RECORDS_AT as usize);
         while let Found::Record(head) = record::parse_at(&bytes, at, segment.id.into()) {
             let body = &bytes[at + HEAD_BYTES..][..head.body_len as usize];
             put_record(&mut out, head.first_batch, [body].into_iter());
             at += head.stride();
         }
-        out
-    });
-    Appender::replace(disk, file_name(segment.id), contents)
+        if at as u64 <= last_batch_at {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "its segment is damaged"));
+        }
+        write(&out)
+    })
 }
 
 /// Outlines the records of the segment that is being written.
 #[derive(Debug)]
 pub(crate) struct Writer {
     appender: Appender,
-    /// The frames that are not in the file yet.
     buffer: Vec<u8>,
-    /// Whether `buffer` has a term, a vote or a configuration.
-    is_critical: bool,
 }
 
 impl Writer {
     pub(crate) fn new(appender: Appender) -> Self {
-        Self { appender, buffer: Vec::new(), is_critical: false }
+        Self { appender, buffer: Vec::new() }
     }
 
-    /// Buffers the outline of a durable record that consists of `batches`.
-    pub(crate) fn push<'a>(&mut self, first_batch: u64, batches: impl Iterator<Item = &'a [u8]>) {
-        self.is_critical |= put_record(&mut self.buffer, first_batch, batches);
-    }
-
-    /// Writes the buffered frames, which then outlive the process. Returns the file if it should be synced soon.
-    pub(crate) fn flush(&mut self) -> Option<Arc<dyn DiskFile>> {
+    /// Writes the outline of a durable record that consists of `batches`. Returns the file if it should be synced soon,
+    /// because the record has a term, a vote or a configuration.
+    pub(crate) fn append<'a>(
+        &mut self,
+        first_batch: u64,
+        batches: impl Iterator<Item = &'a [u8]>,
+    ) -> Option<NamedFile> {
+        let is_critical = put_record(&mut self.buffer, first_batch, batches);
         self.appender.append(&self.buffer);
         self.buffer.clear();
         self.buffer.shrink_to(BUFFER_BYTES_MAX);
-        mem::take(&mut self.is_critical).then(|| self.appender.file()).flatten()
+        is_critical.then(|| self.appender.file()).flatten()
     }
 
     /// Starts the outline of the next segment. Returns the file of the previous one, which should be synced soon.
-    pub(crate) fn switch_to(
-        &mut self,
-        disk: &Arc<dyn Disk>,
-        journal: u64,
-        segment: &Segment,
-    ) -> Option<Arc<dyn DiskFile>> {
-        self.flush();
-        let next = Appender::create(disk, file_name(segment.id), &header(journal, segment));
+    pub(crate) fn switch_to(&mut self, outlines: &Arc<Outlines>, segment: &Segment) -> Option<NamedFile> {
+        let next = Appender::create(outlines, file_name(segment.id), &header(outlines.journal, segment));
         mem::replace(&mut self.appender, next).file()
     }
 
     pub(crate) fn sync(&mut self) {
-        self.flush();
         self.appender.sync();
     }
 }

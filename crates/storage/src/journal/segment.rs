@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use crate::codec::{self, Decoder};
+use crate::disk::unreadable::read_around_damage;
 use crate::disk::{Disk, DiskFile};
-use crate::journal::record::HEAD_BYTES;
+use crate::journal::record::{HEAD_BYTES, Head};
 
 /// Offset of the first record. The page before it holds the segment header.
 pub(crate) const RECORDS_AT: u64 = 4096;
@@ -96,6 +97,30 @@ pub(crate) fn file_name(number: u64) -> String {
 pub(crate) fn file_number(name: &str) -> Option<u64> {
     let number = u64::from_str_radix(name.strip_prefix("journal-")?.strip_suffix(".seg")?, 16).ok()?;
     (number < u64::MAX && file_name(number) == name).then_some(number)
+}
+
+/// Lists the names of the segment files.
+pub(crate) fn names(disk: &dyn Disk) -> io::Result<Vec<String>> {
+    Ok(disk.list()?.into_iter().filter(|name| file_number(name).is_some()).collect())
+}
+
+/// The start of a segment file that may be damaged.
+pub(crate) struct Start {
+    pub(crate) header: Header,
+    /// The header of the first record, if it is intact.
+    pub(crate) first: Option<Head>,
+}
+
+impl Start {
+    pub(crate) fn read(file: &dyn DiskFile) -> io::Result<Self> {
+        let mut bytes = [0; RECORDS_AT as usize + HEAD_BYTES];
+        if file.len()? < bytes.len() as u64 {
+            return Ok(Self { header: Header::Bad, first: None });
+        }
+        read_around_damage(&mut bytes, |at, out| file.read_at(at, out))?;
+        let header = parse_header(&bytes[..HEADER_BYTES]).unwrap_or(Header::Bad);
+        Ok(Self { header, first: Head::decode(&bytes[RECORDS_AT as usize..]) })
+    }
 }
 
 pub(crate) fn encode_header(journal: u64, id: u32, bytes: u64) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! A background thread keeps one preallocated journal segment, a *spare*, ready. The writer thus never
 //! zero-fills a file, and a full disk is detected while there is still space to write. The thread also polls
 //! free space, because other processes can fill the disk, replaces damaged spares and metadata files, and
-//! syncs the journal's outlines.
+//! syncs the journal's outlines or writes them again.
 
 use std::io;
 use std::mem;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::background::Priority;
 use crate::damage::Part;
 use crate::journal::segment::{self, Segment};
+use crate::outline_retry::Retry;
 use crate::space::{self, Space};
 use crate::state::{Shared, SpareError, State};
 
@@ -29,11 +30,11 @@ const RETIRED_MAX: usize = 2;
 /// The main loop of the thread that preallocates journal segments. Runs until the writer thread has exited,
 /// because the writer may still need a segment during shutdown.
 pub(crate) fn run(shared: &Shared, mut next_file: u64) {
-    let mut newest = 0;
+    let (mut newest, mut outline_retry) = (0, Retry::default());
     loop {
         let Some(job) = wait_for_work(shared, &mut newest) else { return };
         if let Some(reached) = job.reached
-            && let Err(e) = shared.marker.update(&*shared.disk, |m| m.reached = m.reached.max(reached))
+            && let Err(e) = shared.marker.update(&*shared.disk, |m| shared.advance_reached(m, reached))
         {
             // If the disk is full or unwritable, keep the old `MARKER` file. The durable batch that it
             // records is older, but still valid.
@@ -57,6 +58,7 @@ pub(crate) fn run(shared: &Shared, mut next_file: u64) {
             tracing::warn!(error = %e, "cannot sync an outline");
         }
         poll_free_space(shared);
+        outline_retry.poll(shared);
     }
 }
 
@@ -65,7 +67,11 @@ fn sync_outlines(shared: &Shared) -> io::Result<()> {
     if files.is_empty() {
         return Ok(());
     }
-    files.iter().try_for_each(|file| file.sync())?;
+    for (name, file) in files {
+        if let Err(error) = file.sync() {
+            shared.outlines.abandon(&name, &error);
+        }
+    }
     shared.disk.sync_names()
 }
 

@@ -4,14 +4,21 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use super::{GroupLog, LogStore};
 use crate::damage::Damage;
+use crate::outline_retry;
 use crate::scrub::{self, Scrub};
 
 impl LogStore {
-    /// Returns the damage that is not repaired yet. The store replaces damaged files in the background. The
-    /// caller must remove the [damaged entries](Self::damaged_entries).
+    /// Returns the damage that is not repaired yet, and the outlines that cannot be written. The store replaces such
+    /// files in the background. The caller must remove the [damaged entries](Self::damaged_entries).
     pub fn damage(&self) -> Vec<Damage> {
+        let unwritten =
+            outline_retry::unwritten(&self.inner.shared).into_iter().map(|(file, error)| Damage {
+                file,
+                what: format!("it cannot be written, so this part of the log has no second copy: {error}"),
+                groups: Vec::new(),
+            });
         let state = &mut *self.inner.shared.lock();
-        state.damage.report(&state.groups)
+        state.damage.report(&state.groups).into_iter().chain(unwritten).collect()
     }
 
     /// Returns the number of times that damage was found, including during recovery. A file counts once until

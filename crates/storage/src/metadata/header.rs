@@ -111,6 +111,13 @@ impl Header {
         }
     }
 
+    /// Writes `HEADER` and its copy, unless they are intact.
+    pub(crate) fn restore_files(&self, disk: &dyn Disk) -> std::io::Result<()> {
+        let is_intact = |name| Self::read_file(disk, name).is_ok_and(|found| found.as_ref() == Some(self));
+        let mut damaged = [FILE, COPY].into_iter().filter(|name| !is_intact(*name));
+        damaged.try_for_each(|name| disk::replace_small(disk, name, &self.encode()))
+    }
+
     pub(crate) fn write(&self, disk: &dyn Disk, with_copy: bool) -> std::io::Result<()> {
         files(with_copy).iter().try_for_each(|name| disk::replace_small(disk, name, &self.encode()))
     }

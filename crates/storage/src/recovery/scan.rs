@@ -46,7 +46,7 @@ impl Files {
             let Some(number) = segment::file_number(&name) else { continue };
             files.highest_number = files.highest_number.max(number);
             let file = disk.open(&name).map_err(OpenError::io("open", &name))?;
-            let header = segment::read_header(&*file).map_err(OpenError::io("read", &name))?;
+            let header = segment::read_header(&*file).map_err(OpenError::read(&name, 0))?;
             let len = file.len().map_err(OpenError::io("read", &name))?;
             files.add(name, file, header, len, marker)?;
         }
@@ -129,8 +129,6 @@ pub(crate) struct Replayed<'a> {
     pub(crate) batch: u64,
     /// Offset of the batch in the record's body.
     pub(crate) batch_at: u32,
-    /// Offset of the record's body in the segment.
-    pub(crate) body_at: u32,
     pub(crate) file: &'a str,
     /// The record's body. Entry offsets are relative to its start.
     pub(crate) body: &'a [u8],
@@ -158,7 +156,7 @@ struct End {
 pub(crate) fn run(
     files: &Files,
     marker: &Marker,
-    mut apply: impl FnMut(Replayed<'_>) -> Result<(), OpenError>,
+    mut apply: impl FnMut(Replayed<'_>),
 ) -> Result<Scanned, OpenError> {
     check_headerless(files, marker)?;
     let mut segment = files.by_id.get(&marker.start_segment).ok_or_else(|| OpenError::MissingFile {
@@ -254,20 +252,20 @@ fn read_whole(segment: &Segment, bytes: &mut Vec<u8>) -> Result<(), OpenError> {
         // Unlike `resize`, this takes zeroed memory from the allocator, and is fast in a debug build too.
         *bytes = vec![0; segment.bytes as usize];
     }
-    segment.file.read_at(0, bytes).map_err(OpenError::io("read", &segment.name))
+    segment.file.read_at(0, bytes).map_err(OpenError::read(&segment.name, 0))
 }
 
 /// Parses a segment's first record without reading the rest of the file.
 fn first_record(segment: &Segment) -> Result<Found, OpenError> {
     let mut head_bytes = [0; HEAD_BYTES];
-    segment.file.read_at(RECORDS_AT, &mut head_bytes).map_err(OpenError::io("read", &segment.name))?;
+    segment.file.read_at(RECORDS_AT, &mut head_bytes).map_err(OpenError::read(&segment.name, RECORDS_AT))?;
     let room = (segment.bytes - RECORDS_AT) as usize;
     let len = match Head::decode(&head_bytes) {
         Some(head) => head.stride().min(room),
         None => HEAD_BYTES,
     };
     let mut bytes = vec![0; len];
-    segment.file.read_at(RECORDS_AT, &mut bytes).map_err(OpenError::io("read", &segment.name))?;
+    segment.file.read_at(RECORDS_AT, &mut bytes).map_err(OpenError::read(&segment.name, RECORDS_AT))?;
     Ok(record::parse_at(&bytes, 0, u64::from(segment.id)))
 }
 
@@ -275,7 +273,7 @@ fn scan_segment(
     live: &mut LiveSegment,
     bytes: &[u8],
     next_batch: &mut u64,
-    apply: &mut impl FnMut(Replayed<'_>) -> Result<(), OpenError>,
+    apply: &mut impl FnMut(Replayed<'_>),
 ) -> Result<End, OpenError> {
     let segment = Arc::clone(&live.segment);
     let mut offset = RECORDS_AT as usize;
@@ -306,7 +304,7 @@ fn replay_record(
     body: &[u8],
     body_at: u32,
     next_batch: &mut u64,
-    apply: &mut impl FnMut(Replayed<'_>) -> Result<(), OpenError>,
+    apply: &mut impl FnMut(Replayed<'_>),
 ) -> Result<(), OpenError> {
     let first = *next_batch;
     let segment = Arc::clone(&live.segment);
@@ -335,7 +333,7 @@ fn replay_record(
             return Err(damaged("a change precedes the first batch"));
         }
         let batch = *next_batch - 1;
-        apply(Replayed { batch, batch_at, body_at, file: &segment.name, body, item })?;
+        apply(Replayed { batch, batch_at, file: &segment.name, body, item });
     }
     if *next_batch == first { Err(damaged("the record holds no batch")) } else { Ok(()) }
 }
@@ -350,7 +348,7 @@ fn check_headerless(files: &Files, marker: &Marker) -> Result<(), OpenError> {
         while at < segment.bytes {
             let len = (segment.bytes - at).min(window.len() as u64) as usize;
             let bytes = &mut window[..len];
-            segment.file.read_at(at, bytes).map_err(OpenError::io("read", &segment.name))?;
+            segment.file.read_at(at, bytes).map_err(OpenError::read(&segment.name, at))?;
             for (offset, head) in heads(bytes) {
                 if head.segment >= u64::from(marker.start_segment)
                     && !files.by_id.contains_key(&u32::try_from(head.segment).unwrap_or(u32::MAX))

@@ -112,6 +112,13 @@ pub(crate) fn small() -> Options {
     options
 }
 
+/// Like `small`, with outlines and repairs.
+pub(crate) fn repairing() -> Options {
+    let mut options = small();
+    options.repair = true;
+    options
+}
+
 /// Like `small`, but the sled database is rewritten only once its file has outgrown its initial 8 MiB.
 pub(crate) fn small_sled() -> Options {
     let mut options = small();

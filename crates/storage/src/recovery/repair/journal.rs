@@ -1,139 +1,208 @@
-//! Repairs of journal segments before recovery: their headers, their lengths and flipped bits.
+//! Replaces damaged journal segments. Their records are rebuilt from their outlines, and a command whose data is damaged
+//! becomes a placeholder.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
 
 use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use super::Repair;
-use crate::codec::{self, Decoder, ENTRY_HEAD, Item, Kind, Slot};
-use crate::disk::DiskFile;
+use crate::codec::{self, Decoder, Item};
+use crate::disk;
+use crate::disk::unreadable::read_around_damage;
+use crate::journal::outline::{self, Outline, Record};
 use crate::journal::record::{self, Found, HEAD_BYTES, Head};
-use crate::journal::segment::{self, RECORDS_AT};
-use crate::metadata::marker::Marker;
+use crate::journal::segment::{self, RECORDS_AT, Start};
+
+/// The contents of a segment's file, with zeros for a missing part and garbage for unreadable blocks.
+struct Image {
+    name: String,
+    bytes: Vec<u8>,
+    /// The length of the file.
+    len: u64,
+    is_readable: bool,
+}
+
+/// The state of a pass over the segments, from the newest to the oldest.
+struct Pass {
+    /// The number for the name of the next new file.
+    next_number: u64,
+    /// Whether no segment so far has a record.
+    is_at_end: bool,
+    /// Whether the store's last run has written the outlines. An earlier release runs without them, and leaves them as they
+    /// are.
+    are_outlines_current: bool,
+}
 
 impl Repair<'_> {
     pub(super) fn journal(&mut self) -> io::Result<()> {
-        let Ok(Some(marker)) = Marker::read(self.disk) else { return Ok(()) };
-        let start = u64::from(marker.start_segment);
-        let (mut needed, mut headerless) = (BTreeMap::new(), Vec::new());
-        for name in self.segment_names()? {
-            let file = self.disk.open(&name)?;
-            match segment::read_header(&*file)? {
-                segment::Header::Good { journal, id, bytes } if journal == marker.journal => {
-                    if id >= start {
-                        needed.insert(id, (name, file, bytes));
-                    } else if bytes != file.len()? {
-                        self.disk.remove(&name)?;
-                        self.repaired(&name, "deleted it, because it held no live data");
+        let (journal, start) = (self.marker.journal, self.marker.start_segment);
+        let names = segment::names(self.disk)?;
+        // The file of each needed segment, with its size if its header is intact.
+        let (mut needed, mut headerless, mut unused) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        for name in names.iter().cloned() {
+            let Start { header, first } = Start::read(&*self.disk.open(&name)?)?;
+            match header {
+                segment::Header::Good { journal: own, id, bytes } if own == journal => {
+                    match segment::id(id) {
+                        Some(id) if id >= start => drop(needed.insert(id, (name, Some(bytes)))),
+                        Some(_) => unused.push((name, bytes)),
+                        None => {}
                     }
                 }
-                segment::Header::Bad => headerless.push((name, file)),
+                segment::Header::Bad => drop(headerless.insert(name, first)),
                 _ => {}
             }
         }
-        for (name, file) in headerless {
-            // Each record names its segment.
-            if let Some(head) = first_head(&*file)
-                && let Some(id) = segment::id(head.segment)
-                && head.segment >= start
-                && !needed.contains_key(&head.segment)
-            {
-                let bytes = file.len()?;
-                file.write_at(0, &segment::encode_header(marker.journal, id, bytes))?;
-                file.sync()?;
-                self.repaired(&name, "rebuilt its header from its first record");
-                needed.insert(head.segment, (name, file, bytes));
+        // Each record names its segment, and each outline its file.
+        for (name, first) in &headerless {
+            if let Some(id) = first.and_then(|head| segment::id(head.segment)).filter(|id| *id >= start) {
+                needed.entry(id).or_insert_with(|| (name.clone(), None));
             }
         }
-        for (id, (name, file, bytes)) in &needed {
-            let is_complete = self.records(name, &**file, *id)?;
-            let len = file.len()?;
-            if is_complete && len < *bytes && u32::try_from(*bytes).is_ok() {
-                segment::zero(&**file, len..*bytes)?;
-                self.repaired(name, "restored the unused space that was truncated");
+        for id in outline::list(self.disk, start)? {
+            if !needed.contains_key(&id)
+                && let Some(name) = Outline::read(self.disk, journal, id).map(|it| it.segment_name())
+                && (headerless.contains_key(&name) || !names.contains(&name))
+                && needed.values().all(|(other, _)| *other != name)
+            {
+                needed.insert(id, (name, None));
+            }
+        }
+        headerless.retain(|name, _| needed.values().all(|(other, _)| other != name));
+        let all_names = names.iter().chain(needed.values().map(|(name, _)| name));
+        let mut pass = Pass {
+            next_number: all_names.filter_map(|name| segment::file_number(name)).max().unwrap_or(0) + 1,
+            is_at_end: true,
+            are_outlines_current: outline::last_batch(self.disk, journal, start) > self.marker.reached,
+        };
+        for (id, (name, size)) in needed.into_iter().rev() {
+            self.segment(&mut pass, id, name, size)?;
+        }
+        for (name, size) in unused {
+            let file = self.disk.open(&name)?;
+            if file.len()? != size || !read_around_damage(&mut [0], |at, out| file.read_at(at, out))? {
+                self.disk.remove(&name)?;
+                self.repaired(&name, "deleted, because it holds no live data");
+            }
+        }
+        // Recovery searches these files for records.
+        for name in headerless.into_keys() {
+            let image = self.read(name, None)?;
+            if !image.is_readable {
+                self.replace(&mut pass, &image, "replaced, because it has unreadable blocks")?;
             }
         }
         Ok(())
     }
 
-    /// Corrects the flipped bits of a segment's records in place. Returns whether the records lead up to an end marker.
-    fn records(&mut self, name: &str, file: &dyn DiskFile, id: u64) -> io::Result<bool> {
-        let mut bytes = vec![0; file.len()? as usize];
-        file.read_at(0, &mut bytes)?;
-        let mut at = RECORDS_AT as usize;
-        loop {
-            match record::parse_at(&bytes, at, id) {
-                Found::End => return Ok(at + HEAD_BYTES <= bytes.len()),
-                Found::Record(head) => at += head.stride(),
-                Found::Bad(_) => {
-                    let Some(changed) = correct_record(&mut bytes, at, id) else { return Ok(false) };
-                    file.write_at(changed.start as u64, &bytes[changed])?;
-                    file.sync()?;
-                    self.repaired(name, "corrected a flipped bit");
+    /// Reads a file as if it had `size` bytes.
+    fn read(&self, name: String, size: Option<u64>) -> io::Result<Image> {
+        let file = match self.disk.open(&name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            file => Some(file?),
+        };
+        let len = file.as_ref().map_or(Ok(0), |file| file.len())?;
+        let size = u32::try_from(size.unwrap_or(len)).map_err(|_| io::ErrorKind::InvalidData)?;
+        let mut bytes = vec![0; size as usize];
+        let present = &mut bytes[..len.min(size.into()) as usize];
+        let is_readable =
+            file.map_or(Ok(true), |file| read_around_damage(present, |at, out| file.read_at(at, out)))?;
+        Ok(Image { name, bytes, len, is_readable })
+    }
+
+    /// Replaces a file atomically. As at run time, nothing of an unreadable file is used again, not even its name.
+    fn replace(&mut self, pass: &mut Pass, image: &Image, how: &'static str) -> io::Result<()> {
+        disk::replace_small(self.disk, &image.name, &image.bytes)?;
+        if !image.is_readable {
+            self.disk.rename(&image.name, &segment::file_name(pass.next_number))?;
+            self.disk.sync_names()?;
+            pass.next_number += 1;
+        }
+        self.repaired(&image.name, how);
+        Ok(())
+    }
+
+    /// Repairs the segment `id` as far as possible. Recovery reports any damage that remains.
+    fn segment(&mut self, pass: &mut Pass, id: u32, name: String, size: Option<u64>) -> io::Result<()> {
+        let outline = Outline::read(self.disk, self.marker.journal, id)
+            .filter(|outline| size.is_none_or(|size| size == outline.segment_bytes()));
+        let mut image = self.read(name, size.or_else(|| outline.as_ref().map(Outline::segment_bytes)))?;
+        let (bytes, mut lost) = (&mut image.bytes, Vec::new());
+        if bytes.len() < RECORDS_AT as usize + HEAD_BYTES {
+            return Ok(());
+        }
+        let (mut outlined_end, mut restored_end) = (RECORDS_AT as usize, None);
+        for record in outline.iter().flat_map(Outline::records) {
+            match record::parse_at(bytes, record.at, id.into()) {
+                Found::Record(head)
+                    if (head.first_batch, head.body_len) == (record.first_batch, record.body_len) => {}
+                // A release without outlines has written other records here.
+                Found::Record(_) => return Err(io::ErrorKind::InvalidData.into()),
+                Found::End | Found::Bad(_) => {
+                    lost.extend(restore(bytes, id, &record).ok_or(io::ErrorKind::InvalidData)?);
+                    restored_end = Some(record.end());
                 }
             }
+            outlined_end = record.end();
+        }
+        let mut end = outlined_end;
+        while let Found::Record(head) = record::parse_at(bytes, end, id.into()) {
+            end += head.stride();
+        }
+        let is_at_end = pass.is_at_end;
+        pass.is_at_end &= end == RECORDS_AT as usize;
+        let header = segment::encode_header(self.marker.journal, id, bytes.len() as u64);
+        let is_file_intact =
+            image.is_readable && image.len == bytes.len() as u64 && bytes.starts_with(&header);
+        let is_end_damaged = record::parse_at(bytes, end, id.into()) != Found::End;
+        if is_end_damaged && is_at_end && self.marker.clean {
+            // `MARKER` has the last batch of a clean shutdown, so recovery notices if this is more than garbage.
+            bytes[end..end + HEAD_BYTES].fill(0);
+        } else if is_file_intact && restored_end.is_none() {
+            return Ok(());
+        }
+        bytes[..header.len()].copy_from_slice(&header);
+        let has_lost_end = image.len < (end + HEAD_BYTES) as u64 || restored_end == Some(end);
+        if is_at_end && !self.marker.clean && (has_lost_end || (is_end_damaged && !image.is_readable)) {
+            // Further records may have followed a damaged frame of the outline.
+            let is_outline_intact = outline.as_ref().is_some_and(Outline::is_intact);
+            if has_lost_end && !is_outline_intact {
+                return Ok(());
+            }
+            self.done.is_end_unknown |= !pass.are_outlines_current || end != outlined_end;
+            // A power failure can cost an outline its last frames. Record the doubt before the repair erases its cause.
+            self.marker.doubt = true;
+            self.marker.write(self.disk)?;
+        }
+        self.done.entries.extend(lost);
+        let how =
+            if restored_end.is_some() { "rebuilt from its outline" } else { "rebuilt from its records" };
+        self.replace(pass, &image, how)
+    }
+}
+
+/// Rebuilds a record in the `bytes` of the segment `id`, around the data that is there. Returns the entries that stay damaged.
+fn restore(bytes: &mut [u8], id: u32, record: &Record<'_>) -> Option<Vec<(GroupId, LogIndex)>> {
+    let (head, body) = bytes[record.at..record.end()].split_at_mut(HEAD_BYTES);
+    let body = &mut body[..record.body_len as usize];
+    record.restore(body)?;
+    let (mut items, mut entries) = (Decoder::new(body), Vec::new());
+    while !items.is_empty() {
+        let Item::Group(change) = items.item().ok()? else { continue };
+        entries.extend(change.slots.iter().zip(0..).map(|(slot, n)| (change.group, change.first + n, *slot)));
+    }
+    let mut lost = Vec::new();
+    for (group, index, slot) in entries {
+        let entry = &mut body[slot.offset as usize..][..slot.shape.encoded_len()];
+        if codec::checked_entry(entry, group, index).is_err() {
+            let mut remains = entry.to_vec();
+            codec::make_placeholder(&mut remains, group, index, slot.term, slot.shape);
+            entry.copy_from_slice(&remains);
+            lost.push((group, index));
         }
     }
-}
-
-/// Corrects a flipped bit in the invalid record at offset `at`, and returns the changed bytes.
-fn correct_record(bytes: &mut [u8], at: usize, id: u64) -> Option<Range<usize>> {
-    let body_at = at + HEAD_BYTES;
-    let Some(head) = Head::decode(&bytes[at..]) else {
-        let is_valid = |head: &[u8]| head == [0; HEAD_BYTES] || Head::decode(head).is_some();
-        return codec::correct_bit(&mut bytes[at..body_at], is_valid).then_some(at..body_at);
-    };
-    let body = bytes.get_mut(body_at..body_at + head.body_len as usize).filter(|_| head.segment == id)?;
-    let byte = body_at + correct_body(body, crc32c::crc32c(body) ^ head.body_crc)?;
-    Some(byte..byte + 1)
-}
-
-fn first_head(file: &dyn DiskFile) -> Option<Head> {
-    let mut head = [0; HEAD_BYTES];
-    file.read_at(RECORDS_AT, &mut head).ok()?;
-    Head::decode(&head)
-}
-
-/// An entry in a record's body.
-pub(super) struct Located {
-    pub(super) group: GroupId,
-    pub(super) index: LogIndex,
-    pub(super) slot: Slot,
-    pub(super) bytes: Range<usize>,
-    pub(super) is_intact: bool,
-}
-
-/// Returns the entries of a record's body, or `None` if it cannot be parsed.
-pub(super) fn entries(body: &[u8]) -> Option<Vec<Located>> {
-    let (mut d, mut entries) = (Decoder::new(body), Vec::new());
-    while !d.is_empty() {
-        let Item::Group(change) = d.item().ok()? else { continue };
-        for (n, slot) in change.slots.iter().enumerate() {
-            let (group, index) = (change.group, change.first + n as u64);
-            let bytes = slot.offset as usize..slot.offset as usize + slot.shape.encoded_len();
-            let is_intact = codec::checked_entry(&body[bytes.clone()], group, index).is_ok();
-            entries.push(Located { group, index, slot: *slot, bytes, is_intact });
-        }
-    }
-    Some(entries)
-}
-
-/// Corrects a single flipped bit, and returns the offset of its byte. Leaves the data of a large command
-/// alone, because other damage there could pass for one bit.
-fn correct_body(body: &mut [u8], syndrome: u32) -> Option<usize> {
-    let (byte, mask) = codec::flipped_bit(syndrome, body.len())?;
-    body[byte] ^= mask;
-    let is_in_large_command = |entry: &Located| {
-        entry.slot.shape.kind() == Kind::Command
-            && entry.bytes.len() > codec::CORRECTABLE_BYTES_MAX
-            && (entry.bytes.start + ENTRY_HEAD..entry.bytes.end).contains(&byte)
-    };
-    let is_confirmed = |entry: &Located| entry.is_intact && !is_in_large_command(entry);
-    if entries(body).is_some_and(|entries| entries.iter().all(is_confirmed)) {
-        return Some(byte);
-    }
-    body[byte] ^= mask;
-    None
+    let (first_batch, body_len, body_crc) = (record.first_batch, record.body_len, crc32c::crc32c(body));
+    head.copy_from_slice(&Head { body_len, first_batch, segment: id.into(), body_crc }.encode());
+    Some(lost)
 }
