@@ -102,6 +102,8 @@ pub mod error;
 mod failure;
 mod flow;
 mod group_host;
+#[doc(hidden)]
+pub mod internal;
 pub mod lineage;
 #[doc(hidden)]
 pub mod meta;

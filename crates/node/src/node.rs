@@ -586,6 +586,7 @@ impl Node {
             }
             self.inner.activity.leaders().clear();
             let _ = pontoon_platform::task::spawn_blocking(move || pool.stop()).await;
+            self.checkpoint_registry().await;
         }
     }
 }

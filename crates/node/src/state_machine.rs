@@ -241,6 +241,12 @@ pub trait CheckpointFiles: std::fmt::Debug + Send + Sync {
     fn damage(&self) -> Vec<(String, String)>;
     /// Returns the number of times that a file was found damaged.
     fn damage_found(&self) -> u64;
+    /// Returns whether the state has changes that the files lack.
+    fn are_behind(&self) -> bool {
+        false
+    }
+    /// Writes those changes. Blocks on the disk. A failure is only logged, because the log has them too.
+    fn catch_up(&self) {}
 }
 
 /// A state machine has failed.

@@ -1,9 +1,11 @@
 //! The registry's state machine: in memory, with a checkpoint file.
 //!
-//! The log makes changes durable between checkpoints. A checkpoint holds the whole state, a few hundred bytes per group. It is
-//! written after tens of thousands of changes, or when access control changes. It is written to two files: a store needs the
-//! registry to find its peers, so one bad disk block must not lose it. A damaged file is written again: at start-up
-//! from the other file, and at run time from memory.
+//! A checkpoint holds the whole state, a few hundred bytes per group. It is written at once when access control or the set of
+//! stores changes, and at shutdown. A server also writes it within a second of any other change, so that damage to the log
+//! does not cost the registry. The log makes changes durable until then.
+//!
+//! A checkpoint has two files: a store needs the registry to find its peers, so one bad disk block must not lose it. A
+//! damaged file is written again: at start-up from the other file, and at run time from memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -13,14 +15,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use pontoon_platform::fs::{self, File};
+use pontoon_platform::sync::{Mutex as PlatformMutex, MutexGuard as PlatformMutexGuard};
 use pontoon_raft_core::types::LogIndex;
+use pontoon_storage::internal::is_unreadable;
 use pontoon_storage::{LogStore, NoteError};
 use prost::Message as _;
 use tokio::sync::watch;
 
 use super::operators::Operators;
-use super::records::Registry;
+use super::records::{Registry, StoreRecord};
 use super::version::ClusterVersion;
+use crate::monitoring::log_digest::LogDigest;
 use crate::state_machine::{
     CheckpointFiles, Committed, MachineError, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotReader, SnapshotSink,
     StateMachine,
@@ -142,6 +147,30 @@ impl RegistryMachine {
     }
 }
 
+/// Returns the registry from which a stopped store would start, with its applied index: the checkpoint in `directory`, or
+/// else the initial registry in the `notes` of its log. Changes no file.
+///
+/// # Errors
+/// The checkpoint is inaccessible, or of a newer release.
+pub fn stored_registry(
+    directory: &Path,
+    notes: &BTreeMap<String, Bytes>,
+) -> Result<(LogIndex, Registry), MachineError> {
+    match load_newest(directory) {
+        Ok(Some(found)) => Ok(found),
+        Err(error) if !is_damage(&error) => Err(error),
+        _ => {
+            let initial = notes.get(INITIAL_NOTE).and_then(|note| Registry::decode(&note[..]).ok());
+            Ok((LogIndex::ZERO, initial.unwrap_or_default()))
+        }
+    }
+}
+
+/// Returns the fields of a store that its peers need before their registry has caught up.
+fn as_peer(store: &StoreRecord) -> (u64, i32, &str) {
+    (store.store, store.state, &store.peer_address)
+}
+
 impl StateMachine for RegistryMachine {
     fn applied(&self) -> LogIndex {
         self.applied
@@ -161,7 +190,9 @@ impl StateMachine for RegistryMachine {
             });
         }
         if changed {
-            let before = self.publish.send_replace(Arc::new(self.registry.clone()));
+            let now = Arc::new(self.registry.clone());
+            *self.files.unwritten() = Some((self.applied, Arc::clone(&now)));
+            let before = self.publish.send_replace(now);
             // Persist access control at once: after a restart the store must enforce it before it has caught up with its peers.
             // The new format version is written at once too, so that an earlier release refuses the directory.
             if (&before.operators, &before.closed) != (&self.registry.operators, &self.registry.closed)
@@ -171,19 +202,17 @@ impl StateMachine for RegistryMachine {
                 || before.credentials != self.registry.credentials
             {
                 self.sync()?;
+            } else if !before.stores.values().map(as_peer).eq(self.registry.stores.values().map(as_peer)) {
+                self.files.catch_up();
             }
         }
         Ok(replies)
     }
 
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
-        let checkpoint = encode(self.applied, &self.registry);
-        for name in FILES {
-            let path = self.directory.join(name);
-            write_atomically(&path, &checkpoint)
-                .map_err(|e| MachineError::with_source(format!("cannot write {}", path.display()), e))?;
-            self.files.damaged().remove(name);
-        }
+        let _writing = self.files.writing();
+        *self.files.unwritten() = None;
+        self.files.write(self.applied, &self.registry)?;
         Ok(self.applied)
     }
 
@@ -203,6 +232,8 @@ impl StateMachine for RegistryMachine {
                 staged.display()
             )));
         };
+        // A background write of the earlier state must not replace the snapshot.
+        self.files.cancel();
         fs::rename(&staged, self.directory.join(FILES[0]))
             .and_then(|()| File::open(&self.directory)?.sync_all())
             .map_err(|e| MachineError::with_source(format!("cannot rename {}", staged.display()), e))?;
@@ -218,6 +249,7 @@ impl StateMachine for RegistryMachine {
         // Reset only the applied index, and keep the registry in memory. Its store addresses are needed to
         // fetch the replacement state.
         self.applied = LogIndex::ZERO;
+        self.files.cancel();
         Ok(())
     }
 
@@ -226,16 +258,46 @@ impl StateMachine for RegistryMachine {
     }
 }
 
-/// The health of the two checkpoint files.
+/// The two checkpoint files.
 #[derive(Debug, Default)]
 struct Files {
     directory: PathBuf,
     /// The files that failed a scrub and have not been written since, each with the reason.
     damaged: Mutex<BTreeMap<&'static str, String>>,
     found: AtomicU64,
+    /// The latest state, if the files lack it.
+    unwritten: Mutex<Option<(LogIndex, Arc<Registry>)>>,
+    /// Held while the files are written.
+    writing: PlatformMutex<()>,
 }
 
 impl Files {
+    fn unwritten(&self) -> MutexGuard<'_, Option<(LogIndex, Arc<Registry>)>> {
+        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn writing(&self) -> PlatformMutexGuard<'_, ()> {
+        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a write in flight, and drops the state that is still to be written.
+    fn cancel(&self) {
+        let _writing = self.writing();
+        *self.unwritten() = None;
+    }
+
+    /// Writes both files. The caller must hold [`writing`](Self::writing).
+    fn write(&self, applied: LogIndex, registry: &Registry) -> Result<(), MachineError> {
+        let checkpoint = encode(applied, registry);
+        for name in FILES {
+            let path = self.directory.join(name);
+            write_atomically(&path, &checkpoint)
+                .map_err(|e| MachineError::with_source(format!("cannot write {}", path.display()), e))?;
+            self.damaged().remove(name);
+        }
+        Ok(())
+    }
+
     fn damaged(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -277,13 +339,31 @@ impl CheckpointFiles for Files {
     fn damage_found(&self) -> u64 {
         self.found.load(Ordering::Relaxed)
     }
+
+    fn are_behind(&self) -> bool {
+        self.unwritten().is_some()
+    }
+
+    fn catch_up(&self) {
+        static FAILED: LogDigest = LogDigest::new("more checkpoints of the registry have failed");
+        let _writing = self.writing();
+        let Some((applied, registry)) = self.unwritten().clone() else { return };
+        match self.write(applied, &registry) {
+            Ok(()) => drop(self.unwritten().take_if(|(latest, _)| *latest == applied)),
+            Err(error) if FAILED.should_log() => {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot checkpoint the registry; will retry"
+                );
+            }
+            Err(_) => {}
+        }
+    }
 }
 
 /// Returns whether a file could not be loaded because it is corrupt or has a bad block.
 fn is_damage(error: &MachineError) -> bool {
-    error.source.as_ref().is_none_or(|source| {
-        source.downcast_ref().and_then(rustix::io::Errno::from_io_error) == Some(rustix::io::Errno::IO)
-    })
+    error.source.as_ref().is_none_or(|source| source.downcast_ref().is_some_and(is_unreadable))
 }
 
 /// Writes the checkpoint to each file that is damaged or missing. A failure is left to the scrub, because the
@@ -454,7 +534,7 @@ mod tests {
     use pontoon_raft_core::types::{EntryId, Term};
 
     use super::super::commands::{MetaCommand, meta_command};
-    use super::super::records::{GroupKind, StoreRecord};
+    use super::super::records::GroupKind;
     use super::*;
 
     fn create(index: u64, name: &str) -> Committed {
@@ -501,6 +581,27 @@ mod tests {
         assert_eq!(other.registry, machine.registry);
         let (again, _) = RegistryMachine::open(there.path(), bootstrap()).expect("opens");
         assert_eq!((again.applied(), &again.registry), (LogIndex(3), &machine.registry));
+    }
+
+    #[test]
+    fn a_new_store_is_written_at_once_and_any_other_change_on_request() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let stored = || stored_registry(directory.path(), &BTreeMap::new()).expect("reads");
+        let (mut machine, _) = RegistryMachine::open(directory.path(), bootstrap()).expect("opens");
+        let files = machine.checkpoint_files().expect("it has files");
+        machine.apply(&[create(1, "a")]).expect("applies");
+        assert!(files.are_behind() && stored().0 == LogIndex::ZERO);
+        files.catch_up();
+        assert!(!files.are_behind() && stored().1.group_named("a").is_some());
+        machine.registry.stores.insert(2, StoreRecord { store: 2, ..StoreRecord::default() });
+        machine.apply(&[create(2, "b")]).expect("applies");
+        assert_eq!(stored(), (LogIndex(2), machine.registry.clone()));
+
+        // A full disk must not stop the registry.
+        std::fs::create_dir(directory.path().join("registry.new")).expect("blocks the write");
+        machine.registry.stores.remove(&2);
+        machine.apply(&[create(3, "c")]).expect("applies");
+        assert!(files.are_behind());
     }
 
     #[test]

@@ -7,7 +7,7 @@ mod credentials;
 mod group_record;
 mod groups;
 mod limits;
-mod machine;
+pub(crate) mod machine;
 mod mirrored_operators;
 mod operator_changes;
 mod operators;

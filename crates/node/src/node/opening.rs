@@ -104,8 +104,9 @@ fn lost_state(
         tracing::error!(%group, %error, "the state is inconsistent with the log, and cannot be discarded");
         return Err(disagree);
     }
-    // The state is now empty. It counts as lost only if the log was compacted: a complete log can rebuild it.
-    Ok(first > LogIndex::ZERO)
+    // The state is now empty. It counts as lost only if the log was compacted: a complete log can rebuild it. The registry
+    // keeps its contents until a snapshot replaces them, so its log must not be applied again.
+    Ok(first > LogIndex::ZERO || (group == META_GROUP && applied > last))
 }
 
 impl Node {

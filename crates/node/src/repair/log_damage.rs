@@ -67,8 +67,8 @@ impl Node {
         read
     }
 
-    /// Advances the repair of all [damage](Node::log_damage), without waiting for any of it. Call it about once
-    /// a second.
+    /// Advances the repair of all [damage](Node::log_damage), without waiting for any of it, and checkpoints the
+    /// registry if it has changed. Call it about once a second.
     #[doc(hidden)]
     pub async fn repair_log(&self) {
         for entries in self.log().damaged_entries().chunk_by(|a, b| a.0 == b.0) {
@@ -79,6 +79,15 @@ impl Node {
         }
         if self.registry_files().is_some_and(|files| !files.damage().is_empty()) {
             self.send_to_shard(META_GROUP, Input::SyncState { group: META_GROUP });
+        }
+        self.checkpoint_registry().await;
+    }
+
+    /// Writes the changes that the registry's files lack.
+    pub(crate) async fn checkpoint_registry(&self) {
+        if let Some(files) = self.registry_files().filter(|files| files.are_behind()) {
+            // The task fails only while the runtime shuts down.
+            let _ = pontoon_platform::task::spawn_blocking(move || files.catch_up()).await;
         }
     }
 
