@@ -1,6 +1,6 @@
 //! Maps errors to exit codes.
 
-use std::fmt;
+use std::{fmt, io};
 
 /// An error that requires a change to the command line, the environment, the configuration file or the data directory. The
 /// command has changed nothing, and the process exits with code 2.
@@ -27,6 +27,19 @@ impl std::error::Error for UsageError {}
 /// The process's exit code for an error: 2 if a [`UsageError`] is anywhere in its chain, else 1.
 pub fn exit_code(error: &anyhow::Error) -> u8 {
     if error.chain().any(|cause| cause.is::<UsageError>()) { 2 } else { 1 }
+}
+
+/// Classifies an error from opening the data directory. An invalid directory becomes a usage error (exit code 2). An
+/// I/O error stays retryable, because it may be gone at the next start.
+pub fn wrong_state(error: impl std::error::Error + Send + Sync + 'static) -> anyhow::Error {
+    let error = anyhow::Error::new(error);
+    // Files of a newer format version are reported as `Unsupported`, which a restart cannot fix.
+    let may_pass = |cause: &io::Error| cause.kind() != io::ErrorKind::Unsupported;
+    if error.chain().any(|cause| cause.downcast_ref().is_some_and(may_pass)) {
+        error
+    } else {
+        UsageError::new(one_line(&error)).into()
+    }
 }
 
 /// Formats the whole chain of causes on one line, for standard error.

@@ -35,6 +35,8 @@ mod error;
 mod escape;
 mod ids;
 #[doc(hidden)]
+pub mod internal;
+#[doc(hidden)]
 pub mod maintenance;
 mod membership;
 mod net;

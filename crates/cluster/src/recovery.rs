@@ -5,7 +5,7 @@
 
 mod apply;
 mod plan;
-mod stopped;
 
 pub use plan::{GroupFate, GroupSummary, Plan, PlanSummary};
-pub use stopped::Stopped;
+
+pub use crate::startup::stopped::Stopped;

@@ -519,7 +519,7 @@ impl StoreError {
 
     /// An I/O error with the path that it concerns.
     pub(crate) fn at(path: &std::path::Path, error: &std::io::Error) -> Self {
-        let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+        let is_unreadable = pontoon_storage::internal::is_unreadable(error);
         let kind = if is_unreadable { std::io::ErrorKind::InvalidData } else { error.kind() };
         std::io::Error::new(kind, format!("{}: {error}", path.display())).into()
     }

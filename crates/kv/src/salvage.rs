@@ -112,6 +112,8 @@ impl StoppedEngine {
     /// A store has the directory open, or a file cannot be opened.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let lock = if fs::exists(dir.join("lock"))? { format::lock_to_read(dir)? } else { None };
+        // A store writes damaged markers again, but refuses those of a newer release.
+        format::read(dir).map(drop).or_else(|error| if error.is_damage() { Ok(()) } else { Err(error) })?;
         let db::Stopped { snapshot, checked_bytes, manifest_error, corrected, lost_manifest, is_scavenged } =
             db::Stopped::read(dir, layout::needed, shapes::table_of)?;
         Ok(Self {
@@ -129,6 +131,18 @@ impl StoppedEngine {
     #[must_use]
     pub fn may_lack_states(&self) -> bool {
         !self.snapshot.holes(Table::Meta, &layout::all_keys()).is_empty()
+    }
+
+    /// Returns the applied index of each group whose state a store would find. It finds none without the manifest.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn applied_indexes(&self) -> Result<BTreeMap<GroupId, LogIndex>, StoreError> {
+        if self.lost_manifest.is_some() {
+            Ok(BTreeMap::new())
+        } else {
+            layout::applied_indexes(&self.snapshot)
+        }
     }
 
     /// Returns the files with damaged pages whose records may still be needed.

@@ -76,7 +76,7 @@ pub(crate) fn run(args: &CheckArgs, global: &Global) -> anyhow::Result<ExitCode>
     let mut damage = Vec::new();
     for store in stopped {
         names.extend(store.group_names());
-        let found = findings(&store.dir, &names)?;
+        let found = findings(&store, &names)?;
         damage.extend(found.into_iter().map(|finding| DamageDocument { name: store.name(), finding }));
         stores.push(StoreDocument {
             store: store.records.header.as_ref().map(|header| Hex(header.store.0)),

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use pontoon_cluster::UsageError;
+use pontoon_cluster::internal::{self, Verdict};
+use pontoon_cluster::recovery::Stopped;
 use pontoon_kv::repair::{StoppedEngine, StoppedState};
 use pontoon_raft_core::types::GroupId;
 use serde::Serialize;
@@ -55,17 +57,39 @@ pub(super) fn file_list<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Vec
     files.into_iter().map(|file| file.display().to_string()).collect()
 }
 
-/// Reads all pages of the engine that a store uses, and returns its damaged states. States that the store has already set
-/// aside are left out.
-pub(super) fn findings(data_dir: &Path, names: &Names) -> anyhow::Result<Vec<Finding>> {
-    let kv = data_dir.join("kv");
-    if !StoppedEngine::find(&kv).contains(&kv) {
-        return Ok(Vec::new());
+/// Returns the outcome that a start would have with `engine`, the one in the store's `kv`.
+pub(super) fn verdict(stopped: &Stopped, engine: Option<&StoppedEngine>) -> anyhow::Result<Verdict> {
+    let applied = engine.map(StoppedEngine::applied_indexes).transpose()?.unwrap_or_default();
+    let mut verdict = internal::verdict(stopped, &applied);
+    // The states are unknown if they have an earlier format, or if the directory holds only a log.
+    let has_parts = ["kv", "meta"].iter().any(|part| stopped.dir.join(part).is_dir());
+    if !has_parts || (engine.is_none() && has_earlier_format(&stopped.dir.join("kv"))) {
+        verdict.refusal = None;
     }
-    let engine = match open(&kv)? {
-        Ok(engine) => engine,
-        Err(what) => return Ok(vec![Finding { group: None, group_id: None, what }]),
+    Ok(verdict)
+}
+
+/// Returns whether `kv` holds an engine that a store converts at its start.
+pub(super) fn has_earlier_format(kv: &Path) -> bool {
+    kv.join("keyspaces").is_dir()
+}
+
+/// Reads all pages of the engine that a store uses. Returns its damaged states, and the loss because of which the store would
+/// refuse to start. States that the store has already set aside are left out.
+pub(super) fn findings(stopped: &Stopped, names: &Names) -> anyhow::Result<Vec<Finding>> {
+    let kv = stopped.dir.join("kv");
+    let engine = StoppedEngine::find(&kv).contains(&kv).then(|| open(&kv)).transpose()?;
+    let of_store = |what| Finding { group: None, group_id: None, what };
+    let mut findings = match &engine {
+        Some(Ok(engine)) => of_engine(engine, &kv, names)?,
+        Some(Err(what)) => vec![of_store(what.clone())],
+        None => Vec::new(),
     };
+    findings.extend(verdict(stopped, engine.as_ref().and_then(|it| it.as_ref().ok()))?.refusal.map(of_store));
+    Ok(findings)
+}
+
+fn of_engine(engine: &StoppedEngine, kv: &Path, names: &Names) -> anyhow::Result<Vec<Finding>> {
     if let Some(error) = &engine.manifest_error {
         return Ok(vec![Finding { group: None, group_id: None, what: error.to_string() }]);
     }
@@ -78,7 +102,7 @@ pub(super) fn findings(data_dir: &Path, names: &Names) -> anyhow::Result<Vec<Fin
     };
     let mut findings: Vec<_> = damaged.map(finding).collect();
     if findings.is_empty() && engine.may_lack_states() {
-        findings.push(Finding { group: None, group_id: None, what: lacks_states(&kv) });
+        findings.push(Finding { group: None, group_id: None, what: lacks_states(kv) });
     }
     Ok(findings)
 }

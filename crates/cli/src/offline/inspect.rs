@@ -64,7 +64,7 @@ struct Document {
     groups: Vec<GroupDocument>,
     /// The groups whose replicas on this store were destroyed.
     destroyed: Vec<u64>,
-    /// The damaged states in the key-value engine.
+    /// The damaged states in the key-value engine, and any loss that prevents a start.
     damage: Vec<Finding>,
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn run(args: &InspectArgs, global: &Global) -> anyhow::Result<ExitCod
         return Err(UsageError::new(one_line(&refused.into())).into());
     }
     let joins = JoinNote::load(&stopped.dir)?;
-    let damage = findings(&stopped.dir, &stopped.group_names())?;
+    let damage = findings(&stopped, &stopped.group_names())?;
     let document = Document::new(stopped, joins, damage);
     global.output.print(&document, text)?;
     if document.damage.is_empty() {

@@ -11,25 +11,27 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
+use pontoon_cluster::data_dir::is_gone;
+use pontoon_cluster::internal::{Loss, Verdict};
 use pontoon_cluster::recovery::Stopped;
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_kv::SnapshotWriter;
 use pontoon_kv::repair::{LostKeys, StoppedEngine, StoppedState};
-use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::meta::{META_GROUP, Registry, RegistryMachine};
 use pontoon_raft_core::types::{Entry, GroupId, LogIndex};
 use pontoon_storage::GroupState;
-use pontoon_storage::records::StoreRecords;
+use pontoon_storage::internal::dry_run;
 use serde::Serialize;
 
-use super::damage::{Names, file_list, lacks_states, name_of, open};
+use super::damage::{Names, file_list, has_earlier_format, lacks_states, name_of, open, verdict};
 use crate::output::{or_dash, report_error, table};
 use crate::{Global, units};
 
 /// The most ranges of lost keys that the text shows for one keyspace. The JSON document has all.
 const RANGES_SHOWN_MAX: usize = 20;
 
-const TORN_TAIL: &str = "the log's last record is incomplete: that is harmless if a power failure has interrupted it, but \
-                         acknowledged writes are missing if the disk has damaged it";
+const IN_DOUBT: &str =
+    "the log may have lost its last record, as is usual after a power failure, so the store starts in doubt";
 
 /// Arguments of `verify`.
 #[derive(Args, Debug)]
@@ -55,10 +57,13 @@ pub(crate) struct SalvageArgs {
 
 #[derive(Serialize)]
 struct Document {
+    /// Whether the store would start with all its data.
     intact: bool,
     checked_bytes: u64,
-    /// The damage that concerns no single state: in the log, the registry or a manifest, and corrected bits.
+    /// The losses that concern no single state: in the log, the registry or a manifest.
     errors: Vec<String>,
+    /// The damage that the store repairs when it starts.
+    repairs: Vec<String>,
     states: Vec<StateDocument>,
 }
 
@@ -119,7 +124,7 @@ impl StateDocument {
     }
 }
 
-/// Checks a stopped store. Exits with 1 if anything is damaged or missing.
+/// Checks a stopped store. Exits with 1 unless it would start with all its data.
 pub(crate) fn verify(args: &VerifyArgs, global: &Global) -> anyhow::Result<ExitCode> {
     let document = examine(&args.dir, None)?;
     global.output.print(&document, text)?;
@@ -127,7 +132,7 @@ pub(crate) fn verify(args: &VerifyArgs, global: &Global) -> anyhow::Result<ExitC
         return Ok(ExitCode::SUCCESS);
     }
     report_error(
-        "the directory has damaged data; a store repairs it when it starts, if another store has an intact copy; \
+        "the directory has lost data; a store fetches it when it starts, if another store has an intact copy; \
          otherwise `pontoon salvage` exports what is readable",
     );
     Ok(ExitCode::from(1))
@@ -163,13 +168,16 @@ struct Subject<'a> {
     is_log: bool,
     /// The group's Raft log, if it is readable.
     raft_log: Option<&'a GroupState>,
+    /// Whether the Raft log has all its entries since the group's creation.
+    has_complete_log: bool,
+    /// The writes that the state in use and the Raft log together lack.
+    loss: Option<Loss>,
 }
 
 impl Subject<'_> {
     /// Whether the Raft log alone yields a better state than the engine has.
     fn is_rebuilt(&self) -> bool {
-        (self.engine.is_none() || !self.state.damaged_files.is_empty())
-            && self.raft_log.is_some_and(|log| log.snapshot.index == LogIndex::ZERO)
+        (self.engine.is_none() || !self.state.damaged_files.is_empty()) && self.has_complete_log
     }
 
     /// Returns the group if its export needs entries of its Raft log.
@@ -191,10 +199,32 @@ fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document>
         return Err(UsageError::new(what).into());
     }
     let engines = engines.iter().map(|dir| Ok((dir, open(dir)?))).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut document = Document { intact: true, checked_bytes: 0, errors: Vec::new(), states: Vec::new() };
-    let (names, stopped) = data_dir.map(|dir| read_log(dir, &mut document.errors)).unwrap_or_default();
-    if engines.is_empty() {
+    let mut document = Document {
+        intact: true,
+        checked_bytes: 0,
+        errors: Vec::new(),
+        repairs: Vec::new(),
+        states: Vec::new(),
+    };
+    let (names, stopped) = data_dir.map(|dir| read_log(dir, &mut document)).unwrap_or_default();
+    // The log lists the groups of the engine that the store uses.
+    let is_listed = |dir: &Path| stopped.is_some() && !dir.ends_with("damaged");
+    if engines.is_empty() && (!is_listed(&kv) || has_earlier_format(&kv)) {
         document.errors.push(format!("{} holds no engine of the current format", kv.display()));
+    }
+    let used = engines.iter().find(|(dir, _)| **dir == kv).and_then(|(_, engine)| engine.as_ref().ok());
+    let Verdict { repairs, losses, refusal } = match stopped.as_ref().filter(|_| is_listed(&kv)) {
+        Some(stopped) => verdict(stopped, used)?,
+        None => Verdict::default(),
+    };
+    document.repairs.extend(repairs);
+    document.errors.extend(losses.get(&META_GROUP).map(|loss| format!("the registry lacks {loss}")));
+    if export.is_none() {
+        document.errors.extend(refusal);
+        let is_removed = is_listed(&kv) && data_dir.is_some_and(is_gone);
+        document
+            .errors
+            .extend(is_removed.then(|| "the store has left its cluster, and cannot start".to_owned()));
     }
     if data_dir.is_none() && (export.is_some() || kv != dir) {
         document.errors.push(format!(
@@ -205,32 +235,38 @@ fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document>
     let raft_logs: BTreeMap<_, _> = stopped
         .iter()
         .flat_map(|it| &it.records.groups)
-        .filter_map(|(id, group)| Some((*id, group.state.as_ref()?)))
+        .filter_map(|(id, group)| Some((*id, (group.state.as_ref()?, &group.lost))))
         .collect();
-    let subject = |dir, engine, state: StoppedState| Subject {
-        dir,
-        engine,
-        name: name_of(&state, &names),
-        is_log: state.group.and_then(|group| names.get(&group)).is_some_and(|(_, kind)| *kind == "log"),
-        raft_log: state.group.and_then(|group| raft_logs.get(&group).copied()),
-        state,
+    let subject = |dir, engine, state: StoppedState| {
+        let log = state.group.and_then(|group| raft_logs.get(&group).copied());
+        Subject {
+            dir,
+            engine,
+            name: name_of(&state, &names),
+            is_log: state.group.and_then(|group| names.get(&group)).is_some_and(|(_, kind)| *kind == "log"),
+            raft_log: log.map(|(log, _)| log),
+            has_complete_log: log
+                .is_some_and(|(log, lost)| log.snapshot.index == LogIndex::ZERO && lost.is_empty()),
+            loss: state.group.filter(|_| dir == kv.as_path()).and_then(|group| losses.get(&group).copied()),
+            state,
+        }
     };
-    // The log lists the groups of the engine that the store uses.
-    let is_listed = |dir: &Path| stopped.is_some() && !dir.ends_with("damaged");
     let mut subjects = Vec::new();
     for (dir, engine) in &engines {
+        // The groups' logs show whether damage to an engine has cost the store any data.
+        let is_judged_by_logs = is_listed(&kv) && export.is_none();
+        let damage = if is_judged_by_logs { &mut document.repairs } else { &mut document.errors };
         let engine = match engine {
             Ok(engine) => engine,
             Err(error) => {
-                document.errors.push(error.clone());
+                damage.push(error.clone());
                 continue;
             }
         };
+        damage.extend(engine.manifest_error.iter().filter(|_| export.is_none()).map(ToString::to_string));
+        damage.extend((engine.may_lack_states() && !is_listed(dir)).then(|| lacks_states(dir)));
+        document.repairs.extend(engine.corrected.clone());
         document.checked_bytes += engine.checked_bytes;
-        let stateless = engine.manifest_error.iter().map(ToString::to_string).chain(engine.corrected.clone());
-        document.intact &= engine.damaged_files().is_empty() && stateless.clone().next().is_none();
-        document.errors.extend(stateless.filter(|_| export.is_none()));
-        document.errors.extend((engine.may_lack_states() && !is_listed(dir)).then(|| lacks_states(dir)));
         subjects
             .extend(engine.states()?.into_iter().map(|state| subject(dir.as_path(), Some(engine), state)));
     }
@@ -242,7 +278,8 @@ fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document>
     let is_absent = |group: &&GroupId| {
         is_listed(&kv)
             && !in_use.contains(*group)
-            && names.get(*group).is_some_and(|(_, kind)| *kind != "meta")
+            && **group != META_GROUP
+            && (names.contains_key(*group) || losses.contains_key(*group))
     };
     subjects.extend(
         raft_logs.keys().filter(is_absent).map(|group| subject(&kv, None, StoppedState::absent(*group))),
@@ -253,10 +290,9 @@ fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document>
             args.only.is_empty() || it.name.as_ref().is_some_and(|name| args.only.contains(name))
         });
         let groups: Vec<_> = subjects.iter().filter_map(Subject::replayed_group).collect();
-        let log =
-            data_dir.filter(|_| !groups.is_empty()).map(|dir| StoreRecords::read(&dir.join("log"), &groups));
+        let log = data_dir.filter(|_| !groups.is_empty()).map(|dir| dry_run(&dir.join("log"), &groups));
         let (records, mut paths) =
-            (log.transpose()?.map(|log| log.groups).unwrap_or_default(), BTreeSet::new());
+            (log.transpose()?.map(|log| log.records.groups).unwrap_or_default(), BTreeSet::new());
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -270,15 +306,23 @@ fn examine(dir: &Path, export: Option<&SalvageArgs>) -> anyhow::Result<Document>
             if !paths.insert(path.clone()) {
                 path = args.to.join(file_name(subject, None));
             }
-            document.states.push(export_state(subject, entries, &args.to, &path)?);
+            let state = export_state(subject, entries, &args.to, &path)?;
+            document.intact &= !state.has_losses();
+            document.states.push(state);
         }
     } else {
         // The store creates a state from a complete log when it needs one.
-        for subject in subjects.iter().filter(|it| it.engine.is_some() || !it.is_rebuilt()) {
-            document.states.push(check_state(subject)?);
+        for subject in
+            subjects.iter().filter(|it| it.engine.is_some() || it.loss.is_some() || !it.is_rebuilt())
+        {
+            let state = check_state(subject)?;
+            // A state without a log, or one that the store has replaced, is not part of the store's data.
+            let is_used = subject.dir == kv && !subject.state.is_set_aside && subject.raft_log.is_some();
+            document.intact &= !state.has_losses() || (is_listed(&kv) && !is_used);
+            document.states.push(state);
         }
     }
-    document.intact &= document.errors.is_empty() && !document.states.iter().any(StateDocument::has_losses);
+    document.intact &= document.errors.is_empty();
     Ok(document)
 }
 
@@ -305,11 +349,13 @@ fn missing_entries(applied: Option<LogIndex>, last: LogIndex) -> Option<String> 
 
 fn check_state(subject: &Subject<'_>) -> anyhow::Result<StateDocument> {
     let (mut described, state) = (describe(subject), &subject.state);
-    if let Some(engine) = subject.engine.filter(|_| !state.damaged_files.is_empty()) {
+    if let Some(engine) = subject.engine.filter(|_| !state.damaged_files.is_empty() && !subject.is_rebuilt())
+    {
         read_state(engine, state, subject.is_log, &mut described, &mut io::sink())?;
     }
     let in_use = subject.raft_log.filter(|_| !state.is_set_aside && !subject.dir.ends_with("damaged"));
-    described.lost_other.extend(in_use.and_then(|log| missing_entries(state.applied, log.snapshot.index)));
+    let compacted = || in_use.and_then(|log| missing_entries(state.applied, log.snapshot.index));
+    described.lost_other.extend(subject.loss.map(|loss| loss.to_string()).or_else(compacted));
     Ok(described)
 }
 
@@ -346,16 +392,18 @@ fn export_state(
     described
         .lost_other
         .extend(subject.raft_log.and_then(|log| missing_entries(Some(index_of(source)), log.last_index)));
+    described.lost_other.extend(subject.loss.filter(Loss::is_open_ended).map(|loss| loss.to_string()));
     Ok(described)
 }
 
-/// Reads the log and the registry, which name the groups. Their damage is added to `errors`.
-fn read_log(dir: &Path, errors: &mut Vec<String>) -> (Names, Option<Stopped>) {
+/// Reads the log and the registry, which name the groups. Their damage is added to `document`.
+fn read_log(dir: &Path, document: &mut Document) -> (Names, Option<Stopped>) {
+    let Document { errors, repairs, .. } = document;
     match Stopped::read(dir) {
-        Ok(mut stopped) => {
-            errors.extend(stopped.records.refused.take().map(|refused| one_line(&refused.into())));
+        Ok(stopped) => {
+            errors.extend(stopped.records.refused.as_ref().map(ToString::to_string));
             if stopped.records.torn_tail.is_some() || stopped.records.doubt {
-                errors.push(TORN_TAIL.to_owned());
+                repairs.push(IN_DOUBT.to_owned());
             }
             (stopped.group_names(), Some(stopped))
         }
@@ -462,7 +510,14 @@ fn text(document: &Document) -> String {
         lines.push(format!("\nreplayed {replayed} entries of the Raft log"));
     }
     lines.extend(document.errors.iter().map(|error| format!("\nDAMAGED: {error}")));
-    let verdict = if document.intact { "no damage" } else { "damage" };
-    lines.push(format!("\n{verdict} in {} of pages", units::bytes(document.checked_bytes)));
+    lines.extend(document.repairs.iter().map(|repair| format!("\nat the next start: {repair}")));
+    let has_damage =
+        !document.repairs.is_empty() || document.states.iter().any(|it| !it.damaged_files.is_empty());
+    let summary = match (document.intact, has_damage) {
+        (true, false) => "no damage",
+        (true, true) => "only repairable damage",
+        (false, _) => "damage",
+    };
+    lines.push(format!("\n{summary} in {} of pages", units::bytes(document.checked_bytes)));
     lines.join("\n")
 }

@@ -49,10 +49,11 @@ pub(super) fn of_group(facts: &Facts<'_>, group: &GroupHealth) -> Option<Problem
 
 /// Reports a store's damaged files that belong to no single group, or else the damage that it has repaired.
 pub(super) fn of_store(facts: &Facts<'_>, report: &StoreHealth) -> Option<Problem> {
-    let (name, damage) = (&report.name, report.damage.as_ref().filter(|damage| damage.found > 0)?);
+    let (name, damage) =
+        (&report.name, report.damage.as_ref().filter(|damage| damage.found > 0 || !damage.files.is_empty())?);
     let next = format!("check the disk and the kernel log of {name}; replace the store if the number grows");
     if !damage.files.is_empty() {
-        let what = format!("files of {name} are damaged, and are being repaired");
+        let what = format!("files of {name} are damaged or cannot be written, and are being repaired");
         return Some(
             Problem::new("data-damaged", Severity::Risk, what, next).because(damage.files.clone()).at([name]),
         );

@@ -9,11 +9,11 @@ use pontoon_node::meta::{META_GROUP, MetaCommand, RecoveredGroup, RecoveryRecord
 use pontoon_node::recovery::{Forced, batches};
 use pontoon_node::{DriverStep, Failures};
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
-use pontoon_storage::{Batch, LogStore, Options};
+use pontoon_storage::{Batch, LogStore};
 
 use super::plan::{Plan, usage_error};
 use crate::random::random_entry_id;
-use crate::startup::data_dir::wrong_state;
+use crate::startup::data_dir::{log_options, wrong_state};
 
 /// The file in a surviving store's data directory that lists the applied recovery plans, one JSON summary per
 /// line.
@@ -71,7 +71,7 @@ fn apply(plan: &Plan, confirm: &str, note: &str, failures: &Failures) -> anyhow:
     let commands = commands(plan, note)?;
     let mut logs = BTreeMap::new();
     for (store, dir) in &plan.directories {
-        let (log, _) = LogStore::open(&dir.join("log"), Options::default()).map_err(wrong_state)?;
+        let (log, _) = LogStore::open(&dir.join("log"), log_options()).map_err(wrong_state)?;
         logs.insert(*store, log);
     }
     for (group, forced) in &plan.forced {

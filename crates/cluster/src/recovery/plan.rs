@@ -10,9 +10,9 @@ use pontoon_node::recovery::{Fate, Forced, Left, decide};
 use pontoon_raft_core::types::{GroupId, StoreId};
 use serde::Serialize;
 
-use super::stopped::Stopped;
 use crate::error::{UsageError, one_line};
 use crate::startup::data_dir::is_gone;
+use crate::startup::stopped::Stopped;
 
 /// The effect of a recovery on one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -170,7 +170,14 @@ fn newest_registry(survivors: &BTreeMap<StoreId, Stopped>) -> anyhow::Result<Reg
             "none of these directories has the registry (group meta), which lists the groups; add the directory of a store that has it",
         )
     })?;
-    let registry = best.registry_with_uncommitted()?;
+    if let Some(loss) = best.loss(META_GROUP, best.registry_applied) {
+        return Err(usage_error(format!(
+            "{}: the registry lacks {loss}, so the groups are unknown; leave this directory out, or export it with \
+             `pontoon salvage`",
+            best.dir.display()
+        )));
+    }
+    let registry = best.registry_with_uncommitted.clone();
     if !registry.is_founded() {
         return Err(usage_error(format!(
             "{}: the registry is empty, because this store had not finished joining",

@@ -202,8 +202,9 @@ impl Repairer {
             if is_handing_over {
                 transfers.push(self.node.try_transfer_leadership(group, source));
             }
-            let has_complete_log =
-                self.node.log().group(group).is_some_and(|it| it.snapshot.index == LogIndex::ZERO);
+            let log = self.node.log();
+            let has_complete_log = log.group(group).is_some_and(|it| it.snapshot.index == LogIndex::ZERO)
+                && log.damaged_entries().iter().all(|(damaged, _)| *damaged != group);
             let is_replaceable = source.is_some() || has_complete_log;
             if is_keyspace && !(is_replaceable && repair.failed_mends >= MEND_ATTEMPTS) {
                 let mut peers = self.reached_voters(&registry, group);

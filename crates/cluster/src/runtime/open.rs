@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::meta::{Registry, RegistryMachine};
+use pontoon_node::state_machine::StateMachine as _;
 use pontoon_node::{DriverStep, Failures};
 use pontoon_platform::task::spawn_blocking;
 use pontoon_storage::{Header, LogStore};
@@ -182,6 +183,7 @@ impl DataDir {
             identity.check(&header, &registry.borrow())?;
         }
         let engine = states::open(&dir.join("kv"), options, log)?;
+        states::check_complete(dir, log, &engine, machine.applied(), &Arc::clone(&registry.borrow()))?;
         let granted = note.and_then(|note| note.granted);
         Ok(Opened { dir: self, header, registry, engine, machine, granted, registry_lost })
     }

@@ -6,16 +6,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use pontoon_node::meta::{Registry, RegistryMachine, StoreRecord};
+use pontoon_node::meta::{META_GROUP, Registry, RegistryMachine, StoreRecord};
 use pontoon_node::state_machine::StateMachine as _;
 use pontoon_raft_core::types::StoreId;
 use pontoon_storage::disk::make_directory;
+use pontoon_storage::internal::open_approved;
 use pontoon_storage::{Header, LogStore, OpenError, Options};
 
-use crate::error::{UsageError, one_line};
+use crate::error::UsageError;
+pub use crate::error::wrong_state;
 use crate::net::address::HostPort;
 use crate::random::random_u64;
-use crate::startup::privacy;
+use crate::startup::{privacy, stopped};
 
 /// The initial members of a new cluster, with their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,9 +102,8 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
         })?;
     }
     privacy::narrow(dir);
-    let mut options = Options::default();
-    options.repair = true;
-    let (log, report) = LogStore::open(&dir.join("log"), options)?;
+    let approve = |run| stopped::approve_repair(dir, run);
+    let (log, report) = open_approved(&dir.join("log"), log_options(), &[META_GROUP], &approve)?;
     if let Some(torn) = &report.torn_tail {
         tracing::warn!(
             ?torn,
@@ -111,6 +112,13 @@ pub fn open_parts(dir: &Path) -> Result<LogStore, OpenError> {
         );
     }
     Ok(log)
+}
+
+/// Returns the options of a store's log.
+pub(crate) fn log_options() -> Options {
+    let mut options = Options::default();
+    options.repair = true;
+    options
 }
 
 /// Returns the initial registry of a new cluster.
@@ -151,19 +159,6 @@ pub fn found(
     pontoon_node::create_lineage(log, random_u64()?).context("cannot initialise the data directory")?;
     log.initialize(header).context("cannot initialise the data directory")?;
     Ok(registry)
-}
-
-/// Classifies an error from opening the data directory. An invalid directory becomes a usage error (exit code 2). An
-/// I/O error stays retryable, because it may be gone at the next start.
-pub fn wrong_state(error: impl std::error::Error + Send + Sync + 'static) -> anyhow::Error {
-    let error = anyhow::Error::new(error);
-    // Files of a newer format version are reported as `Unsupported`, which a restart cannot fix.
-    let may_pass = |cause: &io::Error| cause.kind() != io::ErrorKind::Unsupported;
-    if error.chain().any(|cause| cause.downcast_ref().is_some_and(may_pass)) {
-        error
-    } else {
-        UsageError::new(one_line(&error)).into()
-    }
 }
 
 #[cfg(test)]

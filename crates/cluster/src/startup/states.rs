@@ -1,6 +1,7 @@
 //! Opens the state-machine data in the `kv` and `meta` directories, and recovers lost data from other stores. Votes and
-//! entries are in `log`, so losing this data is not fatal.
+//! entries are in `log`, so a store with peers survives the loss of this data.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,19 +9,18 @@ use anyhow::Context as _;
 use pontoon_kv::repair::Damage;
 use pontoon_kv::{Engine, EngineOptions};
 use pontoon_node::Node;
-use pontoon_node::meta::META_GROUP;
+use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_platform::task::spawn_blocking;
-use pontoon_raft_core::types::{GroupId, Payload};
+use pontoon_raft_core::types::{GroupId, LogIndex};
 use pontoon_storage::LogStore;
 
+use super::losses::{self, Loss, is_only_replica};
 use crate::error::UsageError;
 
 /// The polling interval of the key-value engine's background maintenance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while the store waits for its registry, without which it cannot start.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The most bytes of Raft log entries that are read from the log store at once.
-const PAGE_BYTES: u64 = 1 << 20;
 
 /// Opens the key-value engine. An engine without a usable manifest is quarantined and replaced by an empty one, if all
 /// states can be rebuilt from other replicas or from the log. Damaged pages are repaired later, state by state.
@@ -40,6 +40,9 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
         Err(error) if error.is_damage() => error,
         opened => return opened.with_context(cannot),
     };
+    if Damage::restore_markers(kv).with_context(cannot)? {
+        return open_or_quarantine(kv, options, log);
+    }
     let only_here = only_here(log).with_context(cannot)?;
     if !only_here.is_empty() {
         // Use the damaged key-value engine if possible: partly readable data is better than losing a group's
@@ -60,9 +63,6 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
         ))
         .into());
     }
-    if Damage::restore_markers(kv).with_context(cannot)? {
-        return open_or_quarantine(kv, options, log);
-    }
     tracing::error!(
         error = %damage,
         "the key-value engine is damaged: its files are quarantined, and the states of all groups are fetched from the other stores"
@@ -72,27 +72,41 @@ fn open_or_quarantine(kv: &Path, options: &EngineOptions, log: &LogStore) -> any
     Engine::open(kv, options).with_context(cannot)
 }
 
-/// Returns the groups whose state exists only in this engine: they have no other replica, and their log has been
-/// compacted.
+/// Returns the groups whose state exists only in this engine: they have no other replica, and their log cannot rebuild it.
 fn only_here(log: &LogStore) -> anyhow::Result<Vec<GroupId>> {
     let mut only_here = Vec::new();
     for group in log.groups().into_iter().filter(|group| *group != META_GROUP) {
-        let Some(state) = log.group(group).filter(|state| state.snapshot.index.0 > 0) else { continue };
-        let mut configuration = state.snapshot.configuration;
-        let mut next = state.first_index;
-        while next <= state.last_index {
-            for entry in log.entries(group, next..state.last_index.next(), PAGE_BYTES)? {
-                next = entry.index.next();
-                if let Payload::Configuration(newer) = entry.payload {
-                    configuration = newer;
-                }
-            }
-        }
-        if configuration.members().len() < 2 {
+        if is_only_replica(log, group)? && Loss::in_log(log, group, LogIndex::ZERO).is_some() {
             only_here.push(group);
         }
     }
     Ok(only_here)
+}
+
+/// Fails if a single store lacks acknowledged writes. `registry` is as of the index `registry_applied`.
+pub(crate) fn check_complete(
+    dir: &Path,
+    log: &LogStore,
+    engine: &Engine,
+    registry_applied: LogIndex,
+    registry: &Registry,
+) -> anyhow::Result<()> {
+    if is_only_replica(log, META_GROUP)? {
+        let (mut applied, mut lost) = (engine.damage().applied_indexes()?, BTreeMap::new());
+        applied.insert(META_GROUP, registry_applied);
+        for group in log.groups() {
+            if let Some(loss) = Loss::in_log(log, group, applied.get(&group).copied().unwrap_or_default())
+                && is_only_replica(log, group)?
+            {
+                lost.insert(group, loss);
+            }
+        }
+        let name_of = |group| registry.group(group).map(|record| record.name.clone());
+        if let Some(refusal) = losses::refusal(dir, &lost, name_of) {
+            return Err(UsageError::new(refusal).into());
+        }
+    }
+    losses::end_acceptance(dir).context("cannot write to the data directory")
 }
 
 /// Fetches the registry from the other stores after it was lost locally, and waits until it is restored.

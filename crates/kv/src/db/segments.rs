@@ -331,17 +331,13 @@ fn decode(stored: Vec<u8>, address: Address) -> Option<Arc<Page>> {
     page.filter(|page| page.follows_its_children(address)).map(Arc::new)
 }
 
-/// Reads a file, with zeros for the blocks that the device cannot read.
+/// Reads a file, with garbage for the blocks that the device cannot read.
 pub(super) fn read_around_damage(path: &Path) -> Result<Bytes, StoreError> {
     let at_path = |error| StoreError::at(path, &error);
     let file = File::open(path).map_err(at_path)?;
     let mut bytes = vec![0; fs::metadata(path).map_err(at_path)?.len() as usize];
-    for (offset, block) in (0..).step_by(BLOCK_BYTES).zip(bytes.chunks_mut(BLOCK_BYTES)) {
-        match no_wait::read_exact_at(&file, block, offset).map_err(at_path) {
-            Err(error) if error.is_damage() => block.fill(0),
-            read => read?,
-        }
-    }
+    let read_at = |offset, out: &mut [u8]| no_wait::read_exact_at(&file, out, offset);
+    pontoon_storage::internal::read_around_damage(&mut bytes, read_at).map_err(at_path)?;
     Ok(bytes.into())
 }
 

@@ -102,6 +102,14 @@ impl Damage {
         Ok(Database::is_in(dir) && !quarantine::may_be_unfinished(dir)? && format::restore_markers(dir)?)
     }
 
+    /// Returns the applied index of each group that has a state.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn applied_indexes(&self) -> Result<BTreeMap<GroupId, LogIndex>, StoreError> {
+        layout::applied_indexes(&self.tables().snapshot())
+    }
+
     fn tables(&self) -> &Tables {
         self.0.tables()
     }

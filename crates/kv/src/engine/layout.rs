@@ -1,9 +1,11 @@
 //! Tells which states a damaged page concerns. The page cannot be read, so the answer comes from its key range and from
 //! the states' metadata.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+
+use pontoon_raft_core::types::{GroupId, LogIndex};
 
 use crate::db::{Batch, END_OF_KEYS, KeyRange, Snapshot, Table, intersection, key_after};
 use crate::error::StoreError;
@@ -189,6 +191,20 @@ pub(crate) fn slots(snapshot: &Snapshot) -> Result<Vec<(u64, SlotMeta)>, StoreEr
             Ok((slot::slot_of_meta_key(&key)?, SlotMeta::decode(&value)?))
         })
         .collect()
+}
+
+/// Returns the applied index of each group that has a state in use or set aside; the higher one if it has both.
+pub(crate) fn applied_indexes(snapshot: &Snapshot) -> Result<BTreeMap<GroupId, LogIndex>, StoreError> {
+    let mut indexes = BTreeMap::new();
+    for (slot, meta) in slots(snapshot)? {
+        if meta.state == SlotState::Live
+            || snapshot.unchecked().get(Table::Meta, slot::aside_key(slot))?.is_some()
+        {
+            let applied = indexes.entry(meta.group).or_insert(meta.applied);
+            *applied = meta.applied.max(*applied);
+        }
+    }
+    Ok(indexes)
 }
 
 /// Returns the slots that have records, but whose metadata is lost.

@@ -43,7 +43,10 @@ impl StoppedEngine {
         };
         let Ok(mut machine) = machine else { return Ok(None) };
         let before = machine.applied();
-        for Entry { index, term, id, payload } in entries.iter().filter(|entry| entry.index > before) {
+        let later = entries.iter().filter(|entry| entry.index > before).zip(before.0 + 1..);
+        for (Entry { index, term, id, payload }, _) in
+            later.take_while(|(entry, next)| entry.index.0 == *next)
+        {
             let command = if let Payload::Command(command) = payload { Some(command.clone()) } else { None };
             let entry = Committed { index: *index, term: *term, id: *id, command, wants_reply: false };
             // The caller sees from the applied index which entries are left.

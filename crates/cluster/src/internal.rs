@@ -1,0 +1,4 @@
+//! Items that only Pontoon's other crates need. They are not offered to users, and may change in any release.
+
+pub use crate::startup::losses::{Loss, Verdict};
+pub use crate::startup::stopped::verdict;
