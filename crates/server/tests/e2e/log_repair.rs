@@ -13,7 +13,7 @@ fn flip_in_journal(data: &Path, text: &str) {
     std::fs::write(path, bytes).expect("written");
 }
 
-fn remove(data: &Path, name: &str) {
+pub(crate) fn remove(data: &Path, name: &str) {
     let path = data.join(name);
     if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.expect("removed");
 }
@@ -50,7 +50,7 @@ async fn stores_with_different_damage_all_start_and_lose_nothing() {
 }
 
 /// Zeroes the block of the journal that holds the first occurrence of `text`.
-fn zero_in_journal(data: &Path, text: &str) {
+pub(crate) fn zero_in_journal(data: &Path, text: &str) {
     let path = data.join("log/journal-00000001.seg");
     let mut bytes = std::fs::read(&path).expect("a segment");
     let at = bytes.windows(text.len()).position(|window| window == text.as_bytes()).expect("the value");
@@ -58,7 +58,7 @@ fn zero_in_journal(data: &Path, text: &str) {
     std::fs::write(path, bytes).expect("written");
 }
 
-async fn put_values(cluster: &Cluster) {
+pub(crate) async fn put_values(cluster: &Cluster) {
     for n in 0..40 {
         cluster.put(0, &format!("k/{n}"), &format!("value {n:02} ").repeat(50)).await;
     }

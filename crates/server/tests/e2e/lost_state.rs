@@ -211,16 +211,18 @@ async fn the_only_replica_of_a_state_is_left_as_it_is() {
 
     fill(&cluster, 0).await;
     cluster.kill(0);
-    let journal = cluster.data_dir(0).join("kv/version");
-    let before = std::fs::read(&journal).expect("reads");
-    std::fs::write(&journal, "damaged").expect("writes");
+    let manifest = cluster.data_dir(0).join("kv/MANIFEST");
+    let before = std::fs::read(&manifest).expect("reads");
+    std::fs::write(&manifest, "damaged").expect("writes");
     cluster.spawn(0);
     assert_eq!(cluster.wait_exit(0), Some(2), "its log:\n{}", cluster.log(0));
     let log = cluster.log(0);
     for part in ["the only replica of group", "put back", "restored from a backup"] {
         assert!(log.contains(part), "no {part:?} in {log}");
     }
-    std::fs::write(&journal, before).expect("writes");
+    std::fs::write(&manifest, before).expect("writes");
+    // The store writes a format marker again, because it holds no data.
+    std::fs::write(cluster.data_dir(0).join("kv/version"), "damaged").expect("writes");
     cluster.restart(0);
     assert_eq!(cluster.range(0, "small/", false).await.kvs.len(), 1);
 }

@@ -7,6 +7,7 @@ mod audit;
 mod auth;
 mod autocompact;
 mod backup;
+mod bad_blocks;
 mod blocking;
 #[path = "../cli.rs"]
 mod cli;
@@ -75,6 +76,7 @@ mod scarce;
 mod scenarios;
 mod security;
 mod shares;
+mod single_store;
 mod space;
 mod stale_registry;
 mod tenants;
