@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
 use pontoon_gateway::Caller;
-use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, meta_command, stored_definition};
+use pontoon_node::meta::{GroupKind, GroupRecord, Retirement, kept_limits, stored_definition};
 use pontoon_proto::v1 as api;
 use pontoon_raft_core::types::GroupId;
 use tonic::{Extensions, Request, Response, Status, Streaming};
@@ -69,9 +69,6 @@ impl AdminService {
     ) -> Result<api::CreateManyResponse, Status> {
         check_count(request.keyspaces.len())?;
         let keyspaces: Vec<_> = request.keyspaces.into_iter().map(stored_definition).collect();
-        for keyspace in &keyspaces {
-            self.require_support(keyspace.limits.as_ref(), keyspace.settings.is_some(), keyspace.closed)?;
-        }
         self.catch_up().await;
         let made = stream::iter(keyspaces).map(|keyspace| self.create_one(keyspace, leniency));
         let made: Vec<_> = made.buffered(CHANGES_IN_FLIGHT_MAX).collect().await;
@@ -144,7 +141,7 @@ impl AdminService {
     ) -> Result<api::RetireManyResponse, Status> {
         check_count(request.names.len())?;
         self.catch_up().await;
-        let grace_ms = self.grace(request.grace_ms)?;
+        let grace_ms = Self::grace(request.grace_ms)?;
         let at_ms = self.node.time_not_passed_ms(&self.registry());
         let retirement =
             (grace_ms > 0).then(|| Retirement { at_ms, until_ms: at_ms.saturating_add(grace_ms) });
@@ -166,16 +163,7 @@ impl AdminService {
         if let Err(other) = self.check_kind(GroupKind::Kv, &name, group) {
             return Ok(outcome(&name, group, false, other.message()));
         }
-        let meant = name.clone();
-        let change = match retirement {
-            Some(retirement) => meta_command::Change::RetireGroup(meta_command::RetireGroup {
-                name: meant,
-                group,
-                retirement,
-            }),
-            None => meta_command::Change::DeleteGroup(meta_command::DeleteGroup { name: meant, group }),
-        };
-        let reply = self.change(change).await?;
+        let (reply, _) = self.delete_tenant(&name, group, retirement, true).await?;
         // Another caller may have deleted it concurrently.
         let is_gone = reply.missing && self.registry().group_named(&name).is_none();
         Ok(outcome(&name, group, is_gone, if is_gone { String::new() } else { reply.error }))

@@ -14,6 +14,7 @@ use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
 use pontoon_gateway::{Caller, Tls, files};
 use pontoon_kv::{DiskUsage, Keyspace, Limits};
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
     ClusterVersion, GroupRecord, OperatorRole, Permit, Registry, StoreRecord, StoreState,
 };
@@ -24,7 +25,7 @@ use pontoon_raft_core::status::FollowerState;
 use pontoon_raft_core::types::GroupId;
 use pontoon_tls::ConnectionLimit;
 use tokio::sync::Semaphore;
-use tonic::{Code, Extensions, Status};
+use tonic::{Extensions, Status};
 
 use self::merge::merged;
 use super::{AdminService, owners};
@@ -41,6 +42,8 @@ const DEBUG_REPLICAS_MAX: usize = 10_000;
 /// The maximum numbers of unhealthy replicas and busiest keyspaces that `Health` lists.
 const REPLICAS_MAX: usize = 1000;
 const BUSIEST_MAX: usize = 20;
+/// The maximum number of problems of shards that `Health` lists.
+const SHARD_PROBLEMS_MAX: usize = 100;
 /// How long the health report mentions a connection that this store's listener refused. That gives the
 /// client's user time to look up why.
 const REFUSAL_TTL: Duration = Duration::from_secs(60);
@@ -139,7 +142,14 @@ impl AdminService {
             name => Some(self.group_named(caller, name).await?.0),
         };
         let answer = self.collect_health(named, request).await;
-        let answer = if is_owner { owners::health(answer) } else { answer };
+        let mut answer = if is_owner { owners::health(answer) } else { answer };
+        let registry = self.registry();
+        if let Some(record) = named.and_then(|group| registry.group(group)) {
+            let shards = Tenants(&registry).shards(record).into_iter();
+            answer.shards = shards.filter(|it| Caller::sees(caller, it)).map(|it| it.name.clone()).collect();
+        } else if !request.backups_only {
+            answer.shard_problems = Tenants(&registry).problems(self.time_ms(), SHARD_PROBLEMS_MAX);
+        }
         Ok(api::HealthResponse { diagnosis: diagnosis(&answer), ..answer })
     }
 
@@ -180,10 +190,14 @@ impl AdminService {
         answer.stores = self.cluster_status(&crate::Positions::new()).stores;
         let alive = answer.stores.iter().filter(|store| store.alive).map(|store| store.store).collect();
         answer.replication = Some(registry.replication(&alive));
+        answer.is_standby = registry.standby().is_some_and(|standby| !standby.is_complete);
         answer.permits = registry.permits().map(described_permit).collect();
         let (current, latest) = (registry.version(), ClusterVersion::LATEST);
         answer.cluster_version = current.to_string();
-        if current < latest && !registry.is_new() && registry.store_without(latest).is_none() {
+        if current < latest
+            && !registry.has_only_run_this_release()
+            && registry.store_without(latest).is_none()
+        {
             answer.upgraded_to = latest.to_string();
         }
         answer
@@ -194,22 +208,19 @@ impl AdminService {
         other: &StoreRecord,
         query: &api::HealthRequest,
     ) -> Result<api::StoreHealth, api::SilentStore> {
-        let silent = |reason: String, older| api::SilentStore { store: other.store, reason, older };
+        let silent = |reason: String| api::SilentStore { store: other.store, reason, older: false };
         let channel = self.channel_to(other.store);
-        let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned(), false))?);
+        let client = AdminClient::new(channel.map_err(|e| silent(e.message().to_owned()))?);
         let mut client = client.max_decoding_message_size(DEBUG_BYTES_MAX);
         let timeout = if query.debug || query.readiness { SLOW_REPORT_TIMEOUT } else { REPORT_TIMEOUT };
         let (began, asked_at) = (Instant::now(), now_ms());
         let query = self.relay.own(query.clone()).await;
         match tokio::time::timeout(timeout, client.health(query)).await {
-            Err(_) => Err(silent(format!("no answer within {timeout:?}"), false)),
-            Ok(Err(refused)) if refused.code() == Code::Unimplemented => {
-                Err(silent("its version does not support health reports".to_owned(), true))
-            }
-            Ok(Err(refused)) => Err(silent(cause(&refused), false)),
+            Err(_) => Err(silent(format!("no answer within {timeout:?}"))),
+            Ok(Err(refused)) => Err(silent(cause(&refused))),
             Ok(Ok(answer)) => {
                 let report = answer.into_inner().reports.pop();
-                let mut report = report.ok_or_else(|| silent("it answered nothing".to_owned(), false))?;
+                let mut report = report.ok_or_else(|| silent("it answered nothing".to_owned()))?;
                 // Assume that the peer read its clock halfway through the round trip.
                 let way = millis(began.elapsed()).div_ceil(2);
                 report.clock_ahead_ms = report.clock_ms.wrapping_sub(asked_at + way).cast_signed();

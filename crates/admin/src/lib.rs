@@ -10,9 +10,10 @@ use pontoon_gateway::files::Files;
 use pontoon_gateway::{Caller, Exposure, Relay, StoreDialer};
 use pontoon_kv::outcome;
 use pontoon_kv::{Engine, EtcdServices, Keyspace as KvKeyspace};
+use pontoon_node::meta::internal::Tenants;
 use pontoon_node::meta::{
-    ClusterVersion, GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry,
-    StoreRecord, StoreState, meta_command,
+    GroupKind, GroupRecord, META_GROUP, RecoveredGroup, RecoveryRecord, Registry, StoreRecord, StoreState,
+    meta_command,
 };
 use pontoon_node::{Injection, Node, ProposeError};
 use pontoon_proto::v1::admin_client::AdminClient;
@@ -50,6 +51,7 @@ mod reflection;
 mod remote;
 mod staleness;
 mod status;
+mod tenants;
 
 pub use health::HealthFacts;
 use remote::{Position, Positions};
@@ -110,12 +112,6 @@ impl AdminService {
     /// Returns the time by which the registry drops expired tokens, in milliseconds since 1970.
     fn time_ms(&self) -> u64 {
         self.node.time_ms(&self.registry())
-    }
-
-    /// Fails unless the cluster may use the commands of `version`.
-    fn require(&self, version: ClusterVersion) -> Result<(), Status> {
-        let known = self.node.require(&self.registry(), version);
-        known.map_err(|lacking| Status::failed_precondition(lacking.to_string()))
     }
 
     /// Returns the id and kind of the named group, if it is visible to the caller. Opens its local replica if
@@ -199,6 +195,7 @@ impl AdminService {
         remote: &Positions,
     ) -> api::Keyspace {
         let Position { term, leader, .. } = self.position(record.id(), remote);
+        let registry = self.registry();
         api::Keyspace {
             name: record.name.clone(),
             id: record.group,
@@ -206,8 +203,9 @@ impl AdminService {
             replicas: record.replicas.iter().map(|r| r.store).collect(),
             leader,
             term,
-            closed: self.registry().is_closed(record.id()),
-            settings: record.reported_settings(),
+            closed: registry.is_closed(record.id()),
+            settings: Tenants(&registry).with_parent(record, record.reported_settings()),
+            shards: Tenants(&registry).shard_names(record),
             replicas_live: u32::try_from(record.live_voters(alive)).ok(),
         }
     }
@@ -225,19 +223,23 @@ impl AdminService {
     }
 
     async fn propose(&self, change: meta_command::Change) -> Result<pontoon_node::meta::MetaReply, Status> {
-        let reply = change_registry(&self.node, self.with_placement(change)).await;
-        // Applying its own change has brought this store's registry up to date.
-        reply.inspect(|_| staleness::record(false)).map_err(|error| match error {
-            ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
-                Status::resource_exhausted(error.to_string())
-            }
-            ProposeError::TimedOut => Status::unavailable(format!(
-                "the registry (group meta) did not answer in time: {error}; retry; `keyspace list` shows \
-                 the outcome"
-            )),
-            _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
-        })
+        registry_result(change_registry(&self.node, self.with_placement(change)).await)
     }
+}
+
+/// Converts the failure of a proposal to the registry into the call's error.
+fn registry_result<T>(reply: Result<T, ProposeError>) -> Result<T, Status> {
+    // Applying its own change has brought this store's registry up to date.
+    reply.inspect(|_| staleness::record(false)).map_err(|error| match error {
+        ProposeError::Overloaded { .. } | ProposeError::NoSpace { .. } => {
+            Status::resource_exhausted(error.to_string())
+        }
+        ProposeError::TimedOut => Status::unavailable(format!(
+            "the registry (group meta) did not answer in time: {error}; retry; `keyspace list` shows \
+             the outcome"
+        )),
+        _ => Status::unavailable(format!("the registry (group meta) cannot be changed now: {error}")),
+    })
 }
 
 /// Returns the routes of the admin services, the rarely used etcd services, and gRPC reflection.

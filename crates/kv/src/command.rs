@@ -1,5 +1,9 @@
 //! The encoding of commands in the Raft log and of their replies: a format byte, a kind byte, then etcd's request
 //! message. The entry id is in the log entry, not in the command.
+//!
+//! A replica stops at a command that it cannot decode, so the services must propose none. It ignores unknown protobuf fields, and
+//! rejects the command or does nothing for an unknown enum value, because clients choose those. A change of behaviour therefore
+//! needs a new kind or step byte, behind the cluster version.
 
 mod deletions;
 
@@ -17,7 +21,7 @@ use crate::error::EtcdError;
 use crate::nesting;
 use crate::varint::{put_varint, take_varint};
 
-/// The first byte of every command and reply. A store responds to any other value with "unknown command".
+/// The first byte of every command and reply. Any other value comes from a later release.
 pub(crate) const FORMAT: u8 = 1;
 
 const KIND_PUT: u8 = 1;
@@ -39,8 +43,7 @@ const KIND_RESTORE: u8 = 14;
 /// See `leases/note.rs`.
 pub(crate) const KIND_LEASE_NOTE: u8 = 15;
 /// A wrapper: the writer's identity and time (`mvcc/author.rs`) with a length prefix, followed by a complete
-/// command, which may itself be wrapped in [`KIND_OF_USER`]. Proposed only if all stores can decode it
-/// (`FEATURE_AUTHORS`).
+/// command, which may itself be wrapped in [`KIND_OF_USER`].
 const KIND_AUTHORED: u8 = 20;
 
 /// The first byte of [`RestoreStep::Rewind`].
@@ -215,7 +218,7 @@ pub enum RestoreStep {
         pieces: u64,
     },
     /// Marks the end of the snapshot chunks in a live import, which then replicates the ongoing changes of
-    /// its source. This step and `Follow` need all stores to support live imports (`FEATURE_FOLLOWS`).
+    /// its source.
     GoOn {
         /// The total number of chunks in the import's initial snapshot.
         pieces: u64,

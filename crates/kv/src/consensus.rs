@@ -169,11 +169,18 @@ pub trait Consensus: Send + Sync + 'static {
         default
     }
 
+    /// Returns whether `store` is running and advertises a peer address other than `address`. It would then undo a change to
+    /// `address`.
+    fn advertises_other_address(&self, _store: StoreId, _address: &str) -> bool {
+        false
+    }
+
     /// Checks that every store of the cluster supports live imports: the restore steps that replicate the
     /// ongoing changes of a running source.
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_follow(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -182,6 +189,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_replay(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -191,6 +199,14 @@ pub trait Consensus: Send + Sync + 'static {
     /// # Errors
     /// The upgrade is not finalized.
     fn all_run_0_3(&self) -> Result<(), Lacking> {
+        Ok(())
+    }
+
+    /// Checks that the cluster version allows the commands of release 0.4.
+    ///
+    /// # Errors
+    /// The upgrade is not finalized.
+    fn all_run_0_4(&self) -> Result<(), Lacking> {
         Ok(())
     }
 
@@ -205,6 +221,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_decode_deep_txns(&self) -> Result<(), Lacking> {
         Ok(())
     }
@@ -213,6 +230,7 @@ pub trait Consensus: Send + Sync + 'static {
     ///
     /// # Errors
     /// A store may be too old. The error names it.
+    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
     fn all_know_authors(&self) -> Result<(), Lacking> {
         Ok(())
     }

@@ -57,6 +57,11 @@ pub mod outcome {
         FailureCause::NoLeader.mark(Status::unavailable("etcdserver: leader changed"))
     }
 
+    /// The error for an open call whose replica has been closed.
+    pub(crate) fn replica_ended() -> Status {
+        Status::unavailable("pontoon: this store no longer serves the keyspace; continue at another store")
+    }
+
     pub(crate) fn timed_out() -> Status {
         FailureCause::Timeout.mark(Status::unavailable("etcdserver: request timed out"))
     }
@@ -519,7 +524,7 @@ impl StoreError {
 
     /// An I/O error with the path that it concerns.
     pub(crate) fn at(path: &std::path::Path, error: &std::io::Error) -> Self {
-        let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+        let is_unreadable = pontoon_storage::internal::is_unreadable(error);
         let kind = if is_unreadable { std::io::ErrorKind::InvalidData } else { error.kind() };
         std::io::Error::new(kind, format!("{}: {error}", path.display())).into()
     }

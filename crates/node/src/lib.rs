@@ -102,6 +102,8 @@ pub mod error;
 mod failure;
 mod flow;
 mod group_host;
+#[doc(hidden)]
+pub mod internal;
 pub mod lineage;
 #[doc(hidden)]
 pub mod meta;
@@ -123,6 +125,7 @@ pub mod state_machine;
 #[doc(hidden)]
 pub mod status;
 mod store;
+mod unknown_command;
 
 #[doc(inline)]
 pub use config::NodeConfig;

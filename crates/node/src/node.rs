@@ -154,7 +154,7 @@ impl Node {
     /// The upgrade to that version is not finalized.
     #[doc(hidden)]
     pub fn require(&self, registry: &Registry, version: ClusterVersion) -> Result<(), Lacking> {
-        self.inner.features.require(self.store(), registry, version)
+        if registry.version() < version { Err(Lacking::NotFinalized { version }) } else { Ok(()) }
     }
 
     /// Checks that every store in the registry supports all of these [features](pontoon_transport::FEATURES).
@@ -586,6 +586,7 @@ impl Node {
             }
             self.inner.activity.leaders().clear();
             let _ = pontoon_platform::task::spawn_blocking(move || pool.stop()).await;
+            self.checkpoint_registry().await;
         }
     }
 }

@@ -19,7 +19,7 @@ use pontoon_gateway::health::{Measured, MetricsPage};
 use pontoon_gateway::recent::RecentStats;
 use pontoon_gateway::{
     AuditLog, AuditLogWriter, ClientServer, ClientServices, Exposure, FairQueue, ListenerConfig, Relay,
-    RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, health, keep_secret,
+    RequestTimes, Stages, StartupStage, Tls, Traces, Tunnels, health,
 };
 use pontoon_kv::MaintenanceStats;
 use pontoon_node::lineage::{Fenced, LineageError, awaits_introduction};
@@ -205,8 +205,8 @@ impl Store {
             };
             // The backup hashes, compresses and encrypts objects of many megabytes.
             let backup = archivist.run_in_cluster(archive.interval, standby::ask_health(admin.clone()));
-            let backup = side_runtime::spawn("backup", backup);
-            runtime.background(backup.context("cannot start the thread of the continuous backup")?);
+            let backup = side_runtime::spawn("backup", backup, runtime.stop.clone());
+            runtime.spawn(backup.context("cannot start the thread of the continuous backup")?);
         }
         let own = ReportService::new(node.clone(), engine.clone(), runtime.registry.clone(), config.limits);
         runtime.background(own.watch(times.clone(), config.data_dir.join("log")));
@@ -273,7 +273,7 @@ impl Store {
         runtime.background(tls.watch());
         runtime.background(self.exposure.clone().log_token_expiry());
         runtime.background(server.run_distributed_limits());
-        runtime.background(server.balance_connections());
+        runtime.background(server.follow_health());
         runtime.spawn(runtime.tasks.lasting(server.clone().serve_tunnels(tunnels, runtime.stop.clone())));
         for listener in clients {
             runtime.spawn(runtime.tasks.lasting(server.clone().run(listener, runtime.stop.clone())));
@@ -357,22 +357,9 @@ impl Store {
 
     /// Completes the start-up handshake with the peers, and opens the replicas.
     async fn participate(&self, pending: Pending) -> anyhow::Result<()> {
-        let Runtime { node, registry, .. } = &self.runtime;
         let progress = &self.progress;
         self.runtime.participate(pending, &|| _ = progress.send_replace(StartupStage::Opening)).await?;
         progress.send_replace(StartupStage::Serving);
-        // Stores of release 0.2 sign a forwarded request's identity with a cluster-wide secret. The secret is needed
-        // only with client certificates, a separate admin listener, or logins.
-        let forwards_identities = self.config.tls.client_auth || !self.config.listen_admin.is_empty();
-        let (secret, mut operators) = (keep_secret(node.clone(), registry.clone()), registry.clone());
-        self.runtime.background(async move {
-            let is_needed =
-                |registry: &Arc<Registry>| forwards_identities || registry.operators.ask_for_login();
-            let is_needed = operators.wait_for(is_needed).await.is_ok();
-            if is_needed {
-                secret.await;
-            }
-        });
         Ok(())
     }
 

@@ -15,6 +15,8 @@ pub use pontoon_platform::fs::make_directory;
 use crate::journal::blocks::BLOCK;
 
 pub mod memory;
+pub(crate) mod overlay;
+pub(crate) mod unreadable;
 
 /// A flat directory of files. File names contain no path separators.
 pub trait Disk: Send + Sync + fmt::Debug {
@@ -142,29 +144,22 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     }
 }
 
-/// Reads an entire file of at most `bytes_max`. Returns `None` if the file does not exist.
+/// Reads a file up to `bytes_max`, with garbage for its unreadable blocks. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// Returns any file system error, or `InvalidData` if the file is larger than `bytes_max`.
+/// Returns any other file system error.
 pub(crate) fn read_small(disk: &dyn Disk, name: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open(name) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(e),
     };
-    let len = file.len()?;
-    if len > bytes_max {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the file exceeds the maximum size for its type",
-        ));
-    }
-    let mut bytes = vec![0; len as usize];
-    file.read_at(0, &mut bytes)?;
+    let mut bytes = vec![0; file.len()?.min(bytes_max) as usize];
+    unreadable::read_around_damage(&mut bytes, |at, out| file.read_at(at, out))?;
     Ok(Some(bytes))
 }
 
-/// Replaces a small file atomically: a crash leaves either the old or the new contents.
+/// Replaces a file atomically: a crash leaves either the old or the new contents.
 ///
 /// # Errors
 /// Returns any file system error. The old file may or may not have been replaced.
@@ -330,7 +325,11 @@ impl RealFile {
         let (mut buffer, len) = (vec![0; REWRITE_CHUNK_BYTES], self.len()?);
         for offset in (0..len).step_by(REWRITE_CHUNK_BYTES) {
             let chunk = &mut buffer[..(len - offset).min(REWRITE_CHUNK_BYTES as u64) as usize];
-            self.file.read_exact_at(chunk, offset)?;
+            match self.file.read_exact_at(chunk, offset) {
+                // Recovery finds the damage.
+                Err(error) if unreadable::is_unreadable(&error) => continue,
+                read => read?,
+            }
             self.file.write_all_at(chunk, offset)?;
         }
         self.file.sync_all()
@@ -430,33 +429,17 @@ mod tests {
         assert_eq!(read(2 * BLOCK, BLOCK), [1; BLOCK]);
     }
 
-    /// The kernel's count of this thread's disk I/O shows where a read came from. A read with `RWF_NOWAIT` does not: it starts
-    /// a readahead, and succeeds if that completes in time.
-    #[cfg(target_os = "linux")]
+    /// `pontoon-e2e` checks that the read comes from the disk, which needs the kernel's I/O accounting.
     #[test]
-    fn a_file_can_be_read_from_the_disk_again() {
-        let counter = |name: &str| -> Option<u64> {
-            let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
-            counters.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
-        };
+    fn a_file_keeps_its_contents_when_its_cached_pages_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk::new(dir.path()).unwrap().create("a").unwrap();
-        let written = counter("write_bytes:");
         // An unaligned write goes through the page cache.
         file.write_at(0, &[7; BLOCK + 1]).unwrap();
-        if pontoon_testing::require(
-            counter("write_bytes:") > written,
-            "I/O accounting and a TMPDIR on a disk",
-        ) {
-            file.read_from_disk().unwrap();
-            let (read, mut contents) = (counter("read_bytes:"), [0; BLOCK + 1]);
-            file.read_at(0, &mut contents).unwrap();
-            assert_eq!(contents, [7; BLOCK + 1]);
-            // The portable fallback rewrites the file instead, because it cannot drop cached pages.
-            if pontoon_platform::uses_linux_calls() {
-                assert!(counter("read_bytes:") > read, "the page cache served the read");
-            }
-        }
+        file.read_from_disk().unwrap();
+        let mut contents = [0; BLOCK + 1];
+        file.read_at(0, &mut contents).unwrap();
+        assert_eq!(contents, [7; BLOCK + 1]);
     }
 
     #[test]

@@ -60,6 +60,13 @@ fn stamps(files: &[PathBuf]) -> Vec<Option<(SystemTime, u64)>> {
 
 /// Checks the files for changes every `interval`, until the future is dropped.
 pub async fn watch(mut reloaders: Vec<Reloader>, interval: Duration) {
+    // The files may have changed after they were loaded, and before a reloader recorded their state.
+    for reloader in &mut reloaders {
+        if (reloader.reload)().is_err() {
+            // The next check then reports the error.
+            reloader.seen.clear();
+        }
+    }
     loop {
         tokio::time::sleep(interval).await;
         for reloader in &mut reloaders {
@@ -72,5 +79,27 @@ pub async fn watch(mut reloaders: Vec<Reloader>, interval: Duration) {
                 ),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_file_that_has_changed_before_its_reloader_was_created_is_reloaded() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (path, loaded) = (file.path().to_owned(), Arc::new(Mutex::new("old".to_owned())));
+        std::fs::write(&path, "renewed").unwrap();
+        let configuration = Arc::clone(&loaded);
+        let reloader = Reloader::new(vec![path.clone()], move || {
+            *configuration.lock().unwrap() = std::fs::read_to_string(&path).unwrap();
+            Ok(())
+        });
+        let interval = Duration::from_secs(5);
+        tokio::time::timeout(2 * interval, watch(vec![reloader], interval)).await.unwrap_err();
+        assert_eq!(*loaded.lock().unwrap(), "renewed");
     }
 }

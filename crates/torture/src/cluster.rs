@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use pontoon_launcher::{Process, Server, Signal, initial_cluster};
-use rustix::process::set_parent_process_death_signal;
 
 use super::args::{ChildArguments, ClusterArguments};
 use super::client::Connection;
@@ -47,8 +46,8 @@ pub(crate) struct Cluster {
 /// Replaces this process with the program in `child`, and returns only if that fails. The kernel kills the
 /// program when the thread that spawned this process ends.
 pub(crate) fn become_child(child: &ChildArguments) -> std::io::Error {
-    if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return error.into();
+    if let Err(error) = pontoon_platform::internal::die_with_parent() {
+        return error;
     }
     Command::new(&child.program).args(&child.arguments).exec()
 }

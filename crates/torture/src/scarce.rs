@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::fs::{CWD, Mode, mkfifoat};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::unix::pipe;
@@ -107,7 +106,10 @@ impl ResourceFaults {
                 chown(&data, Some(USER), Some(USER))?;
             }
             let fifo = cluster.dir().join(format!("{}.stderr", cluster.stores[index].name));
-            mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR).context("a named pipe")?;
+            ensure!(
+                std::process::Command::new("mkfifo").arg(&fifo).status()?.success(),
+                "cannot create a named pipe"
+            );
             let (reader, task) = watch::channel(Reader::Reads);
             let (pipe, log) = (open(&fifo)?, cluster.log(index));
             cluster.stores[index].log_pipe = Some(fifo.clone());
@@ -280,7 +282,7 @@ fn damage(path: &Path, random: &mut SplitMix64) -> anyhow::Result<(PathBuf, usiz
 
 /// Opens the pipe for reading and writing, so that it does not reach EOF when the store exits.
 fn open(fifo: &Path) -> std::io::Result<pipe::Receiver> {
-    pipe::OpenOptions::new().read_write(true).open_receiver(fifo)
+    pipe::Receiver::from_file(fs::File::options().read(true).write(true).open(fifo)?)
 }
 
 /// Copies a store's standard error from `pipe` to its log file, while the state in `reader` says to read.

@@ -167,11 +167,18 @@ pub const FEATURE_VOTER_SWAPS: u64 = 1 << 23;
 pub const FEATURE_RECOVERY: u64 = 1 << 26;
 /// Bit of [`Inbound::features`]: the store receives several small snapshots at once.
 pub(crate) const FEATURE_SMALL_SNAPSHOTS: u64 = 1 << 31;
-/// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds one such bit for all its
-/// formats and commands; other bits only negotiate what two stores send each other.
+/// Bit of [`Inbound::features`]: the store lets a forwarded `Lock` or `Campaign` take over the key of its earlier attempt, and
+/// never deletes a key that was taken over. The bits from 32 to 47 are reserved for releases.
+pub const FEATURE_RESUMED_CALLS: u64 = 1 << 48;
+/// Bit of [`Inbound::features`]: the store supports the cluster version 0.3. Each later release adds the next higher bit for
+/// all its formats and commands; other bits only negotiate what two stores send each other. The handshake refuses a store
+/// without this bit.
 pub const FEATURE_VERSION_0_3: u64 = 1 << 32;
-/// The features that this version always supports.
+/// Bit of [`Inbound::features`]: the store supports the cluster version 0.4.
+pub const FEATURE_VERSION_0_4: u64 = 1 << 33;
+/// The features that this version always supports. Release 0.3 still tests the bits of earlier releases.
 pub const FEATURES: u64 = FEATURE_REPORTS
+    | FEATURE_VERSION_0_4
     | FEATURE_VERSION_0_3
     | FEATURE_SMALL_SNAPSHOTS
     | FEATURE_VOTER_SWAPS
@@ -189,6 +196,7 @@ pub const FEATURES: u64 = FEATURE_REPORTS
     | FEATURE_OPERATORS
     | FEATURE_CREDENTIALS
     | FEATURE_LIMITS
+    | FEATURE_RESUMED_CALLS
     | FEATURE_FOLLOWS
     | FEATURE_MOVES;
 

@@ -107,8 +107,11 @@ mod grpc_framing;
 mod heartbeats;
 mod identity;
 mod inbound;
+#[doc(hidden)]
+pub mod internal;
 mod link_reports;
 mod outbound;
+mod release;
 mod send_queue;
 mod shared;
 mod snapshot;
@@ -123,9 +126,9 @@ pub use api::{
     EntrySource, FEATURE_ACKNOWLEDGEMENTS, FEATURE_AUTHORS, FEATURE_COALESCED_HEARTBEATS,
     FEATURE_CREDENTIALS, FEATURE_CREDITS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
     FEATURE_FRAGMENTS, FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_RECOVERY,
-    FEATURE_REPORTS, FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VERSION_0_3, FEATURE_VOTE_SUPPRESSION,
-    FEATURE_VOTER_SWAPS, FEATURES, Inbound, OnDisk, OutboundMessage, ProposalOutcome, ProposalReply,
-    RelayedProposal, Report, StateWanted,
+    FEATURE_REPORTS, FEATURE_RETIRED_GROUPS, FEATURE_STATES, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4,
+    FEATURE_VOTE_SUPPRESSION, FEATURE_VOTER_SWAPS, FEATURES, Inbound, OnDisk, OutboundMessage,
+    ProposalOutcome, ProposalReply, RelayedProposal, Report, StateWanted,
 };
 #[doc(hidden)]
 pub use api::{FEATURE_REPLICA_CHECKS, ReplicaCheck};

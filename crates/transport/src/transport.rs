@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::hash::BuildHasher as _;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -65,6 +65,7 @@ impl Transport {
         let shared = Shared {
             incarnation: RandomState::new().hash_one(config.store.0),
             features: AtomicU64::new(FEATURES),
+            cluster_version: AtomicU32::new(0),
             hellos: AtomicU64::new(0),
             started: Instant::now(),
             fenced: AtomicBool::new(false),
@@ -122,13 +123,15 @@ impl Transport {
         }
         let lane =
             |lane| Arc::new(OutboundLane::new(&self.shared.queue_limits, store, lane, address.clone()));
+        let stop = self.shared.stop.child_token();
         let peer = Arc::new(Peer {
             control: lane(Lane::Control),
             log: lane(Lane::Log),
             snapshot_send: Arc::new(Semaphore::new(1)),
             small_snapshot_sends: Arc::new(Semaphore::new(SMALL_SNAPSHOTS_MAX)),
             address: RwLock::new(address.clone()),
-            stop: self.shared.stop.child_token(),
+            stop_previous_release: stop.child_token(),
+            stop,
         });
         for lane in [&peer.control, &peer.log] {
             self.shared.handle.spawn(lane_task::run(
@@ -252,7 +255,7 @@ impl Transport {
     }
 
     /// Requests a snapshot from the leader on `to`, for a replica whose state machine has lost its data.
-    /// There is no notification if the request is lost or the peer does not support it.
+    /// There is no notification if the request is lost.
     pub fn want_state(&self, to: StoreId, wanted: StateWanted) {
         if let Some(peer) = self.shared.peer(to) {
             let _ = peer.control.queue.push([Item::StateWanted(wanted)]);
@@ -338,7 +341,7 @@ impl Transport {
     }
 
     /// Returns the latest report of `store`, which may be this one, on its links. A peer's report also counts as unsteady
-    /// if only its link to this store keeps breaking. Releases before 0.3 send no reports.
+    /// if only its link to this store keeps breaking.
     #[doc(hidden)]
     #[must_use]
     pub fn link_report(&self, store: StoreId) -> LinkReport {
@@ -352,11 +355,10 @@ impl Transport {
         self.shared.reports.note_disk_trouble(tokio::time::Instant::now());
     }
 
-    /// Sets [`LinkReport::client_connections`] for this store's reports.
+    /// Does nothing.
     #[doc(hidden)]
-    pub fn report_client_connections(&self, count: Option<u32>) {
-        self.shared.reports.set_client_connections(count);
-    }
+    #[deprecated(note = "stores no longer report their client connections")]
+    pub fn report_client_connections(&self, _count: Option<u32>) {}
 
     /// Returns the wall clock of `store`, which may be this one, in milliseconds since 1970. A peer's is extrapolated
     /// from its latest probe. It is `None` while the control connection is down, or if the peer does not report it.

@@ -2,7 +2,8 @@
 //!
 //! [`Transport::channel`] reaches the services of a peer listener. A *tunnel* reaches a server of the host's choice behind that
 //! listener, for calls that are too many or too large to share tonic's server with Raft. Both use the dialler and the TLS
-//! settings of the lanes, but connections of their own, so a call never delays a Raft message.
+//! settings of the lanes, but connections of their own, so a call never delays a Raft message. These connections
+//! have no failure detector: they close when the control lane finds their peer gone.
 //!
 //! A tunnel begins with [`MAGIC`], the id of its destination and a `Hello`. The acceptor applies the same checks as to a lane,
 //! and responds with the reason of a refusal, or with an empty one. If the destination is another store, the acceptor relays
@@ -25,6 +26,8 @@ use crate::identity::Claim;
 use crate::inbound::handshake::{check_hello, check_no_duplicate};
 use crate::outbound::dial::{self, CONNECT_TIMEOUT, Connection, DialError};
 use crate::outbound::lane::lock;
+use crate::outbound::socket::PeerSocket;
+use crate::release::{OWN_RELEASE, release_of};
 use crate::shared::Shared;
 use crate::status::Lane;
 use crate::transport::Transport;
@@ -62,7 +65,15 @@ impl Shared {
 
     async fn socket(&self, store: StoreId) -> Result<Box<dyn Connection>, DialError> {
         let address = self.name_of(store).ok_or(DialError::NoPeer(store))?;
-        dial::socket(&address, self.config.tls.as_ref()).await
+        // These connections do not learn the peer's release, so they rely on the control lane's latest handshake.
+        if let Some(reason) =
+            self.peer(store).and_then(|peer| lock(&peer.control.published).refused_release.clone())
+        {
+            return Err(DialError::Release(reason));
+        }
+        let (socket, kill) = PeerSocket::new(dial::socket(&address, self.config.tls.as_ref()).await?);
+        self.peer(store).ok_or(DialError::NoPeer(store))?.control.add_call_socket(kill);
+        Ok(Box::new(socket))
     }
 
     /// Opens a tunnel to `destination` at the store `via`, which may be the destination itself.
@@ -122,7 +133,9 @@ impl Shared {
         let (store, claim) = (StoreId(hello.store), Claim::from_wire(hello.lineage, hello.incarnation));
         check_no_duplicate(self, store, claim).map_err(|(_, reason)| reason)?;
         self.meet(store, claim).await.map_err(|rejection| rejection.reason)?;
-        self.peer(store).map(|peer| peer.stop.clone()).ok_or_else(|| format!("store {store} was removed"))
+        let peer = self.peer(store).ok_or_else(|| format!("store {store} was removed"))?;
+        let is_previous = release_of(hello.features) < OWN_RELEASE;
+        Ok(if is_previous { peer.stop_previous_release.clone() } else { peer.stop.clone() })
     }
 }
 

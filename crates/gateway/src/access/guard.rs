@@ -24,6 +24,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
 use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_raft_core::types::GroupId;
+use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, ServerTls};
 use tokio::sync::watch;
 use tonic::Status;
@@ -43,7 +44,6 @@ use crate::access::trust::RegistryTrust;
 use crate::admission::Account;
 use crate::admission::layer::{IdentifyOrigin, Origin};
 use crate::admission::receiving::ReceivingLayer;
-use crate::forward::client_port::IdentitySigner;
 use crate::forward::lookup::KeyspaceLookup;
 use crate::protocol::is_diagnosis;
 use crate::telemetry::outcomes::Outcomes;
@@ -102,11 +102,11 @@ pub(crate) struct Decision {
 type Access = (Arc<str>, String, String);
 
 impl GuardLayer {
-    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
+    pub(crate) fn new(node: Node, registry: watch::Receiver<Arc<Registry>>) -> Self {
         let lookups = KeyspaceLookup::new(node.clone(), registry.clone());
         let shared = Shared {
             node,
-            policy: Arc::new(Policy::new(registry, signer)),
+            policy: Arc::new(Policy::new(registry)),
             lookups,
             is_current: AtomicBool::new(false),
             current: watch::Sender::new(false),
@@ -127,6 +127,7 @@ impl GuardLayer {
     /// Makes a TLS listener also trust the client certificates and CAs that keyspaces accept.
     pub(crate) fn trusting_keyspaces(self, listener: Option<&ServerTls>) -> Self {
         if let Some(listener) = listener {
+            let _ = self.shared.policy.listed_hosts.set(ListedHosts::of(listener));
             listener.trust_keyspaces(Arc::new(RegistryTrust(Arc::clone(&self.shared.policy))));
         }
         self
@@ -395,12 +396,6 @@ impl GuardLayer {
             && !head.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_own_user)
         {
             Box::pin(shared.await_first_admin()).await?;
-        }
-        if policy.signer.is_signed(head.headers()) {
-            Box::pin(policy.signer.clone().wait_for_secret()).await;
-            if let Some(identity) = policy.signer.verify(head.headers(), head.extensions()) {
-                head.extensions_mut().insert(identity);
-            }
         }
         let decided_by = Arc::downgrade(&policy.registry.borrow());
         let certified = policy.certify(&mut head);

@@ -12,6 +12,7 @@ use pontoon_kv::FailureCause;
 use pontoon_kv::keyspace::{HiddenKeyspace, OtherLogins, names_one, with_name};
 use pontoon_node::meta::{AUDIT_NAME, DEFAULT_GROUP, GroupRecord, OperatorRole, Registry};
 use pontoon_raft_core::types::GroupId;
+use pontoon_tls::internal::ListedHosts;
 use pontoon_tls::{ConnectionInfo, PeerCertificate};
 use tokio::sync::watch;
 use tonic::Status;
@@ -24,7 +25,6 @@ use crate::access::private_keyspaces::{UnknownToken, admitted_to, enter};
 use crate::access::recheck::RightsWatcher;
 use crate::access::rights::{self, METRICS, MinRole, Owners, Right};
 use crate::admission::layer::Origin;
-use crate::forward::client_port::IdentitySigner;
 use crate::sender::{Credential, Sender, Standing, first_bytes};
 use crate::telemetry::outcomes::Outcomes;
 
@@ -38,10 +38,11 @@ pub(crate) const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 #[derive(Debug)]
 pub(crate) struct Policy {
     pub(crate) registry: watch::Receiver<Arc<Registry>>,
-    pub(crate) signer: IdentitySigner,
     rights: RightsWatcher,
     /// The counters for refused TLS handshakes.
     pub(crate) outcomes: OnceLock<Arc<Outcomes>>,
+    /// The host names in the certificate of the client listeners.
+    pub(crate) listed_hosts: OnceLock<ListedHosts>,
 }
 
 /// The reason why a call is refused.
@@ -61,8 +62,13 @@ impl From<Refusal> for Status {
 }
 
 impl Policy {
-    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, signer: IdentitySigner) -> Self {
-        Self { registry, signer, rights: RightsWatcher::default(), outcomes: OnceLock::new() }
+    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
+        Self {
+            registry,
+            rights: RightsWatcher::default(),
+            outcomes: OnceLock::new(),
+            listed_hosts: OnceLock::new(),
+        }
     }
 
     /// A snapshot of the registry.
@@ -123,9 +129,6 @@ impl Policy {
             return self.keyspace_of_certificate(extensions).map_or(Origin::Anonymous, Origin::Tenant);
         }
         let mut extensions = extensions.clone();
-        if let Some(identity) = self.signer.verify(headers, &extensions) {
-            extensions.insert(identity);
-        }
         if let Some(user) = scope::user(headers, &extensions) {
             extensions.insert(user);
         }
@@ -224,7 +227,7 @@ impl Policy {
 
     /// Resolves a request's keyspace, and checks that the connection's client certificate is valid for the request.
     pub(crate) fn certify(&self, head: &mut Request<()>) -> Result<(), Status> {
-        scope::bind(head, &self.registry())?;
+        scope::bind(head, &self.registry(), self.listed_hosts.get())?;
         certificates::check(&self.registry.borrow(), head)
     }
 

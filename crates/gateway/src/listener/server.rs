@@ -3,13 +3,11 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
 use http::{HeaderValue, Request, Response};
-use pontoon_cluster::placement::probed_group;
 use pontoon_cluster::{KeyspaceDirectory, NodeConsensus};
 use pontoon_kv::keyspace::{AuthorityLayer, BoundKeyspace, BoundKeyspaceLayer};
 use pontoon_kv::{EtcdServices, Limits, Streams};
@@ -24,8 +22,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
+use tonic_health::pb::health_server::HealthServer;
 use tower::ServiceBuilder;
 use tower::util::{BoxCloneService, BoxCloneSyncService, option_layer};
 use tower_http::trace::TraceLayer;
@@ -41,12 +38,14 @@ use crate::admission::sending::SendingLayer;
 use crate::forward::ForwardLayer;
 use crate::forward::channels::Channels;
 use crate::forward::leases::LeaderLeases;
+use crate::health::grpc::GrpcHealth;
 use crate::health::{self, KeyspaceEndpoint};
 use crate::json::JsonLayer;
-use crate::listener::balance::OpenConnections;
 use crate::listener::connections;
 use crate::listener::fast_path::FastPath;
+use crate::listener::health_monitor;
 use crate::listener::http2::ListenerState;
+use crate::listener::open_connections::OpenConnections;
 use crate::listener::router::InnerRouter;
 use crate::listener::stage::Stages;
 use crate::listener::tunnels::Tunnels;
@@ -58,9 +57,6 @@ use crate::telemetry::traces::{LogSpan, Traces};
 use crate::tenancy::legacy_throttle::Turns;
 use crate::tenancy::work_class::WorkClassLayer;
 use crate::tls::Tls;
-
-/// The polling interval of the gRPC health service.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The header with which `pontoon console` marks the requests that it passes on to a listener of the admin API.
 pub const CONSOLE_PROXY_HEADER: &str = "pontoon-console-proxy";
@@ -156,12 +152,13 @@ impl ClientServer {
     pub fn new(served: ClientServices, tls: &Tls) -> Self {
         let ClientServices { node, registry, directory, stages, etcd, services, pages, places } = served;
         let channels = Channels::new(registry.clone(), tls.stores.clone());
-        let guard = GuardLayer::new(node.clone(), registry.clone(), channels.signer().clone());
+        let guard = GuardLayer::new(node.clone(), registry.clone());
         let guard = guard.trusting_keyspaces(tls.clients.as_ref());
         let leases = LeaderLeases { channels: channels.clone(), registry: registry.clone() };
         let etcd = etcd.with_leases_elsewhere(Arc::new(leases));
         let open = OpenConnections::new(registry.clone());
         let pools = Arc::new(Pools::new(places.max(), etcd.watchers_max(), etcd.pools().into()));
+        let receiving = ReceivingLayer::new(Arc::clone(&pools), etcd.message_bytes_max());
         let forward = ForwardLayer::new(
             node.clone(),
             directory,
@@ -169,10 +166,11 @@ impl ClientServer {
             stages.clone(),
             channels,
             Arc::clone(&pools),
+            receiving.clone(),
         );
         Self {
             node,
-            receiving: ReceivingLayer::new(Arc::clone(&pools), etcd.message_bytes_max()),
+            receiving,
             open,
             keyspace_metrics: None,
             etcd,
@@ -305,10 +303,20 @@ impl ClientServer {
         self.run_distributed_limits()
     }
 
-    /// Moves connections that were dialled through a shared name to stores that have fewer, until the future is dropped.
+    /// Moves calls and clients away from stores that cannot serve them, this one included, until the future is dropped.
+    pub fn follow_health(&self) -> impl Future<Output = ()> + Send + use<> {
+        health_monitor::run(
+            self.node.clone(),
+            self.stages.clone(),
+            self.forward.clone(),
+            Arc::clone(&self.open),
+        )
+    }
+
+    /// Runs [`Self::follow_health`].
+    #[deprecated(note = "a store no longer ends connections that it can serve; use `follow_health`")]
     pub fn balance_connections(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (open, node, stages) = (Arc::clone(&self.open), self.node.clone(), self.stages.clone());
-        async move { open.balance(&node, &stages).await }
+        self.follow_health()
     }
 
     /// Closes the client listeners and fails the readiness probe. Then asks the clients to reconnect, a few at a time, and serves
@@ -382,21 +390,20 @@ impl ClientServer {
         let etcd = self.etcd;
         // Allow twice the protobuf limit for JSON: base64 adds a third, and the text may contain a lot of white space.
         let json_bytes_max = 2 * etcd.message_bytes_max();
-        let (health, health_service) = tonic_health::server::health_reporter();
         let calls = Arc::clone(&self.times.calls);
         let metrics = KeyspaceEndpoint {
             node: self.node.clone(),
             calls: Arc::clone(&calls),
             limits: self.keyspace_metrics,
         };
-        let watching = tokio::spawn(report_health(health, self.node, self.stages, stop.clone()));
+        let health = GrpcHealth { node: self.node, stages: self.stages, stop: stop.clone() };
         let bound = bound.map(|name| BoundKeyspace(name.into()));
         let services = self
             .services
             .add_service(Streams::new(etcd.watch()))
             .add_service(etcd.lease())
             .add_service(TurnsServer::new(Turns::default()))
-            .add_service(health_service);
+            .add_service(HealthServer::new(health));
         let pages = if has_admin { self.pages.merge(self.console) } else { self.pages };
         let routes = Routes::from(services.into_axum_router().merge(pages));
         let guard = self.guard.at(has_admin);
@@ -438,33 +445,5 @@ impl ClientServer {
         state.is_for_stores = is_for_stores;
         state.open = (!is_for_stores).then_some(self.open);
         connections::serve(accepted, state, stop).await;
-        watching.abort();
-    }
-}
-
-/// Reports SERVING while the default keyspace has a leader and the disk works, and NOT_SERVING as soon as the store
-/// stops. It uses only local state: polling other stores every second would keep an idle group awake.
-async fn report_health(health: HealthReporter, node: Node, stages: Stages, stop: CancellationToken) {
-    let mut now = ServingStatus::Unknown;
-    loop {
-        let led = node.leadership(probed_group(&node)).is_some_and(|(_, leader)| leader.is_some());
-        let status = if led && stages.is_ready() && node.log().failed().is_none() && !stop.is_cancelled() {
-            ServingStatus::Serving
-        } else {
-            ServingStatus::NotServing
-        };
-        if status != now {
-            now = status;
-            for service in ["", "etcdserverpb.KV", "etcdserverpb.Maintenance", "etcdserverpb.Cluster"] {
-                health.set_service_status(service, status).await;
-            }
-        }
-        if stop.is_cancelled() {
-            return;
-        }
-        pontoon_platform::select! {
-            () = stop.cancelled() => {}
-            () = tokio::time::sleep(HEALTH_INTERVAL) => {}
-        }
     }
 }

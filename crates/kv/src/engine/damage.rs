@@ -102,6 +102,14 @@ impl Damage {
         Ok(Database::is_in(dir) && !quarantine::may_be_unfinished(dir)? && format::restore_markers(dir)?)
     }
 
+    /// Returns the applied index of each group that has a state.
+    ///
+    /// # Errors
+    /// The engine fails.
+    pub fn applied_indexes(&self) -> Result<BTreeMap<GroupId, LogIndex>, StoreError> {
+        layout::applied_indexes(&self.tables().snapshot())
+    }
+
     fn tables(&self) -> &Tables {
         self.0.tables()
     }
@@ -294,9 +302,9 @@ impl Damage {
     }
 
     /// Asks for the replacement of a state whose state machine keeps failing, unless the last cause was a damaged page, which has
-    /// its own repair. Does not block.
+    /// its own repair, or an unknown command. Does not block.
     pub fn report_failing(&self, group: GroupId) {
-        if !self.tables().failed_on_page().remove(&group) {
+        if !self.tables().spared_from_replacement().remove(&group) {
             self.ledger().failing.insert(group);
         }
     }

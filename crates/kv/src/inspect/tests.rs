@@ -345,8 +345,12 @@ fn an_author_changes_neither_what_frees_space_nor_the_next_command() {
     world.write(b"k", Some(1), Some("ann".into()));
     world.write(b"k", None, Some("ann".into()));
     assert_eq!(world.queued.iter().map(frees_space).collect::<Vec<_>>(), [false, true]);
-    let truncated = (0..12).map(|len| world.queued[0].slice(..len)).collect::<Vec<_>>();
-    world.queued.extend(truncated);
+    for len in 0..12 {
+        let (index, command) = (pontoon_node::LogIndex(1), Some(world.queued[0].slice(..len)));
+        let truncated = Committed { index, term: Term(1), id: EntryId(1), command, wants_reply: false };
+        let stop = World::new().machine.apply(&[truncated]).expect_err("the command is incomplete");
+        assert!(stop.source.is_some_and(|cause| cause.is::<pontoon_node::internal::UnknownCommand>()));
+    }
     world.write(b"k", Some(1), None);
     world.flush();
     assert_eq!(summary(&world.machine.keyspace(), b"k"), world.retained(b"k", -1));

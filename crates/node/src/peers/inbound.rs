@@ -129,7 +129,6 @@ impl Inbound for Delivery {
 
     fn features(&self, store: StoreId, features: u64) {
         self.features.note(store, features);
-        self.flow.note_features(store, features);
     }
 
     fn unreachable(&self, store: StoreId, groups: Vec<GroupId>) {
@@ -322,7 +321,7 @@ impl EntrySource for LogEntries {
     }
 
     fn disk_waits(&self) -> Duration {
-        crate::elections::leader_transfer::reported_disk_wait(&self.log)
+        crate::peers::health::reported_disk_wait(&self.log)
     }
 
     fn is_disk_full(&self) -> bool {

@@ -39,7 +39,7 @@ fn excludes(core: &Group<GroupLog>, replica: ReplicaId) -> bool {
     core.configuration_index() <= core.commit_index() && !core.configuration().members().contains(&replica)
 }
 
-fn is_old(features: &Features, store: StoreId) -> bool {
+fn is_unchecked(features: &Features, store: StoreId) -> bool {
     features.of(store).is_some_and(|features| features & FEATURE_REPLICA_CHECKS == 0)
 }
 
@@ -79,8 +79,8 @@ impl ReplicaChecks {
     pub(crate) fn filter(&mut self, host: &GroupHost, now: u64, message: Message) -> Option<Message> {
         let Some(filter) = self.filters.get_mut(&host.shared.id) else { return Some(message) };
         let (core, from, features) = (&host.core, message.from, &*self.features);
-        if !filter.accepts(core.id(), has_entries(core), from, |store| is_old(features, store)) {
-            let mut peers = filter.missing(core.id(), |store| is_old(features, store));
+        if !filter.accepts(core.id(), has_entries(core), from, |store| is_unchecked(features, store)) {
+            let mut peers = filter.missing(core.id(), |store| is_unchecked(features, store));
             peers.push(from);
             peers.retain(|peer| filter.may_ask(*peer, now));
             filter.hold(message);
@@ -126,7 +126,7 @@ impl ReplicaChecks {
                 }
                 None => {}
             }
-            released = filter.release(core.id(), has_entries(core), |store| is_old(features, store));
+            released = filter.release(core.id(), has_entries(core), |store| is_unchecked(features, store));
             self.publish(host);
         }
         if check.wants_reply {

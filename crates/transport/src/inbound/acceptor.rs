@@ -27,6 +27,8 @@ pub(crate) struct ReceiveCounters {
     /// How long the peer's log has been waiting for a disk sync, as the peer last reported; 0 if its disk is
     /// not stalled.
     pub(crate) disk_waits_ms: AtomicU64,
+    /// The last of those reports that the application has received. It gets them only from an admitted peer.
+    pub(crate) delivered_disk_waits_ms: AtomicU64,
     /// Whether the peer's disk is almost full, as last reported.
     pub(crate) disk_full: AtomicBool,
     /// The number of groups that the peer leads, as last reported.
@@ -54,6 +56,8 @@ pub(crate) struct InboundLane {
     /// The connection attempt number from the handshake of the current or last stream. It orders the streams
     /// of one peer process.
     pub(crate) attempt: u64,
+    /// The feature bits of that process.
+    pub(crate) features: u64,
     /// Whether the peer process identified its data directory in the handshake.
     pub(crate) identified: bool,
     /// Cancelling this token closes all of the peer process's streams on this lane.

@@ -1,0 +1,195 @@
+//! Per-keyspace limits: a tenant over its limit gets errors, and other tenants are not affected.
+
+use pontoon_harness::{Cluster, KEEP_HISTORY, addressed, json, put_request, retry};
+use pontoon_proto::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::etcdserverpb::watch_client::WatchClient;
+use pontoon_proto::etcdserverpb::watch_request::RequestUnion;
+use pontoon_proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+use tonic::transport::Channel;
+
+fn range(limit: i64) -> RangeRequest {
+    RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() }
+}
+
+/// Waits until store `i` has applied a change of limits.
+async fn heard(cluster: &Cluster, i: usize, what: &str) {
+    retry("the store hears of the limits", || async {
+        let (_, text) = cluster.admin(i).page("/metrics")?;
+        if text.contains(what) { Ok(()) } else { Err("not yet".to_owned()) }
+    })
+    .await;
+}
+
+/// An open watch stream: its request sender and its responses. The stream ends when both are dropped.
+type Open = (mpsc::Sender<WatchRequest>, tonic::Streaming<WatchResponse>);
+
+async fn watch(channel: Channel, keyspace: &str) -> (Open, WatchResponse) {
+    let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let (ask, requests) = mpsc::channel(1);
+    ask.send(create).await.expect("there is room");
+    let requests = addressed(ReceiverStream::new(requests), keyspace);
+    let watch = WatchClient::new(channel).watch(requests).await.expect("a stream");
+    let mut watch = watch.into_inner();
+    let first = watch.message().await.expect("goes on").expect("an answer");
+    ((ask, watch), first)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_limit_of_a_keyspace_holds() {
+    let cluster = Cluster::start(3, &[KEEP_HISTORY]);
+    a_keyspace_is_held_to_its_limits_and_no_other_is(&cluster).await;
+    connections_and_traffic_have_limits(cluster).await;
+}
+
+async fn a_keyspace_is_held_to_its_limits_and_no_other_is(cluster: &Cluster) {
+    cluster.leader(&[0, 1, 2]).await;
+    json(cluster, &["keyspace", "create", "a", "--list", "64KiB", "--watches", "1", "--leases", "1"]);
+    let described = json(cluster, &["keyspace", "describe", "a"]);
+    assert_eq!(described["limits"]["list_bytes"], 64 << 10, "{described}");
+    assert_eq!(described["limits"]["storage_bytes"], Value::Null, "{described}");
+    heard(cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="leases"} 1"#).await;
+
+    let mut kv = cluster.kv(0).await;
+    for key in ["k1", "k2", "k3"] {
+        kv.put(addressed(put_request(key, vec![b'x'; 30_000]), "a")).await.expect("there is room");
+    }
+    let refused = kv.range(addressed(range(0), "a")).await.expect_err("90,000 bytes");
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    assert!(refused.message().contains("the limit of this keyspace"), "{refused}");
+    assert_eq!(kv.range(addressed(range(1), "a")).await.expect("one").into_inner().count, 3);
+    // A stream is how kube-apiserver fills a cache, so the limit applies to each of its parts.
+    let mut parts = kv.range_stream(addressed(range(0), "a")).await.expect("begins").into_inner();
+    let mut sizes = Vec::new();
+    while let Some(part) = parts.message().await.expect("a part") {
+        sizes.push(part.range_response.map_or(0, |part| part.kvs.len()));
+    }
+    assert!(sizes.iter().sum::<usize>() == 3 && !sizes.contains(&3), "{sizes:?}");
+    // The limit also covers reads in a write transaction. A rejected request changes nothing.
+    let op = |request| RequestOp { request: Some(request) };
+    let success =
+        vec![op(Op::RequestPut(put_request("other", vec![b'x'; 1]))), op(Op::RequestRange(range(0)))];
+    let txn = TxnRequest { success, ..TxnRequest::default() };
+    let refused = kv.txn(addressed(txn, "a")).await.expect_err("90,000 bytes");
+    assert!(refused.message().contains("the limit of this keyspace"), "{refused}");
+    let all = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let refused = kv.delete_range(addressed(all, "a")).await.expect_err("90,000 bytes");
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    let other = RangeRequest { key: "other".into(), ..RangeRequest::default() };
+    assert_eq!(kv.range(addressed(other, "a")).await.expect("a read").into_inner().count, 0);
+    assert_eq!(kv.range(addressed(range(1), "a")).await.expect("one").into_inner().count, 3);
+
+    let mut leases = LeaseClient::new(cluster.channel(0).await);
+    let grant = LeaseGrantRequest { ttl: 600, id: 0 };
+    leases.lease_grant(addressed(grant, "a")).await.expect("the first");
+    let refused = leases.lease_grant(addressed(grant, "a")).await.expect_err("the second");
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    assert!(refused.metadata().contains_key("grpc-retry-pushback-ms"), "{refused:?}");
+    leases.lease_grant(addressed(grant, "default")).await.expect("others have no limit");
+
+    let (stream, first) = watch(cluster.channel(0).await, "a").await;
+    assert!(first.created && !first.canceled, "{first:?}");
+    let (_refused, second) = watch(cluster.channel(0).await, "a").await;
+    assert!(second.canceled && second.cancel_reason.contains("ResourceExhausted"), "{second:?}");
+    retry("another store has heard of it", || async {
+        let (_stream, answer) = watch(cluster.channel(1).await, "a").await;
+        if answer.canceled { Ok(()) } else { Err("one more is let in".to_owned()) }
+    })
+    .await;
+    drop(stream);
+    retry("a place is free again", || async {
+        let (_stream, answer) = watch(cluster.channel(0).await, "a").await;
+        if answer.canceled { Err(answer.cancel_reason) } else { Ok(()) }
+    })
+    .await;
+
+    // At one request per second, some of these concurrent requests are rejected, however slow the machine is.
+    json(cluster, &["keyspace", "limit", "a", "--requests", "1/s", "--requests-burst", "2"]);
+    heard(cluster, 0, r#"of="requests_per_second"} 1"#).await;
+    let flood = |keyspace: &'static str| {
+        let asked: Vec<_> = (0..200)
+            .map(|_| {
+                let mut kv = kv.clone();
+                tokio::spawn(async move { kv.range(addressed(range(1), keyspace)).await })
+            })
+            .collect();
+        async {
+            let mut refusals = Vec::new();
+            for asked in asked {
+                refusals.extend(asked.await.expect("no panic").err());
+            }
+            refusals
+        }
+    };
+    let (refusals, others) = tokio::join!(flood("a"), flood("default"));
+    assert!(others.is_empty(), "{others:?}");
+    let refused = refusals.first().expect("some come too early");
+    assert!(refusals.iter().all(|refused| refused.code() == Code::ResourceExhausted), "{refusals:?}");
+    assert!(refused.message().contains("1 requests a second"), "{refused}");
+    assert!(!refused.details().is_empty(), "google.rpc.RetryInfo");
+    let described = json(cluster, &["keyspace", "describe", "a"]);
+    assert!(described["use"]["refused"].as_u64() >= Some(refusals.len() as u64), "{described}");
+
+    let answer = json(cluster, &["keyspace", "limit", "a", "--requests", "none", "--storage", "2MiB"]);
+    let limits = json!({
+        "storage_bytes": 2 << 20, "requests_per_second": null, "requests_burst": null, "bytes_per_second": null,
+        "bytes_burst": null, "list_bytes": 64 << 10, "watches": 1, "leases": 1, "connections": null, "class": "standard",
+    });
+    assert_eq!(answer, json!({ "name": "a", "limits": limits }));
+    heard(cluster, 0, r#"pontoon_keyspace_limit{keyspace="a",of="storage_bytes"} 2097152"#).await;
+    let status =
+        MaintenanceClient::new(cluster.channel(0).await).status(addressed(StatusRequest {}, "a")).await;
+    assert_eq!(status.expect("a status").get_ref().db_size_quota, 2 << 20);
+    let full = retry("it is full", || {
+        let mut kv = kv.clone();
+        async move {
+            match kv.put(addressed(put_request("k", vec![b'x'; 300_000]), "a")).await {
+                Err(status) if status.code() == Code::ResourceExhausted => Ok(status),
+                other => Err(format!("{other:?}")),
+            }
+        }
+    })
+    .await;
+    assert!(full.message().contains("database space exceeded"), "{full}");
+    kv.put(addressed(put_request("k", vec![b'x'; 300_000]), "default")).await.expect("others have room");
+}
+
+async fn connections_and_traffic_have_limits(mut cluster: Cluster) {
+    cluster.leader(&[0, 1, 2]).await;
+    json(&cluster, &["keyspace", "create", "b", "--connections", "1"]);
+    heard(&cluster, 0, r#"of="connections"} 1"#).await;
+    let mut first = cluster.kv(0).await;
+    first.range(addressed(range(0), "b")).await.expect("the first");
+    let mut second = cluster.kv(0).await;
+    let refused = second.range(addressed(range(0), "b")).await.expect_err("the second");
+    assert!(refused.message().contains("its limit is 1"), "{refused}");
+    second.range(addressed(range(0), "default")).await.expect("it may be used for others");
+    first.range(addressed(range(0), "b")).await.expect("the first still");
+    drop(first);
+    retry("a place is free again", || {
+        let mut second: KvClient<_> = second.clone();
+        async move { second.range(addressed(range(0), "b")).await.map_err(|e| e.to_string()) }
+    })
+    .await;
+
+    json(&cluster, &["keyspace", "limit", "b", "--connections", "none", "--traffic", "1KiB/s"]);
+    cluster.kill(0);
+    cluster.restart(0);
+    cluster.leader(&[0, 1, 2]).await;
+    heard(&cluster, 0, r#"of="bytes_per_second"} 1024"#).await;
+    let mut kv = cluster.kv(0).await;
+    // This put overdraws the byte rate limit by so much that it takes a quarter of an hour to recover.
+    kv.put(addressed(put_request("k", vec![b'x'; 1 << 20]), "b")).await.expect("the first may be large");
+    let refused = kv.range(addressed(range(1), "b")).await.expect_err("it is not paid off");
+    assert!(refused.message().contains("1024 bytes a second"), "{refused}");
+}

@@ -1,0 +1,13 @@
+//! Stores that join, leave, restart or are lost, and the placement of replicas on them.
+
+mod connections;
+mod continuity;
+mod fence;
+mod identity;
+mod maintenance;
+mod members;
+mod permits;
+mod placement;
+mod recover;
+mod releases;
+pub(crate) mod zones;
