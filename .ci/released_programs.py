@@ -15,6 +15,9 @@ from test_build import Table, TestBuild
 Releases = dict[Path, list[str]]
 """The directory of each release, with its library crates."""
 
+# No build of the tests enables these features, because they need a second cryptography library. `.ci/run aws_lc` tests them.
+UNBUILT_FEATURES = {"aws-lc-rs"}
+
 
 def crate_directory(root: Path, package: str) -> Path:
     return root / "proto" if package == "pontoon-proto" else root / "crates" / package.removeprefix("pontoon-")
@@ -73,7 +76,8 @@ def check_tonic_features(releases: Releases) -> bool:
 def has_features(build: TestBuild, package: Table) -> bool:
     """Checks that today's version of a released package has all its features, and that the tests' build enables them."""
     library = build.library(package["name"])
-    missing = set(package["features"]) - set(library.features if library else []) - {"default"}
+    unbuilt = UNBUILT_FEATURES & set(read_manifest(crate_directory(ROOT, package["name"])).get("features", {}))
+    missing = set(package["features"]) - set(library.features if library else []) - unbuilt - {"default"}
     for feature in sorted(missing):
         print(f"{package['name']}: the released feature {feature} is gone, or no test of the workspace enables it")
     return not missing
@@ -94,12 +98,13 @@ def check_compilation(scratch: Path, releases: Releases) -> bool:
             if sources in seen:
                 continue
             seen.add(sources)
-            for target in package["targets"]:
+            enabled = set(package["features"]) - UNBUILT_FEATURES
+            for target in (it for it in package["targets"] if enabled.issuperset(it.get("required-features", []))):
                 # Deprecated items are expected.
                 rustc = ["rustc", "--emit=metadata", "--allow=warnings", f"--out-dir={scratch}"]
                 if target["kind"] == ["example"]:
-                    programs.append(build.run(rustc, package, target, package["features"]))
+                    programs.append(build.run(rustc, package, target, enabled))
                 if target["kind"] in (["example"], ["test"]) and target["test"]:
-                    programs.append(build.run([*rustc, "--test"], package, target, package["features"]))
+                    programs.append(build.run([*rustc, "--test"], package, target, enabled))
     print(f"{sum(programs)} of {len(programs)} examples and tests of {len(releases)} releases compile")
     return all(features + programs)
