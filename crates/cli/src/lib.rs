@@ -8,6 +8,7 @@
 //! | `args` | configuration from flags, the environment and a file; help, completions and the command reference |
 //! | `client` | connections to stores, logins, and failover between endpoints |
 //! | `terminal` | tables, JSON output, colours, progress bars and prompts |
+//! | `process` | logging and the standard streams, which the server uses too |
 //! | `keys`, `log` | reading and writing keys and log entries |
 //! | `keyspace`, `store`, `upgrade`, `access` | managing keyspaces, stores, upgrades and operators |
 //! | `status`, `top`, `console`, `debug`, `tuning` | monitoring, and changing a running store's settings |
@@ -46,13 +47,12 @@ mod keys;
 mod keyspace;
 mod log;
 mod offline;
-pub mod outlet;
+mod process;
 mod recover;
 mod saved;
 mod setup;
 mod status;
 mod store;
-pub mod telemetry;
 mod terminal;
 mod top;
 mod tuning;
@@ -61,6 +61,7 @@ mod upgrade;
 
 pub use args::config::{Layer, Setting};
 pub use output::report_error;
+pub use process::{outlet, telemetry};
 
 // Most commands need these modules, so they have short paths.
 use self::client::{connect, health, login};

@@ -23,18 +23,13 @@
 //! | `registry.rs` | proposes registry changes to the meta group |
 //! | `operator_token.rs` | operators' login tokens |
 //! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
-//! | `build_info.rs` | the version and commit of a binary |
 //! | `work_kind.rs` | the kinds of operations in progress |
-//! | `error.rs` | maps errors to exit codes |
-//! | `escape.rs` | escapes client-supplied text for terminals and logs |
+//! | `process/` | the binary's version, exit codes, and the escaping of text for terminals |
 //! | `compat.rs` | former names of public items |
 
-mod build_info;
 mod compat;
 mod consensus;
 pub mod diagnosis;
-mod error;
-mod escape;
 mod ids;
 #[doc(hidden)]
 pub mod internal;
@@ -44,6 +39,7 @@ mod membership;
 mod net;
 mod operator_token;
 pub mod placement;
+mod process;
 mod random;
 pub mod recovery;
 mod registry;
@@ -56,11 +52,8 @@ mod supervision;
 pub mod upgrade;
 mod work_kind;
 
-pub use build_info::BuildInfo;
 pub use compat::*;
 pub use consensus::{NodeConsensus, Schemes};
-pub use error::{UsageError, exit_code, one_line};
-pub use escape::{escape_unprintable, is_unprintable};
 pub use ids::is_id;
 pub use membership::driver::{Members, is_settled, now_ms, observed};
 pub use membership::join::request_join_with_token;
@@ -75,6 +68,9 @@ pub use net::failover::Failover;
 pub use net::hosts;
 pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;
+pub use process::build_info::BuildInfo;
+pub use process::error::{UsageError, exit_code, one_line};
+pub use process::escape::{escape_unprintable, is_unprintable};
 pub use random::{random_entry_id, random_id, random_u64};
 pub use registry::{change_registry, change_restores};
 pub use replicas::compare::{Comparer, ReplicasService};

@@ -2,7 +2,7 @@
 
 use super::facts::{Facts, time};
 use super::{Problem, Severity};
-use crate::escape::escape_unprintable;
+use crate::process::escape::escape_unprintable;
 
 pub(super) fn diagnose(facts: &Facts<'_>, problems: &mut Vec<Problem>) {
     let health = facts.health;

@@ -10,8 +10,8 @@ use super::capacity::{FULL_PERCENT, advice};
 use super::facts::{DAY_MS, Facts, counted, entries, listed, size, time};
 use super::kind::ProblemKind;
 use super::{Problem, Severity, damage};
-use crate::build_info::BuildInfo;
 use crate::placement::nearly_full_below;
+use crate::process::build_info::BuildInfo;
 
 /// A sync that takes this long counts as hanging, and causes leadership transfers.
 const SYNC_HANGS_MS: u64 = 1000;

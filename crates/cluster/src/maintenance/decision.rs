@@ -9,7 +9,7 @@ use pontoon_node::meta::{GroupRecord, Registry};
 use pontoon_proto::v1::{GroupSample, HealthResponse, MemberStatus, StoreHealth};
 
 use crate::diagnosis::trust;
-use crate::escape::escape_unprintable;
+use crate::process::escape::escape_unprintable;
 
 /// The fewest replicas that tolerate the stop of one.
 const REPLICATED_MIN: usize = 3;

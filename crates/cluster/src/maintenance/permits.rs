@@ -13,8 +13,8 @@ use pontoon_proto::v1::HealthResponse;
 use tokio::sync::watch;
 
 use super::decision::{Stop, Verdict, check_stop};
-use crate::escape::escape_unprintable;
 use crate::membership::driver::now_ms;
+use crate::process::escape::escape_unprintable;
 use crate::registry::change_control;
 
 /// The interval at which a store checks whether a permit has expired, while there is one.

@@ -21,10 +21,10 @@ use pontoon_tls::ClientTls;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
-use crate::error::{UsageError, one_line};
 use crate::net::address::HostPort;
 use crate::net::rpc;
 use crate::operator_token::OperatorToken;
+use crate::process::error::{UsageError, one_line};
 
 mod founding;
 mod note;

@@ -14,8 +14,8 @@ use pontoon_proto::v1::PlanRecoveryResponse;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
 
 use super::summary::{PlanSummary, confirmation_code, named_stores, names, planned_group};
-use crate::error::{UsageError, wrong_state};
 use crate::membership::driver::now_ms;
+use crate::process::error::{UsageError, wrong_state};
 use crate::random::random_entry_id;
 use crate::replicas::force;
 use crate::startup::data_dir::is_gone;

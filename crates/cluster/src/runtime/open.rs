@@ -14,9 +14,9 @@ use pontoon_storage::{Header, LogStore};
 use pontoon_tls::ClientTls;
 use tokio::sync::watch;
 
-use crate::error::UsageError;
 use crate::membership::join::{Granted, JoinNote, establish, request_join_with_token};
 use crate::operator_token::OperatorToken;
+use crate::process::error::UsageError;
 use crate::random::random_u64;
 use crate::startup::data_dir::{Bootstrap, found, wrong_state};
 use crate::startup::states;

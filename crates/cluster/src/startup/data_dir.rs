@@ -13,9 +13,9 @@ use pontoon_storage::disk::make_directory;
 use pontoon_storage::internal::open_approved;
 use pontoon_storage::{Header, LogStore, OpenError, Options};
 
-use crate::error::UsageError;
-pub use crate::error::wrong_state;
 use crate::net::address::HostPort;
+use crate::process::error::UsageError;
+pub use crate::process::error::wrong_state;
 use crate::random::random_u64;
 use crate::startup::{privacy, stopped};
 
@@ -164,7 +164,7 @@ pub fn found(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::exit_code;
+    use crate::process::error::exit_code;
 
     /// A transient I/O error on the registry must not stop the store permanently.
     #[test]

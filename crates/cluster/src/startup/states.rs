@@ -15,7 +15,7 @@ use pontoon_raft_core::types::{GroupId, LogIndex};
 use pontoon_storage::LogStore;
 
 use super::losses::{self, Loss, is_only_replica};
-use crate::error::UsageError;
+use crate::process::error::UsageError;
 
 /// The polling interval of the key-value engine's background maintenance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

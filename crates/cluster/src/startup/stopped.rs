@@ -16,7 +16,7 @@ use pontoon_storage::internal::{DryRun, dry_run};
 use pontoon_storage::records::{GroupRecords, StoreRecords};
 
 use super::losses::{self, Loss, Verdict, is_alone};
-use crate::error::{UsageError, wrong_state};
+use crate::process::error::{UsageError, wrong_state};
 
 /// The data read from the data directory of a stopped store.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{exit_code, one_line};
+use crate::process::error::{exit_code, one_line};
 use crate::supervision::shutdown;
 
 /// The environment variable that passes the restart history to the next process. It does not collide with any flag.

@@ -7,7 +7,7 @@ use std::path::Path;
 use pontoon_platform::fs::{self, File};
 use serde::{Deserialize, Serialize};
 
-use crate::error::UsageError;
+use crate::process::error::UsageError;
 
 /// The file's name.
 const FILE: &str = "JOIN";
