@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_cluster::{Failover, UsageError};
+use pontoon_client::internal::Failover;
+use pontoon_cluster::UsageError;
 use pontoon_node::Failures;
 use pontoon_proto::metadata::STALE;
 use pontoon_proto::v1::admin_client::AdminClient;

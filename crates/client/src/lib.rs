@@ -88,6 +88,8 @@ mod client;
 mod config;
 mod error;
 mod idempotency;
+#[doc(hidden)]
+pub mod internal;
 mod keyspace;
 mod liveness;
 mod log;

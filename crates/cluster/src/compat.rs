@@ -18,6 +18,10 @@ use crate::{
     alternate_addresses, is_transient_bind_error, request_join, request_join_with_token,
 };
 
+/// Moved to `pontoon-client`.
+#[doc(hidden)]
+pub use pontoon_client::internal::Failover;
+
 /// Former name of [`fatal_errors`](crate::fatal_errors).
 #[doc(hidden)]
 pub use crate::supervision::fatal_errors as vitals;

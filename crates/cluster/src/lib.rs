@@ -63,8 +63,6 @@ pub use membership::join::{
 pub use net::address::{ClientListener, Endpoint, HostPort, NamedAddress, keyspace_name, store_name};
 pub use net::address_book::{AddressBook, alternate_addresses};
 pub use net::advertise::advertised_address;
-#[doc(hidden)]
-pub use net::failover::Failover;
 pub use net::hosts;
 pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;

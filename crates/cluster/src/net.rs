@@ -5,7 +5,6 @@
 //! | `net/address.rs` | parses the addresses and names in flags |
 //! | `net/advertise.rs` | replaces wildcards in this store's advertised addresses |
 //! | `net/address_book.rs` | chooses the address at which each peer is dialled |
-//! | `net/failover.rs` | tries a list of endpoints in turn |
 //! | `net/hosts.rs` | resolves host name aliases, and picks the addresses in member lists |
 //! | `net/liveness.rs` | finds the stores that respond |
 //! | `net/rpc.rs` | calls other stores' peer listeners |
@@ -13,7 +12,6 @@
 pub(crate) mod address;
 pub(crate) mod address_book;
 pub(crate) mod advertise;
-pub(crate) mod failover;
 pub mod hosts;
 pub(crate) mod liveness;
 pub(crate) mod rpc;

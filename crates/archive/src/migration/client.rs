@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures_util::{StreamExt as _, stream};
-use pontoon_cluster::Failover;
+use pontoon_client::internal::Failover;
 use pontoon_kv::archive::change_hash;
 use pontoon_proto::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;

@@ -2,7 +2,7 @@
 //!
 //! Every command tries its endpoints through [`failover`]; streams reconnect through [`follow`].
 //!
-//! This does not use `pontoon-client`, which is built for long-running programs. That client keeps a session and
+//! This does not use `pontoon_client::Client`, which is built for long-running programs. That client keeps a session and
 //! retries with back-off until its deadline, whereas a command tries each endpoint once and reports why each one
 //! failed. It also has no Unix sockets, which are the way into a cluster that has lost its admin, and no streams.
 
@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use futures_util::future::LocalBoxFuture;
-use pontoon_cluster::{Endpoint, Failover, UsageError, one_line};
+use pontoon_client::internal::Failover;
+use pontoon_cluster::{Endpoint, UsageError, one_line};
 use pontoon_kv::EtcdError;
 use pontoon_kv::internal::etcd_error;
 use pontoon_proto::metadata::STALE;

@@ -1,6 +1,6 @@
 //! Tries a list of endpoints in turn. The commands, backups and migrations all fail over through [`Failover`].
 //!
-//! It makes one pass, and reports why each endpoint failed. Long-running programs use `pontoon-client` instead, which
+//! It makes one pass, and reports why each endpoint failed. Long-running programs use [`Client`](crate::Client) instead, which
 //! keeps a session and retries with back-off until a deadline.
 
 /// One pass over the endpoints.
