@@ -98,6 +98,7 @@ pub use standby::{LiftedFence, StandbyTask, lift_fence};
 /// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
 pub mod internal {
     pub use crate::restore::keyspace::clone_without_shards;
+    pub use crate::session::calls::{log_in, request};
 }
 
 use std::time::{Duration, UNIX_EPOCH};

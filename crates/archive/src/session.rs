@@ -24,7 +24,7 @@ use crate::error::Error;
 pub(crate) use calls::{Client, addressed_by_id, is_denied, is_transient, is_unavailable, within};
 pub use calls::{Store, addressed};
 
-mod calls;
+pub(crate) mod calls;
 
 type Call = BoxFuture<'static, Result<http::Response<Body>, Status>>;
 

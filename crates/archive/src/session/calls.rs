@@ -100,26 +100,17 @@ impl Client {
     ) -> anyhow::Result<Self> {
         let client = Self { store, keyspace: keyspace.map(str::to_owned), token: None };
         let Some(user) = user else { return Ok(client) };
-        let (name, password) = user.split_once(':').unwrap_or((user, ""));
-        let token = client.authenticate(name, password).await.map_err(|status| client.refusal(&status))?;
+        let token = client.authenticate(user).await.map_err(|status| client.refusal(&status))?;
         Ok(Self { token, ..client })
     }
 
-    /// Returns a token, or `None` if authentication is not enabled.
-    async fn authenticate(&self, name: &str, password: &str) -> Result<Option<String>, Status> {
-        let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-        // A stale token would make the login itself fail.
-        let login = request(login, self.keyspace.as_deref(), None)?;
-        match self.store.in_time(AuthClient::new(self.channel()).authenticate(login)).await {
-            Ok(response) => Ok(Some(response.token)),
-            Err(status) if etcd_error(&status) == Some(EtcdError::AuthNotEnabled) => Ok(None),
-            Err(status) => Err(status),
-        }
+    async fn authenticate(&self, user: &str) -> Result<Option<String>, Status> {
+        within(self.store.session.timeout, log_in(self.channel(), self.keyspace.as_deref(), user)).await
     }
 
     /// Whether the server has authentication enabled. etcd 3.4 lacks `AuthStatus`, so this attempts a login with an empty name.
     pub(crate) async fn is_auth_enabled(&self) -> anyhow::Result<bool> {
-        match self.authenticate("", "").await {
+        match self.authenticate("").await {
             Ok(token) => Ok(token.is_some()),
             Err(status) if etcd_error(&status) == Some(EtcdError::AuthFailed) => Ok(true),
             Err(status) => Err(self.refusal(&status)),
@@ -172,6 +163,21 @@ impl Client {
     }
 }
 
+/// Logs in to etcd's API as `user`, which is `NAME:PASSWORD`. Returns the token, or `None` if authentication is not enabled.
+///
+/// # Errors
+/// The server rejects the login, or cannot be reached.
+pub async fn log_in(channel: Channel, keyspace: Option<&str>, user: &str) -> Result<Option<String>, Status> {
+    let (name, password) = user.split_once(':').unwrap_or((user, ""));
+    let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    // A stale token would make the login itself fail.
+    match AuthClient::new(channel).authenticate(request(login, keyspace, None)?).await {
+        Ok(response) => Ok(Some(response.into_inner().token)),
+        Err(status) if etcd_error(&status) == Some(EtcdError::AuthNotEnabled) => Ok(None),
+        Err(status) => Err(status),
+    }
+}
+
 /// Awaits a call, or a message of a stream, for at most `limit`.
 ///
 /// It boxes the call at once. An `async fn` would hold its argument twice, so a few layers of them overflow the stack.
@@ -197,7 +203,11 @@ pub(crate) fn is_unavailable(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(Error::Unavailable(_)))
 }
 
-fn request<T>(message: T, keyspace: Option<&str>, token: Option<&str>) -> Result<Request<T>, Status> {
+/// Builds a request with a keyspace's name and an etcd auth token, if they are given.
+///
+/// # Errors
+/// The name or the token is not a valid header value.
+pub fn request<T>(message: T, keyspace: Option<&str>, token: Option<&str>) -> Result<Request<T>, Status> {
     let mut request = Request::new(message);
     for (key, value) in [(KEYSPACE, keyspace), ("token", token)] {
         let Some(value) = value else { continue };

@@ -3,15 +3,12 @@
 use std::cell::RefCell;
 
 use anyhow::anyhow;
+use pontoon_archive::internal::{log_in, request};
+use pontoon_archive::session::Channel;
 use pontoon_cluster::{Endpoint, random_id};
-use pontoon_kv::internal::etcd_error;
-use pontoon_kv::{EtcdError, outcome};
-use pontoon_proto::etcdserverpb::AuthenticateRequest;
-use pontoon_proto::etcdserverpb::auth_client::AuthClient;
+use pontoon_kv::outcome;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::keyspace::v1::inspect_client::InspectClient;
-use pontoon_proto::metadata::KEYSPACE;
-use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use super::KeyspaceArgs;
@@ -29,12 +26,13 @@ fn kv(channel: StoreChannel) -> KvClient<StoreChannel> {
 pub(super) struct KeyspaceClient {
     pub(super) dialer: Dialer,
     endpoints: Vec<Endpoint>,
-    keyspace: Option<MetadataValue<Ascii>>,
-    user: Option<(String, String)>,
+    keyspace: Option<String>,
+    /// `NAME:PASSWORD`.
+    user: Option<String>,
     /// The W3C trace id, which identifies all attempts of the request in the stores' logs.
     trace: String,
     /// The user's auth token, after the first login.
-    token: RefCell<Option<MetadataValue<Ascii>>>,
+    token: RefCell<Option<String>>,
 }
 
 /// The retry rule of a call.
@@ -47,15 +45,11 @@ enum Kind {
 
 impl KeyspaceClient {
     pub(super) fn new(target: &KeyspaceArgs, global: &Global) -> anyhow::Result<Self> {
-        let user = target.user.as_ref().map(|user| {
-            let (name, password) = user.split_once(':').unwrap_or((user, ""));
-            (name.to_owned(), password.to_owned())
-        });
         Ok(Self {
             dialer: Dialer::new(global)?,
             endpoints: global.endpoints.clone(),
-            keyspace: target.keyspace.as_deref().map(str::parse).transpose()?,
-            user,
+            keyspace: target.keyspace.clone(),
+            user: target.user.clone(),
             trace: format!("{:016x}{:016x}", random_id()?, random_id()?),
             token: RefCell::default(),
         })
@@ -134,48 +128,15 @@ impl KeyspaceClient {
 
     /// Builds a request with the keyspace, the trace id and the user's token.
     pub(super) async fn request<T>(&self, channel: &StoreChannel, message: T) -> Result<Request<T>, Status> {
-        let mut request = Request::new(message);
+        if let Some(user) = &self.user
+            && self.token.borrow().is_none()
+        {
+            self.token.replace(log_in(Channel::new(channel.clone()), self.keyspace.as_deref(), user).await?);
+        }
+        let mut request = request(message, self.keyspace.as_deref(), self.token.borrow().as_deref())?;
         if let Ok(parent) = format!("00-{}-{}-01", self.trace, &self.trace[16..]).parse() {
             request.metadata_mut().insert("traceparent", parent);
         }
-        if let Some(keyspace) = &self.keyspace {
-            request.metadata_mut().insert(KEYSPACE, keyspace.clone());
-        }
-        if let Some((name, password)) = &self.user {
-            let known = self.token.borrow().clone();
-            let token = match known {
-                Some(token) => Some(token),
-                None => self.log_in(channel, name, password).await?,
-            };
-            if let Some(token) = token {
-                request.metadata_mut().insert("token", token.clone());
-                self.token.replace(Some(token));
-            }
-        }
         Ok(request)
-    }
-
-    /// Logs in and returns the token; `None` if the keyspace has authentication disabled.
-    async fn log_in(
-        &self,
-        channel: &StoreChannel,
-        name: &str,
-        password: &str,
-    ) -> Result<Option<MetadataValue<Ascii>>, Status> {
-        let login = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
-        let mut request = Request::new(login);
-        if let Some(keyspace) = &self.keyspace {
-            request.metadata_mut().insert(KEYSPACE, keyspace.clone());
-        }
-        match AuthClient::new(channel.clone()).authenticate(request).await {
-            Ok(answer) => answer
-                .into_inner()
-                .token
-                .parse()
-                .map(Some)
-                .map_err(|_| Status::internal("the token is not valid ASCII")),
-            Err(status) if etcd_error(&status) == Some(EtcdError::AuthNotEnabled) => Ok(None),
-            Err(status) => Err(status),
-        }
     }
 }
