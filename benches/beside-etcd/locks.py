@@ -27,7 +27,7 @@ PARTS = {
     "the log's writer thread": r"storage/src/journal/committer\.rs ",
     "flow control's token pools": r"flow/src/(controller|pools|follower)\.rs ",
     "the fair queue of tenants": r"gateway/src/tenancy/queue\.rs |flow/src/fair\.rs ",
-    "admission pools": r"kv/src/limits/pool\.rs |flow/src/tenant_pool\.rs ",
+    "admission pools": r"platform/src/internal/sharing/pool\.rs |flow/src/tenant_pool\.rs ",
     "send queues, one for each peer": r"transport/src/send_queue",
     "peer connections, one task each": r"/h2-[^/]+/src/|transport/src/(outbound/frame_builder|inbound/receive)\.rs ",
 }

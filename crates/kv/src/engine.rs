@@ -44,10 +44,10 @@ use self::background::{Background, Clear, Job};
 use self::tables::{EngineOptions, Tables};
 use crate::db::{Batch, Table};
 use crate::error::StoreError;
-use crate::limits::pool::Pool;
 use crate::mvcc::slot::{self, SlotMeta, SlotState};
 use crate::mvcc::state::Keyspace;
 use pontoon_btree::DiskUsage;
+use pontoon_platform::internal::sharing::pool::Pool;
 
 /// Wraps an error of the engine for the node.
 pub(crate) fn machine_error(group: GroupId, e: StoreError) -> MachineError {

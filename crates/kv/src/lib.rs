@@ -126,9 +126,6 @@ pub use error::{EtcdError, StoreError, outcome};
 pub use etcd::{FromEtcdError, saved_from_etcd, saved_from_etcd_prefix};
 pub use idempotency_key::IdempotencyKey;
 pub use limits::demand::Demand;
-pub use limits::pool::PoolUsage;
-#[doc(hidden)]
-pub use limits::pool::{Permit as PoolPermit, Pool};
 pub use limits::responses::{ChargedStream, ResponseCharge};
 pub use limits::shares::{WatcherShare, on_connection};
 pub use limits::slow_watcher::StreamAbort;
@@ -143,6 +140,9 @@ pub use mvcc::frames::{MAGIC as SNAPSHOT_MAGIC, saved_revision};
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
 pub use mvcc::state::{Keyspace, KvHash, Limited, QuotaPermit, ReadFailure};
 pub use pontoon_btree::DiskUsage;
+pub use pontoon_platform::internal::sharing::pool::PoolUsage;
+#[doc(hidden)]
+pub use pontoon_platform::internal::sharing::pool::{Permit as PoolPermit, Pool};
 pub use pontoon_proto::metadata::{ENTRY_ID as ENTRY_ID_METADATA, POSITION as POSITION_METADATA};
 pub use services::{
     CertificateUser, ETCD_VERSION, EtcdServices, FastPathKv, FastPathResponse, Lists, SmallCall, Streams,

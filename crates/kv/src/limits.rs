@@ -4,7 +4,6 @@
 pub(crate) mod demand;
 pub(crate) mod hashing;
 pub(crate) mod low_priority;
-pub(crate) mod pool;
 pub(crate) mod responses;
 pub(crate) mod shares;
 pub(crate) mod slow_watcher;

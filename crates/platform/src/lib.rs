@@ -15,10 +15,6 @@
 //!   `tokio::sync::watch` channel, wrap each wait in `task::in_order`. tokio randomizes both orders, and its stable API
 //!   cannot seed that.
 
-#[cfg(feature = "tokio")]
-#[doc(hidden)]
-pub mod fair_semaphore;
-#[cfg(feature = "os")]
 pub mod internal;
 #[cfg(not(feature = "simulation"))]
 mod native;
@@ -30,6 +26,9 @@ mod os;
 #[cfg(feature = "simulation")]
 mod simulated;
 
+#[cfg(feature = "tokio")]
+#[doc(hidden)]
+pub use internal::sharing::fair_semaphore;
 #[cfg(not(feature = "simulation"))]
 pub use native::*;
 #[cfg(feature = "simulation")]

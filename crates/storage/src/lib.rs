@@ -111,7 +111,6 @@
 //! lost data: a replica that lost acknowledged data is rebuilt from its peers.
 
 #[doc(hidden)]
-pub mod background;
 mod batch;
 pub mod check;
 mod checkpoint;
@@ -148,6 +147,7 @@ pub use damage::Damage;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
 pub use log_store::{GroupLog, LogStore};
 pub use metadata::header::Header;
+pub use pontoon_platform::internal::sharing::background;
 pub use recovery::{RecoveryReport, TornTail};
 pub use scrub::Scrub;
 pub use space::{NoSpace, Space, SpaceReport};

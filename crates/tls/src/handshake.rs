@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pontoon_platform::fair_semaphore::{FairSemaphore, Permit};
+use pontoon_platform::internal::sharing::fair_semaphore::{FairSemaphore, Permit};
 use rustls::pki_types::UnixTime;
 use rustls::server::Acceptor;
 use tokio::io::AsyncReadExt as _;

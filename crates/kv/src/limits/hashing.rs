@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::thread;
 
-use pontoon_node::flow_control::tenant_pool::Size;
-use pontoon_platform::fair_semaphore::FairSemaphore;
+use pontoon_flow::tenant_pool::Size;
+use pontoon_platform::internal::sharing::fair_semaphore::FairSemaphore;
 use pontoon_raft_core::types::GroupId;
 
-use super::pool::Pool;
 use super::shares::of_keyspace;
 use super::stats::{PASSWORD_HASHES, listed_pool};
+use pontoon_platform::internal::sharing::pool::Pool;
 
 /// A store hashes one password for every two cores at a time, and at least this many.
 const HASHES_MIN: usize = 2;

@@ -13,7 +13,7 @@
 //! for this pool: a stream that finds it empty continues with smaller batches ([`StreamMemory`]). A watch cannot split an
 //! event, so it takes the memory for a large one, and for a part of a large revision, from the first pool (`limits/slow_watcher.rs`).
 //!
-//! Connections and keyspaces each get a share of these pools; see `limits/pool.rs`.
+//! Connections and keyspaces each get a share of these pools; see [`Pool`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,15 +22,15 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_node::flow_control::tenant_pool::{Holder, Size};
+use pontoon_flow::tenant_pool::{Holder, Size};
 use pontoon_raft_core::types::GroupId;
 use tokio::sync::Semaphore;
 use tonic::{Response, Status};
 
 use crate::error::{EtcdError, ResponseError};
-use crate::limits::pool::{Permit, Pool};
 use crate::limits::shares::{of_keyspace, of_request};
 use crate::limits::stats::{LARGE_RESPONSES, STREAM_BUFFERS, WRITE_RESPONSES, listed_pool};
+use pontoon_platform::internal::sharing::pool::{Permit, Pool};
 
 /// The first bytes of each response, which are not charged to a memory pool. At the store's limit of 50,000
 /// concurrent requests that could be 3 GiB, but a typical response has a few hundred bytes.

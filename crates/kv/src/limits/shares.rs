@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pontoon_node::flow_control::tenant_pool::Holder;
+use pontoon_flow::tenant_pool::Holder;
 use pontoon_raft_core::types::GroupId;
 use tokio::task::futures::TaskLocalFuture;
 

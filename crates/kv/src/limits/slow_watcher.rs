@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::pool::Pool;
 use super::responses::Meter;
+use pontoon_platform::internal::sharing::pool::Pool;
 
 /// The read timeout of a large watch response, per complete MiB. A response below 1 MiB gets this time too.
 const READ_TIME_PER_MIB: Duration = Duration::from_secs(30);

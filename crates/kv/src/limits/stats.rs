@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use pontoon_node::flow_control::tenant_pool::Size;
+use pontoon_flow::tenant_pool::Size;
 
-use super::pool::{Pool, PoolUsage};
+use pontoon_platform::internal::sharing::pool::{Pool, PoolUsage};
 
 pub(crate) const LARGE_RESPONSES: &str = "large_response_bytes";
 pub(crate) const WRITE_RESPONSES: &str = "write_response_bytes";

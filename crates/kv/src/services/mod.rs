@@ -36,7 +36,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Frame;
-use pontoon_node::flow_control::tenant_pool::Size;
+use pontoon_flow::tenant_pool::Size;
 use pontoon_proto::etcdserverpb::auth_server::AuthServer;
 use pontoon_proto::etcdserverpb::cluster_server::ClusterServer;
 use pontoon_proto::etcdserverpb::kv_server::KvServer;
@@ -63,11 +63,11 @@ use crate::error::{EtcdError, Fault, ResponseError, outcome};
 use crate::idempotency_key::IdempotencyKey;
 use crate::keyspace::Directory;
 use crate::limits::hashing::Hashing;
-use crate::limits::pool::{Permit, Pool};
 use crate::limits::responses::Meter;
 use crate::limits::shares::of_keyspace;
 use crate::limits::stats::{SNAPSHOTS, listed_pool};
 use crate::mvcc::state::Keyspace;
+use pontoon_platform::internal::sharing::pool::{Permit, Pool};
 
 /// The etcd version whose behaviour Pontoon implements and reports. Clients check it: etcd's client library may
 /// reject older servers from its release 3.7 on, kubeadm needs at least 3.5.24, and Kubernetes requests watch

@@ -25,8 +25,8 @@ use tonic::{Code, Status};
 
 use super::session::Session;
 use crate::etcd;
-use crate::limits::pool::Permit;
 use crate::snapshot_file::SnapshotWriter;
+use pontoon_platform::internal::sharing::pool::Permit;
 
 /// The maximum number of concurrent snapshot streams on one store. Each pins old versions on disk.
 pub(super) const SNAPSHOTS_MAX: usize = 5;

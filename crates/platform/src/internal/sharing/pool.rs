@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use pontoon_node::flow_control::tenant_pool::{Charge, Holder, Size, TenantPool, Ticket};
+use pontoon_flow::tenant_pool::{Charge, Holder, Size, TenantPool, Ticket};
 use tokio::sync::oneshot;
 
 type Shares = TenantPool<oneshot::Sender<()>>;
@@ -75,7 +75,8 @@ impl Pool {
         self.shares().used()
     }
 
-    pub(crate) fn has_waiters(&self) -> bool {
+    /// Returns whether a request waits.
+    pub fn has_waiters(&self) -> bool {
         self.shares().has_waiters()
     }
 
@@ -85,13 +86,13 @@ impl Pool {
     }
 
     /// Takes `amount`, if that is possible now.
-    pub(crate) fn try_acquire(self: &Arc<Self>, holder: Holder, amount: usize) -> Option<Permit> {
+    pub fn try_acquire(self: &Arc<Self>, holder: Holder, amount: usize) -> Option<Permit> {
         let mut permit = self.empty_permit(holder);
         permit.resize(holder, amount).then_some(permit)
     }
 
     /// Waits for `amount`, which must be within a tenant's share of the empty pool.
-    pub(crate) async fn acquire(self: &Arc<Self>, holder: Holder, amount: usize) -> Permit {
+    pub async fn acquire(self: &Arc<Self>, holder: Holder, amount: usize) -> Permit {
         if let Some(permit) = self.try_acquire(holder, amount) {
             return permit;
         }
@@ -103,7 +104,8 @@ impl Pool {
         waiter.permit.take()
     }
 
-    pub(crate) fn count_delay(&self) {
+    /// Counts a request for [`PoolUsage::delayed`].
+    pub fn count_delay(&self) {
         self.delayed.fetch_add(1, Relaxed);
     }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use pontoon_flow::background::Budget;
 pub use pontoon_flow::background::{Load, Priority};
-use pontoon_platform::time::Instant;
+
+use crate::time::Instant;
 
 /// The load signal and the background budget of one store. Clones share them.
 #[derive(Clone, Debug)]
