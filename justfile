@@ -95,9 +95,9 @@ power *flags:
     target/release/pontoon-torture power --pontoon target/release/pontoon {{flags}}
 
 # Many tenants on shared stores: control-planes (their cost) or neighbours (their impact on each other).
-weather test *flags:
+bench-tenants test *flags:
     cargo build --release --locked -p pontoon-server -p pontoon-torture
-    target/release/pontoon-torture weather {{test}} {{flags}}
+    target/release/pontoon-torture tenants {{test}} {{flags}}
 
 # Kubernetes' storage suite and etcd's integration suite against real stores; needs Debian.
 upstream *flags:

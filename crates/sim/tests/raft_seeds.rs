@@ -32,8 +32,8 @@ fn seeds() {
     });
     let kinds = kinds.into_inner().expect("the lock is not poisoned");
     assert!(failures.is_empty(), "{} of {SEEDS} seeds failed:\n{}", failures.len(), failures.join("\n"));
-    let weather = KINDS.into_iter().filter(|kind| !kinds.contains(kind)).collect::<Vec<_>>();
-    assert!(weather.is_empty(), "the weather is too good: no {weather:?}");
+    let missing = KINDS.into_iter().filter(|kind| !kinds.contains(kind)).collect::<Vec<_>>();
+    assert!(missing.is_empty(), "no seed injected {missing:?}");
 }
 
 /// The faults and events that must each occur in at least one seed.

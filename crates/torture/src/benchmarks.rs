@@ -6,7 +6,7 @@
 //! | `grow` | the rebalancing of many groups |
 //! | `memory` | the stores' memory while one follower is stopped |
 //! | `scale` | the cost of thousands of keyspaces |
-//! | `tenants` | many tenants on shared stores; its command is `weather` |
+//! | `tenants` | many tenants on shared stores |
 //! | `zones` | recovery from the loss of a zone or a store |
 
 pub(crate) mod failover;

@@ -98,7 +98,8 @@ enum Command {
     /// Six stores in three zones under load: the time to recover from the loss of a zone or a store.
     Zones(ZonesArguments),
     /// Benchmarks of many tenants on shared stores: their cost, and their impact on each other.
-    Weather(TenantsArguments),
+    #[command(alias = "weather")]
+    Tenants(TenantsArguments),
     /// Power cuts: each store is on a disk that keeps only what was synced.
     Power(PowerArguments),
     /// Stores in containers on their own network: partitioned, paused, killed, replaced, added and removed under load.
@@ -171,7 +172,7 @@ async fn torture(arguments: Arguments) -> anyhow::Result<bool> {
             Some(Command::Handover(handover)) => soak::handover(&handover).await,
             Some(Command::Calibrate(calibrate)) => profile::calibration::run(&calibrate).await,
             Some(Command::Check(check)) => record::check_file(&check.file),
-            Some(Command::Weather(tenants)) => tenants::run(&tenants).await,
+            Some(Command::Tenants(tenants)) => tenants::run(&tenants).await,
             Some(Command::Child(_)) => anyhow::bail!("a child is not run from here"),
         }
     };

@@ -143,7 +143,7 @@ struct Worker {
 impl Worker {
     fn start() -> anyhow::Result<Self> {
         let mut command = tokio::process::Command::from(child_command(std::env::current_exe()?)?);
-        command.args(["weather", "api-servers"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args(["tenants", "api-servers"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.kill_on_drop(true).spawn()?;
         let (input, output) =
             process.stdin.take().zip(process.stdout.take()).context("the worker has no pipes")?;
