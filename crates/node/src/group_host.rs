@@ -42,6 +42,27 @@ pub(crate) struct GroupHost {
     pub(crate) dirty: bool,
     /// The time at which the shard next ticks the group's Raft core.
     pub(crate) timer: Timer,
+    pub(crate) commands: Commands,
+    pub(crate) reads: Reads,
+    pub(crate) retention: Retention,
+    pub(crate) leadership: Leadership,
+    pub(crate) repair: Repair,
+    pub(crate) injection: Injection,
+    /// The time to retry commands and reads that found no leader.
+    pub(crate) retry_at: Option<u64>,
+    /// A received snapshot, and the ticket of the write that resets the log to it. The snapshot replaces the
+    /// state once that write is durable.
+    pub(crate) restoring: Option<Box<(Ticket, Restore)>>,
+    /// The term of the last entry that this replica has applied.
+    pub(crate) applied_term: Term,
+    pub(crate) hand_over: HandOver,
+    pub(crate) flow: GroupFlow,
+    /// The group is idle (quiesced), and has released its spare buffer capacity.
+    is_shrunk: bool,
+}
+
+/// The commands on their way to the leader's log; see `shard/routing.rs`.
+pub(crate) struct Commands {
     /// Local commands that have just arrived, or that wait for a leader. Their callers are in
     /// `shared.waiters`.
     pub(crate) arrived: Vec<EntryId>,
@@ -59,21 +80,24 @@ pub(crate) struct GroupHost {
     pub(crate) appending: Option<Ticket>,
     /// The time of the group's last log write.
     pub(crate) written_at: u64,
+    /// The last entry that this leader appended for a forwarded command.
+    pub(crate) relayed_upto: LogIndex,
+}
+
+/// The linearizable reads that wait for a read index.
+pub(crate) struct Reads {
     /// The callers of reads for which no read index has been requested yet.
-    pub(crate) readers: Vec<oneshot::Sender<ReadResult>>,
+    pub(crate) waiting: Vec<oneshot::Sender<ReadResult>>,
     /// Read-index requests in flight.
-    pub(crate) reads: Vec<ReadBatch>,
-    pub(crate) next_read_context: u64,
-    /// The time to retry commands and reads that found no leader.
-    pub(crate) retry_at: Option<u64>,
-    /// A received snapshot, and the ticket of the write that resets the log to it. The snapshot replaces the
-    /// state once that write is durable.
-    pub(crate) restoring: Option<Box<(Ticket, Restore)>>,
+    pub(crate) in_flight: Vec<ReadBatch>,
+    pub(crate) next_context: u64,
+}
+
+/// What decides when the group's log is compacted, and how far; see `retention.rs`.
+pub(crate) struct Retention {
     /// The log begins after this entry.
     pub(crate) begins_after: LogIndex,
     pub(crate) size: LogSize,
-    /// The term of the last entry that this replica has applied.
-    pub(crate) applied_term: Term,
     /// A sync of the state machine is in flight.
     pub(crate) syncing: bool,
     /// The state machine is durable up to this index.
@@ -90,31 +114,39 @@ pub(crate) struct GroupHost {
     pub(crate) sending: Vec<(ReplicaId, LogIndex)>,
     /// Followers that have received a snapshot and still lag; see `retention/catch_up.rs`.
     pub(crate) catching_up: Vec<CatchUp>,
+}
+
+/// This replica's elections and terms as the leader.
+#[derive(Default)]
+pub(crate) struct Leadership {
     pub(crate) election: Option<Box<Election>>,
     /// The leader or the application has asked this replica to take over leadership, and it has not
     /// campaigned since.
     pub(crate) asked_to_lead: bool,
+    /// The latest term for which this replica has recorded in the log store that it was the leader. The
+    /// offline log checker uses these records.
+    pub(crate) led: Term,
+}
+
+/// What this replica has lost, or may have lost; see `repair.rs`.
+pub(crate) struct Repair {
     /// The replica may have started with a log that lost its last record, and the store-wide tracker
     /// (`DoubtTracker`) has not yet been told that it has recovered.
     pub(crate) in_doubt: bool,
-    pub(crate) hand_over: HandOver,
     /// Set while the state machine's state is missing or incomplete.
     pub(crate) lost: Option<Box<LostState>>,
     /// The highest committed entry that was found damaged; see `repair/log_entries.rs`.
     pub(crate) damaged: LogIndex,
-    pub(crate) flow: GroupFlow,
-    /// The latest term for which this replica has recorded in the log store that it was the leader. The
-    /// offline log checker uses these records.
-    pub(crate) led: Term,
-    /// The last entry that this leader appended for a forwarded command.
-    pub(crate) relayed_upto: LogIndex,
+}
+
+/// The state of failure injection; see `failure.rs`.
+#[derive(Default)]
+pub(crate) struct Injection {
     /// The last term in which failure injection transferred this leadership.
-    pub(crate) failure_handed_over: Term,
+    pub(crate) handed_over: Term,
     /// Tracks the steps of membership changes, so that failure injection can crash the process at one of
     /// them. Only set if failure injection is enabled.
-    pub(crate) failure_members: Option<Box<MemberSteps>>,
-    /// The group is idle (quiesced), and has released its spare buffer capacity.
-    is_shrunk: bool,
+    pub(crate) members: Option<Box<MemberSteps>>,
 }
 
 /// A command that another store forwarded.
@@ -225,46 +257,43 @@ impl GroupHost {
         flow: GroupFlow,
     ) -> Self {
         Self {
-            // Start as `true` even if the log is intact. The replica may have recovered from a possibly lost
-            // log tail while it was being opened, and the store-wide `DoubtTracker` must still be told.
-            in_doubt: true,
             core,
             shared,
             dirty: false,
             timer: Timer::default(),
-            arrived: Vec::new(),
-            relayed: Vec::new(),
-            held: Vec::new(),
-            relay: Relay::default(),
-            ledgers: Ledgers { restored, ledgers: Vec::new() },
-            appending: None,
-            written_at: 0,
-            readers: Vec::new(),
-            reads: Vec::new(),
-            next_read_context: 1,
+            commands: Commands {
+                arrived: Vec::new(),
+                relayed: Vec::new(),
+                held: Vec::new(),
+                relay: Relay::default(),
+                ledgers: Ledgers { restored, ledgers: Vec::new() },
+                appending: None,
+                written_at: 0,
+                relayed_upto: LogIndex::ZERO,
+            },
+            reads: Reads { waiting: Vec::new(), in_flight: Vec::new(), next_context: 1 },
+            retention: Retention {
+                begins_after,
+                size,
+                syncing: false,
+                // Only the entries that were compacted from the log are known to be durable in the state machine.
+                synced: begins_after,
+                expiring: LogIndex::ZERO,
+                synced_for: LogIndex::ZERO,
+                synced_total: 0,
+                sending: Vec::new(),
+                catching_up: Vec::new(),
+            },
+            leadership: Leadership::default(),
+            // Start in doubt even if the log is intact. The replica may have recovered from a possibly lost
+            // log tail while it was being opened, and the store-wide `DoubtTracker` must still be told.
+            repair: Repair { in_doubt: true, lost: None, damaged: LogIndex::ZERO },
+            injection: Injection::default(),
             retry_at: None,
             restoring: None,
-            size,
-            begins_after,
             applied_term,
-            syncing: false,
-            // Only the entries that were compacted from the log are known to be durable in the state machine.
-            synced: begins_after,
-            expiring: LogIndex::ZERO,
-            synced_for: LogIndex::ZERO,
-            synced_total: 0,
-            sending: Vec::new(),
-            catching_up: Vec::new(),
-            election: None,
-            asked_to_lead: false,
             hand_over: HandOver::default(),
-            lost: None,
-            damaged: LogIndex::ZERO,
             flow,
-            led: Term::ZERO,
-            relayed_upto: LogIndex::ZERO,
-            failure_handed_over: Term::ZERO,
-            failure_members: None,
             is_shrunk: false,
         }
     }
@@ -273,17 +302,28 @@ impl GroupHost {
     pub(crate) fn assert_consistent(&self) {
         let (group, commit, last) = (self.shared.id, self.core.commit_index(), self.core.last_index());
         debug_assert!(
-            self.begins_after <= commit && commit <= last,
+            self.retention.begins_after <= commit && commit <= last,
             "group {group}: {commit} is not in the log"
         );
-        debug_assert!(self.led <= self.core.term(), "group {group} has led a term that it has not reached");
         debug_assert!(
-            self.restoring.as_ref().is_none_or(|restoring| restoring.1.meta.index == self.begins_after),
+            self.leadership.led <= self.core.term(),
+            "group {group} has led a term that it has not reached"
+        );
+        debug_assert!(
+            self.restoring
+                .as_ref()
+                .is_none_or(|restoring| restoring.1.meta.index == self.retention.begins_after),
             "group {group} has compacted its log past a snapshot that is not activated"
         );
-        debug_assert_eq!(self.lost.is_some(), self.shared.is_lost(), "group {group}");
-        debug_assert!(self.size.start <= self.size.total, "group {group}: the log has a negative size");
-        debug_assert!(self.size.marks.back().is_none_or(|(index, _)| *index <= last), "group {group}");
+        debug_assert_eq!(self.repair.lost.is_some(), self.shared.is_lost(), "group {group}");
+        debug_assert!(
+            self.retention.size.start <= self.retention.size.total,
+            "group {group}: the log has a negative size"
+        );
+        debug_assert!(
+            self.retention.size.marks.back().is_none_or(|(index, _)| *index <= last),
+            "group {group}"
+        );
     }
 
     /// Releases spare buffer capacity when the group quiesces.
@@ -295,14 +335,14 @@ impl GroupHost {
         if std::mem::replace(&mut self.is_shrunk, is_silent) != is_silent && is_silent {
             self.core.shrink_to_fit();
             self.shared.waiters.lock().shrink_to_fit();
-            self.size.marks.shrink_to_fit();
-            self.arrived.shrink_to_fit();
-            self.relayed.shrink_to_fit();
-            self.held.shrink_to_fit();
-            self.ledgers.ledgers.shrink_to_fit();
-            self.readers.shrink_to_fit();
-            self.reads.shrink_to_fit();
-            self.sending.shrink_to_fit();
+            self.retention.size.marks.shrink_to_fit();
+            self.commands.arrived.shrink_to_fit();
+            self.commands.relayed.shrink_to_fit();
+            self.commands.held.shrink_to_fit();
+            self.commands.ledgers.ledgers.shrink_to_fit();
+            self.reads.waiting.shrink_to_fit();
+            self.reads.in_flight.shrink_to_fit();
+            self.retention.sending.shrink_to_fit();
         }
     }
 
@@ -310,42 +350,45 @@ impl GroupHost {
     /// is closed.
     pub(crate) fn closed(&self) -> ClosedReplica {
         ClosedReplica {
-            relayed: self.relay.last(),
-            term: self.core.term().max(self.ledgers.restored),
-            read_context: self.next_read_context,
+            relayed: self.commands.relay.last(),
+            term: self.core.term().max(self.commands.ledgers.restored),
+            read_context: self.reads.next_context,
         }
     }
 
     /// Continues the counters of an earlier replica of this group that this process has closed.
     pub(crate) fn inherit(&mut self, closed: ClosedReplica) {
-        self.relay = Relay::after(closed.relayed);
-        self.ledgers.restored = self.ledgers.restored.max(closed.term);
-        self.next_read_context = closed.read_context;
+        self.commands.relay = Relay::after(closed.relayed);
+        self.commands.ledgers.restored = self.commands.ledgers.restored.max(closed.term);
+        self.reads.next_context = closed.read_context;
     }
 
     /// Updates the log's size and flow control for entries that are about to be appended.
     pub(crate) fn note_appended(&mut self, truncate_from: Option<LogIndex>, entries: &[Entry]) {
         if let Some(from) = truncate_from {
-            self.size.truncate(from);
+            self.retention.size.truncate(from);
         }
         for entry in entries {
-            self.size.append(entry.index, entry.size_bytes());
+            self.retention.size.append(entry.index, entry.size_bytes());
         }
         self.flow.note_appended(truncate_from, entries);
     }
 
     /// Records that a snapshot replaced the whole log.
     pub(crate) fn note_reset(&mut self, snapshot: &SnapshotMeta) {
-        self.begins_after = snapshot.index;
-        self.size = LogSize::default();
+        self.retention.begins_after = snapshot.index;
+        self.retention.size = LogSize::default();
         self.flow.note_reset(snapshot.index);
     }
 
     /// Records that the log was compacted up to this snapshot.
     pub(crate) fn note_compacted(&mut self, snapshot: &SnapshotMeta) {
-        debug_assert!(self.begins_after <= snapshot.index, "a compaction moves the log's start forwards");
-        self.begins_after = snapshot.index;
-        self.size.compact(snapshot.index);
+        debug_assert!(
+            self.retention.begins_after <= snapshot.index,
+            "a compaction moves the log's start forwards"
+        );
+        self.retention.begins_after = snapshot.index;
+        self.retention.size.compact(snapshot.index);
         self.core.compacted(snapshot.index.next());
     }
 }

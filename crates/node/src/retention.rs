@@ -44,7 +44,7 @@ impl Shard {
         }
         for (group, last) in self.log.expiring(EXPIRING_BYTES_MIN) {
             if let Some(host) = self.groups.get_mut(&group) {
-                host.expiring = last;
+                host.retention.expiring = last;
             }
         }
     }
@@ -53,45 +53,52 @@ impl Shard {
 /// Returns whether to sync a state machine that has reached `applied`, so that the log can be compacted. The decision
 /// uses the log's growth since the last sync rather than its size, which a slow follower can keep large.
 pub(crate) fn wants_sync(host: &GroupHost, config: &NodeConfig, applied: LogIndex) -> bool {
-    !host.syncing
-        && applied > host.synced
-        && (has_grown(host, config, applied) || host.expiring > host.synced.max(host.synced_for))
+    !host.retention.syncing
+        && applied > host.retention.synced
+        && (has_grown(host, config, applied)
+            || host.retention.expiring > host.retention.synced.max(host.retention.synced_for))
 }
 
 /// Returns whether the group's own log has grown enough since the last sync to call for another.
 pub(crate) fn has_grown(host: &GroupHost, config: &NodeConfig, applied: LogIndex) -> bool {
-    host.size.total().saturating_sub(host.synced_total) >= config.compact_after_bytes
-        || applied.0.saturating_sub(host.synced.0) >= config.compact_after_entries
+    host.retention.size.total().saturating_sub(host.retention.synced_total) >= config.compact_after_bytes
+        || applied.0.saturating_sub(host.retention.synced.0) >= config.compact_after_entries
 }
 
 /// Returns the point up to which the log can be compacted now, if that frees enough.
 pub(crate) fn compaction(host: &GroupHost, config: &NodeConfig) -> Option<SnapshotMeta> {
-    let expires = host.expiring > host.begins_after;
+    let expires = host.retention.expiring > host.retention.begins_after;
     let bytes_min = if expires { COMPACTION_EXPIRING_BYTES_MIN } else { COMPACTION_BYTES_MIN };
     let worth = |upto: LogIndex| {
-        upto.0.saturating_sub(host.begins_after.0) >= COMPACTION_ENTRIES_MIN
-            || (upto >= host.expiring && expires)
-            || (upto > host.begins_after && host.size.bytes_until(upto) >= bytes_min)
+        upto.0.saturating_sub(host.retention.begins_after.0) >= COMPACTION_ENTRIES_MIN
+            || (upto >= host.retention.expiring && expires)
+            || (upto > host.retention.begins_after && host.retention.size.bytes_until(upto) >= bytes_min)
     };
     // Do not compact the log of a replica that has lost its state. It needs the entries after the snapshot
     // that it will receive, whose index is not known yet.
-    if host.restoring.is_some() || host.lost.is_some() {
+    if host.restoring.is_some() || host.repair.lost.is_some() {
         return None;
     }
     // No follower can catch up across a damaged entry, so nothing retains the log before it.
-    if host.begins_after < host.damaged && host.damaged <= host.synced {
-        return host.core.snapshot_meta(host.damaged);
+    if host.retention.begins_after < host.repair.damaged && host.repair.damaged <= host.retention.synced {
+        return host.core.snapshot_meta(host.repair.damaged);
     }
-    if !worth(host.synced) {
+    if !worth(host.retention.synced) {
         return None;
     }
     let by_entries = LogIndex(host.shared.applied().0.saturating_sub(KEEP_ENTRIES));
-    let by_bytes = host.size.index_with_bytes_after(config.keep_bytes).unwrap_or(LogIndex::ZERO);
-    let floor =
-        host.size.index_with_bytes_after(config.keep_bytes_for_slow_follower).unwrap_or(LogIndex::ZERO);
-    let mut upto =
-        by_entries.max(by_bytes).max(host.expiring).min(host.synced).min(host.core.compaction_limit(floor));
-    for (_, index) in &host.sending {
+    let by_bytes = host.retention.size.index_with_bytes_after(config.keep_bytes).unwrap_or(LogIndex::ZERO);
+    let floor = host
+        .retention
+        .size
+        .index_with_bytes_after(config.keep_bytes_for_slow_follower)
+        .unwrap_or(LogIndex::ZERO);
+    let mut upto = by_entries
+        .max(by_bytes)
+        .max(host.retention.expiring)
+        .min(host.retention.synced)
+        .min(host.core.compaction_limit(floor));
+    for (_, index) in &host.retention.sending {
         upto = upto.min(*index);
     }
     if worth(upto) { host.core.snapshot_meta(upto) } else { None }

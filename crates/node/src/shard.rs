@@ -244,50 +244,76 @@ pub(crate) struct Shard {
     pub(crate) log: LogStore,
     pub(crate) transport: Transport,
     pub(crate) apply: ApplyHandle,
-    pub(crate) inbox: UnboundedReceiver<Input>,
-    pub(crate) own_inbox: UnboundedSender<Input>,
-    /// The inboxes of all shards.
-    pub(crate) shards: Arc<[UnboundedSender<Input>]>,
     pub(crate) flow: Arc<Flow>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) failures: Arc<Failures>,
-    /// Groups, of this or any other shard, to wake because flow-control tokens have become available for
-    /// them.
-    pub(crate) wakes: BTreeSet<GroupId>,
     /// The values are boxed, so that the map's spare capacity costs little.
     pub(crate) groups: GroupMap<Box<GroupHost>>,
     /// The counters of each replica that this process has closed, in case the group is opened here again.
     pub(crate) closed: GroupMap<ClosedReplica>,
     pub(crate) checks: ReplicaChecks,
     pub(crate) timers: Timers,
+    /// The segment that the log store was writing to at the last [`Shard::check_segments`].
+    pub(crate) segment: u32,
+    /// The connected stores. An idle group suspends its heartbeats without waiting for followers on
+    /// disconnected stores.
+    pub(crate) linked: BTreeSet<StoreId>,
+    /// Pending notifications to groups about a store's loss or return.
+    pub(crate) waking: StoreEventQueue,
+    pub(crate) dormant: Arc<Dormant>,
+    pub(crate) inboxes: Inboxes,
+    pub(crate) round: Round,
+    pub(crate) elections: Elections,
+    pub(crate) repairs: Repairs,
+    pub(crate) observers: Observers,
+    pub(crate) failed: bool,
+}
+
+/// The shard's inbox, and the senders to all shards.
+pub(crate) struct Inboxes {
+    pub(crate) receiver: UnboundedReceiver<Input>,
+    pub(crate) own: UnboundedSender<Input>,
+    /// The inboxes of all shards.
+    pub(crate) all: Arc<[UnboundedSender<Input>]>,
+}
+
+/// The work that the current event-loop iteration has collected; see `shard/round.rs`.
+#[derive(Default)]
+pub(crate) struct Round {
     pub(crate) dirty: Vec<GroupId>,
     /// The messages to send at the end of this event-loop iteration.
     pub(crate) outgoing: Outgoing,
     /// The transport's memory permits for the messages received in this iteration, held until their log write
     /// is durable. A follower with a slow disk thus applies backpressure instead of buffering in memory.
     pub(crate) permits: Vec<Arc<ReceivePermit>>,
-    /// The segment that the log store was writing to at the last [`Shard::check_segments`].
-    pub(crate) segment: u32,
-    pub(crate) doubts: Arc<DoubtTracker>,
-    /// Lets a few groups with a lost state request a snapshot at a time.
-    pub(crate) snapshot_permit: Arc<SnapshotPermit>,
-    /// The connected stores. An idle group suspends its heartbeats without waiting for followers on
-    /// disconnected stores.
-    pub(crate) linked: BTreeSet<StoreId>,
-    pub(crate) full_disks: Arc<FullDisks>,
-    /// Pending notifications to groups about a store's loss or return.
-    pub(crate) waking: StoreEventQueue,
+    /// Groups, of this or any other shard, to wake because flow-control tokens have become available for
+    /// them.
+    pub(crate) wakes: BTreeSet<GroupId>,
+}
+
+/// What decides whether and when the replicas campaign; see `elections.rs`.
+pub(crate) struct Elections {
     /// The queue that staggers the elections of opened groups that have not found a leader yet.
     pub(crate) starting: FirstElections,
     /// Buffered vote requests for groups that are not open on this store yet.
     pub(crate) early: EarlyVotes,
-    pub(crate) dormant: Arc<Dormant>,
+    pub(crate) full_disks: Arc<FullDisks>,
+}
+
+/// The store's trackers of replicas that recover; see `repair.rs`.
+pub(crate) struct Repairs {
+    pub(crate) doubts: Arc<DoubtTracker>,
+    /// Lets a few groups with a lost state request a snapshot at a time.
+    pub(crate) snapshot_permit: Arc<SnapshotPermit>,
+}
+
+/// Where the shard reports what happens in its groups.
+pub(crate) struct Observers {
     pub(crate) activity: Arc<Activity>,
     /// Publishes the results of membership changes.
     pub(crate) member_events: broadcast::Sender<(GroupId, ServerChangeDone)>,
     /// Counts leader and membership changes across all groups of the store.
     pub(crate) news: Arc<AtomicU64>,
-    pub(crate) failed: bool,
 }
 
 /// Yields to the runtime's other tasks. tokio's `yield_now` would also poll the I/O driver, which costs a system call
@@ -313,8 +339,12 @@ impl Shard {
         tokio::pin!(sleep);
         let mut armed = None;
         loop {
-            let deadlines =
-                [self.timers.next(), self.waking.next(), self.starting.next(), self.flow.next_pass()];
+            let deadlines = [
+                self.timers.next(),
+                self.waking.next(),
+                self.elections.starting.next(),
+                self.flow.next_pass(),
+            ];
             let next = deadlines.into_iter().flatten().min();
             if next != armed {
                 armed = next;
@@ -324,7 +354,7 @@ impl Shard {
             }
             tokio::select! {
                 biased;
-                n = self.inbox.recv_many(&mut inputs, ROUND_INPUTS_MAX) => if n == 0 { return },
+                n = self.inboxes.receiver.recv_many(&mut inputs, ROUND_INPUTS_MAX) => if n == 0 { return },
                 () = &mut sleep, if armed.is_some() => armed = None,
             }
             // Yield, so that other runnable tasks can queue their inputs for this event-loop iteration. An
@@ -332,7 +362,7 @@ impl Shard {
             // load.
             yield_to_runtime().await;
             while inputs.len() < ROUND_INPUTS_MAX {
-                match self.inbox.try_recv() {
+                match self.inboxes.receiver.try_recv() {
                     Ok(input) => inputs.push(input),
                     Err(_) => break,
                 }
@@ -342,7 +372,7 @@ impl Shard {
                 self.handle(now, input);
             }
             let disk = DiskHealth::of(&self.log);
-            self.full_disks.note_space(disk.space);
+            self.elections.full_disks.note_space(disk.space);
             self.check_disk(disk);
             self.check_segments();
             self.wake_some(now);
@@ -353,7 +383,7 @@ impl Shard {
             // Processing a group can create more work for it, for example when its leader appends a command.
             // A few passes suffice, and the rest waits for the next iteration of the loop.
             for _ in 0..PASSES_PER_ROUND {
-                if self.dirty.is_empty() && self.outgoing.is_empty() {
+                if self.round.dirty.is_empty() && self.round.outgoing.is_empty() {
                     break;
                 }
                 let applies = self.finish_round(now);
@@ -363,8 +393,8 @@ impl Shard {
                 }
                 self.apply.submit(applies);
             }
-            self.permits.clear();
-            if let Some(group) = self.dirty.first()
+            self.round.permits.clear();
+            if let Some(group) = self.round.dirty.first()
                 && let Some(host) = self.groups.get_mut(group)
             {
                 self.timers.set(*group, &mut host.timer, Some(now));
@@ -374,11 +404,11 @@ impl Shard {
 
     fn handle(&mut self, now: u64, input: Input) {
         match input {
-            Input::Propose { group, id } => self.on(group, |host| host.arrived.push(id)),
+            Input::Propose { group, id } => self.on(group, |host| host.commands.arrived.push(id)),
             Input::Read { group, reader } => match self.groups.get_mut(&group) {
                 Some(host) => {
-                    host.readers.push(reader);
-                    mark(&mut self.dirty, host);
+                    host.reads.waiting.push(reader);
+                    mark(&mut self.round.dirty, host);
                 }
                 None => drop(reader.send(Err(ReadError::NoReplica { group }))),
             },
@@ -394,7 +424,7 @@ impl Shard {
                 for (group, message) in messages {
                     self.receive(now, group, message);
                 }
-                self.permits.push(permit);
+                self.round.permits.push(permit);
             }
             Input::Relayed { from, proposals, permit } => self.relayed(now, from, proposals, &permit),
             Input::Replies { replies } => self.replies(replies),
@@ -402,8 +432,8 @@ impl Shard {
             Input::Machine { group, done } => match done {
                 Done::Applied { index, term } => self.applied(group, index, term),
                 Done::Synced { index } => self.on(group, |host| {
-                    host.syncing = false;
-                    host.synced = host.synced.max(index);
+                    host.retention.syncing = false;
+                    host.retention.synced = host.retention.synced.max(index);
                 }),
                 Done::Unreadable { index } => self.entry_unreadable(now, group, index),
                 Done::Failed => self.on(group, |host| host.core.persist_failed()),
@@ -463,7 +493,7 @@ impl Shard {
                 let _ = answer.send(status);
             }
             Input::LastForward { group, store, answer } => {
-                let at = self.groups.get(&group).and_then(|host| host.ledgers.last_used(store));
+                let at = self.groups.get(&group).and_then(|host| host.commands.ledgers.last_used(store));
                 let _ = answer.send(at.map(|at| now.saturating_sub(at)));
             }
             Input::Lags { answer } => drop(answer.send(lags::of_shard(&self.groups))),
@@ -537,7 +567,7 @@ impl Shard {
     pub(crate) fn on(&mut self, group: GroupId, f: impl FnOnce(&mut GroupHost)) {
         if let Some(host) = self.groups.get_mut(&group) {
             f(host);
-            mark(&mut self.dirty, host);
+            mark(&mut self.round.dirty, host);
         }
     }
 
@@ -547,12 +577,12 @@ impl Shard {
         if DiskHealth::of(&self.log).hangs(&host.core) {
             return Err(ControlError::DiskStalled { group });
         }
-        if host.lost.is_some() {
+        if host.repair.lost.is_some() {
             return Err(ControlError::StateLost { group });
         }
-        host.asked_to_lead = true;
+        host.leadership.asked_to_lead = true;
         host.core.campaign(now);
-        mark(&mut self.dirty, host);
+        mark(&mut self.round.dirty, host);
         Ok(())
     }
 
@@ -577,10 +607,10 @@ impl Shard {
                 self.apply.send(host.shared.worker, Work::Activate(group, restore));
             }
             host.core.persisted(now, ticket);
-            if host.appending.is_some_and(|appending| appending <= ticket) {
-                host.appending = None;
+            if host.commands.appending.is_some_and(|appending| appending <= ticket) {
+                host.commands.appending = None;
             }
-            mark(&mut self.dirty, host);
+            mark(&mut self.round.dirty, host);
         }
     }
 
@@ -588,18 +618,18 @@ impl Shard {
         let Some(host) = self.groups.get_mut(&group) else { return };
         host.core.applied(index);
         host.flow.note_applied(index);
-        Self::finish_state_recovery(host, &self.snapshot_permit, index);
+        Self::finish_state_recovery(host, &self.repairs.snapshot_permit, index);
         if term > host.applied_term {
             host.applied_term = term;
             // An entry of a later term has been applied. A command that was sent to a leader of an earlier
             // term and is not applied by now never will be, so retry it.
             for (id, waiter) in host.shared.waiters.lock().iter_mut() {
                 if waiter.attempt.settled(term) {
-                    host.arrived.push(*id);
+                    host.commands.arrived.push(*id);
                 }
             }
         }
-        mark(&mut self.dirty, host);
+        mark(&mut self.round.dirty, host);
     }
 
     fn send_snapshot(
@@ -611,7 +641,7 @@ impl Shard {
     ) {
         let Some(host) = self.groups.get_mut(&group) else { return };
         if !host.core.is_leader() {
-            host.sending.retain(|(replica, _)| *replica != to);
+            host.retention.sending.retain(|(replica, _)| *replica != to);
             return;
         }
         let index = meta.index;
@@ -626,8 +656,8 @@ impl Shard {
         if SNAPSHOTS.should_log() {
             tracing::info!(%group, %to, %index, "sends a snapshot");
         }
-        host.sending.retain(|(replica, _)| *replica != to);
-        host.sending.push((to, index));
+        host.retention.sending.retain(|(replica, _)| *replica != to);
+        host.retention.sending.push((to, index));
         self.transport.send_snapshot(to.store, group, message, reader);
     }
 
@@ -637,7 +667,7 @@ impl Shard {
         for host in self.groups.values_mut() {
             host.core.persist_failed();
             host.shared.stop(reason);
-            mark(&mut self.dirty, host);
+            mark(&mut self.round.dirty, host);
         }
     }
 }
@@ -660,8 +690,8 @@ pub(crate) fn set_timer(timers: &mut Timers, host: &mut GroupHost) {
 
 /// Returns the group's next deadline outside its Raft core.
 pub(crate) fn deadline(host: &GroupHost) -> Option<u64> {
-    let lost = host.lost.as_ref().map(|lost| lost.next_deadline());
-    let deadlines = [host.retry_at, host.relay.next_deadline(), host.flow.next_deadline(), lost];
+    let lost = host.repair.lost.as_ref().map(|lost| lost.next_deadline());
+    let deadlines = [host.retry_at, host.commands.relay.next_deadline(), host.flow.next_deadline(), lost];
     deadlines.into_iter().flatten().min()
 }
 

@@ -38,10 +38,10 @@ impl GroupStatus {
         Self {
             group: host.shared.id,
             core,
-            first_index: host.begins_after.next(),
+            first_index: host.retention.begins_after.next(),
             applied,
-            log_bytes: host.size.bytes(),
-            last_election: host.election.as_deref().copied(),
+            log_bytes: host.retention.size.bytes(),
+            last_election: host.leadership.election.as_deref().copied(),
             now_ms: now,
             waiting_commands: host.shared.waiters.lock().len(),
             flow: host.flow.describe(),

@@ -111,7 +111,7 @@ impl Failures {
     ) {
         let waits = host.retry_at.is_some_and(|at| at > now);
         let leader = host.core.leader().filter(|_| !host.core.is_leader() && !waits);
-        let before = host.arrived.len();
+        let before = host.commands.arrived.len();
         let Some(leader) = leader.filter(|_| before > 0) else {
             return route_commands(host, transport, flow, now, no_space);
         };
@@ -121,7 +121,7 @@ impl Failures {
         }
         self.crash_if(FailureTest::CrashBeforeSendingExecuteCommandRequest);
         route_commands(host, transport, flow, now, no_space);
-        if host.arrived.len() < before {
+        if host.commands.arrived.len() < before {
             let test = FailureTest::CrashAfterSendingExecuteCommandRequest;
             self.crash_when_sent(test, transport, leader.store);
         }
@@ -129,10 +129,10 @@ impl Failures {
 
     /// The hook for newly committed entries, before a leader has announced them.
     pub(crate) fn committed(&self, host: &GroupHost, committed: &Range<LogIndex>) {
-        if host.core.is_leader() && committed.contains(&host.relayed_upto) {
+        if host.core.is_leader() && committed.contains(&host.commands.relayed_upto) {
             self.crash_if(FailureTest::CrashBeforeSendingExecuteCommandReply);
         }
-        if let Some((index, step)) = host.failure_members.as_ref().and_then(|steps| steps.entry)
+        if let Some((index, step)) = host.injection.members.as_ref().and_then(|steps| steps.entry)
             && committed.contains(&index)
         {
             self.reach(step.after());
@@ -142,15 +142,15 @@ impl Failures {
     /// The failure injection hook that runs before a membership change. Records the current configuration, so
     /// that the change's step can be identified later.
     pub(crate) fn asked_to_change(&self, host: &mut GroupHost) {
-        if self.allowed() && host.failure_members.is_none() {
+        if self.allowed() && host.injection.members.is_none() {
             let before = host.core.configuration().clone();
-            host.failure_members = Some(Box::new(MemberSteps { before, entry: None }));
+            host.injection.members = Some(Box::new(MemberSteps { before, entry: None }));
         }
     }
 
     /// The hook before a leader writes or sends new entries.
     pub(crate) fn appends(&self, host: &mut GroupHost, entries: &[Entry]) {
-        let Some(steps) = &mut host.failure_members else { return };
+        let Some(steps) = &mut host.injection.members else { return };
         for entry in entries {
             if let Payload::Configuration(new) = &entry.payload {
                 let step = step_of(&steps.before, new);
@@ -252,12 +252,12 @@ fn has_entries(append: &AppendEntries) -> bool {
 /// Transfers leadership for a failure test, only once per term, because another store may transfer it back.
 fn hand_over_once(host: &mut GroupHost, now: u64, test: FailureTest) {
     let term = host.core.term();
-    if !host.core.is_leader() || host.failure_handed_over == term {
+    if !host.core.is_leader() || host.injection.handed_over == term {
         return;
     }
     match host.core.transfer_leadership(now, None) {
         Ok(()) => {
-            host.failure_handed_over = term;
+            host.injection.handed_over = term;
             tracing::info!(group = %host.shared.id, %test, "failure test: transferring leadership");
         }
         Err(error) => {

@@ -18,24 +18,24 @@ impl Shard {
                 host.flow.reported(&mut pools, now, report.from, report.admitted);
             }
         }
-        self.wakes.append(&mut pools.take_wakes());
+        self.round.wakes.append(&mut pools.take_wakes());
     }
 
     /// Marks a group of this shard for processing, because flow-control tokens have become available for it.
     pub(crate) fn tokens_for(&mut self, group: GroupId) {
         match self.groups.get_mut(&group) {
-            Some(host) => mark(&mut self.dirty, host),
+            Some(host) => mark(&mut self.round.dirty, host),
             None => self.flow.lock().forget(group),
         }
     }
 
     /// Wakes the groups for which flow-control tokens have become available.
     pub(crate) fn wake_token_waiters(&mut self, now: u64) {
-        self.wakes.append(&mut self.flow.pass(now));
-        let shards = self.shards.len();
-        for group in std::mem::take(&mut self.wakes) {
-            let shard = &self.shards[shard_of(group, shards)];
-            if shard.same_channel(&self.own_inbox) {
+        self.round.wakes.append(&mut self.flow.pass(now));
+        let shards = self.inboxes.all.len();
+        for group in std::mem::take(&mut self.round.wakes) {
+            let shard = &self.inboxes.all[shard_of(group, shards)];
+            if shard.same_channel(&self.inboxes.own) {
                 self.tokens_for(group);
             } else {
                 let _ = shard.send(Input::TokensFor { groups: vec![group] });

@@ -198,7 +198,8 @@ impl Node {
         }
         let (log, group, core) = (&self.inner.log, host.shared.id, &host.core);
         let recorded = Origin::read(log, group, core.id());
-        let is_initial = host.begins_after == LogIndex::ZERO && core.configuration_index() == LogIndex::ZERO;
+        let is_initial =
+            host.retention.begins_after == LogIndex::ZERO && core.configuration_index() == LogIndex::ZERO;
         if !is_initial || recorded.as_ref().is_some_and(|origin| origin.voters == core.configuration().voters)
         {
             return Some(recorded.unwrap_or_default());
@@ -318,7 +319,7 @@ impl Node {
         if group == META_GROUP {
             self.set_registry_files(machine.checkpoint_files());
         }
-        host.lost = lost.then(|| Box::new(LostState::new(until, now)));
+        host.repair.lost = lost.then(|| Box::new(LostState::new(until, now)));
         let inbox = inner.shards[shared.shard].clone();
         // Ignore send errors: the shard's inbox is closed only while the node stops.
         let report = Arc::new(move |done| drop(inbox.send(Input::Machine { group, done })));

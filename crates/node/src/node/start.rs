@@ -34,11 +34,10 @@ use crate::repair::lost_state::SnapshotPermit;
 use crate::requests::budget::Budget;
 use crate::requests::proposals::{EntryIds, unique_u64};
 use crate::requests::read_leases::Leases;
-use crate::shard::Shard;
 use crate::shard::event_queue::StoreEventQueue;
-use crate::shard::outgoing::Outgoing;
 use crate::shard::replica_checks::{Problems, ReplicaChecks};
 use crate::shard::timers::Timers;
+use crate::shard::{Elections, Inboxes, Observers, Repairs, Round, Shard};
 
 /// Elastic (low-priority) commands may use at most the proposal budget divided by this.
 const ELASTIC_BUDGET_DIVISOR: usize = 4;
@@ -119,32 +118,33 @@ impl Node {
                     log: log.clone(),
                     transport: transport.clone(),
                     apply: apply.clone(),
-                    inbox,
-                    own_inbox: shards[n].clone(),
-                    shards: Arc::clone(&shards),
+                    inboxes: Inboxes { receiver: inbox, own: shards[n].clone(), all: Arc::clone(&shards) },
                     flow: Arc::clone(&flow),
                     leases: Arc::clone(&leases),
                     failures: Arc::clone(&failures),
-                    wakes: std::collections::BTreeSet::new(),
                     groups: GroupMap::default(),
                     closed: GroupMap::default(),
                     checks: ReplicaChecks::new(transport.clone(), Arc::clone(&features), problems.clone()),
                     timers: Timers::default(),
-                    dirty: Vec::new(),
-                    outgoing: Outgoing::default(),
-                    permits: Vec::new(),
+                    round: Round::default(),
                     segment: 0,
-                    doubts: Arc::clone(&doubts),
-                    snapshot_permit: Arc::clone(&snapshot_permit),
+                    repairs: Repairs {
+                        doubts: Arc::clone(&doubts),
+                        snapshot_permit: Arc::clone(&snapshot_permit),
+                    },
                     linked: std::collections::BTreeSet::new(),
-                    full_disks: Arc::clone(&full_disks),
                     waking: StoreEventQueue::default(),
-                    starting: FirstElections::default(),
-                    early: EarlyVotes::new(asked.clone()),
+                    elections: Elections {
+                        starting: FirstElections::default(),
+                        early: EarlyVotes::new(asked.clone()),
+                        full_disks: Arc::clone(&full_disks),
+                    },
                     dormant: Arc::clone(&dormant),
-                    activity: Arc::clone(&activity),
-                    member_events: member_events.clone(),
-                    news: Arc::clone(&news),
+                    observers: Observers {
+                        activity: Arc::clone(&activity),
+                        member_events: member_events.clone(),
+                        news: Arc::clone(&news),
+                    },
                     failed: false,
                 };
                 tokio::spawn(shard.run())

@@ -27,9 +27,9 @@ impl Shard {
             let (committed, uncommitted) =
                 indexes.split_at(indexes.partition_point(|index| *index <= host.core.commit_index()));
             let last = committed.last().copied().unwrap_or(LogIndex::ZERO);
-            let is_new = last > host.damaged;
-            host.damaged = host.damaged.max(last);
-            wants_sync = host.synced < last && last <= host.shared.applied();
+            let is_new = last > host.repair.damaged;
+            host.repair.damaged = host.repair.damaged.max(last);
+            wants_sync = host.retention.synced < last && last <= host.shared.applied();
             let core = &mut host.core;
             if !core.is_leader() || core.configuration().voters.len() < 2 {
                 return;
@@ -52,8 +52,8 @@ impl Shard {
     /// Makes a group's state durable, unless it is incomplete or a sync is in flight.
     pub(crate) fn sync_state(&mut self, group: GroupId) {
         if let Some(host) = self.groups.get_mut(&group)
-            && host.lost.is_none()
-            && !std::mem::replace(&mut host.syncing, true)
+            && host.repair.lost.is_none()
+            && !std::mem::replace(&mut host.retention.syncing, true)
         {
             self.apply.send(host.shared.worker, Work::Sync(group, None));
         }
@@ -63,16 +63,16 @@ impl Shard {
     pub(crate) fn entry_unreadable(&mut self, now: u64, group: GroupId, index: LogIndex) {
         self.on(group, |host| {
             // A snapshot that includes the entry is already queued for the worker.
-            if index <= host.synced.max(host.begins_after) {
+            if index <= host.retention.synced.max(host.retention.begins_after) {
                 return;
             }
-            host.damaged = host.damaged.max(index);
+            host.repair.damaged = host.repair.damaged.max(index);
             if !host.core.is_stateless() {
                 if LOST.should_log() {
                     tracing::warn!(%group, %index, "cannot read a committed entry: fetching the state from the leader");
                 }
                 host.core.state_lost();
-                host.lost = Some(Box::new(LostState::new(host.core.commit_index(), now)));
+                host.repair.lost = Some(Box::new(LostState::new(host.core.commit_index(), now)));
                 host.shared.set_lost(true);
             }
         });

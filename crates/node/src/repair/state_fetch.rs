@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::apply::{ApplyHandle, Restore, Work};
 use crate::error::ControlError;
-use crate::group_host::GroupHost;
+use crate::group_host::{GroupHost, Repair, Retention};
 use crate::monitoring::log_digest::LogDigest;
 use crate::repair::lost_state::{LOST, LostState, SNAPSHOT_START_TIMEOUT_MS, SnapshotPermit};
 use crate::shard::{Shard, mark};
@@ -37,8 +37,8 @@ static RECOVERED: LogDigest = LogDigest::new("further replicas have recovered th
 /// Postpones the election of a replica without state, so that others campaign first. Returns whether it did.
 pub(crate) fn postpones_election(host: &mut GroupHost, now: u64) -> bool {
     let timer = host.core.election_timer_ms();
-    let postpones_election =
-        !host.core.is_leader() && host.lost.as_ref().is_some_and(|lost| lost.leaves_election(now, timer));
+    let postpones_election = !host.core.is_leader()
+        && host.repair.lost.as_ref().is_some_and(|lost| lost.leaves_election(now, timer));
     if postpones_election {
         host.hand_over.hold_until = Some(now + (timer / 4).max(1));
     }
@@ -53,7 +53,13 @@ pub(crate) fn advance(
     snapshot_permit: &SnapshotPermit,
     now: u64,
 ) {
-    let GroupHost { core, lost, shared, synced, damaged, .. } = host;
+    let GroupHost {
+        core,
+        shared,
+        repair: Repair { lost, damaged, .. },
+        retention: Retention { synced, .. },
+        ..
+    } = host;
     let Some(lost) = lost else { return };
     if !core.is_stateless() {
         // A received snapshot is already replacing the lost state, so request no other.
@@ -144,7 +150,7 @@ impl Shard {
     /// it for activation, even though the Raft core, whose log is intact, would ignore it.
     pub(crate) fn note_for_lost(host: &mut GroupHost, now: u64, message: &Message) {
         let leader = host.core.leader();
-        let Some(lost) = &mut host.lost else { return };
+        let Some(lost) = &mut host.repair.lost else { return };
         if leader == Some(message.from) {
             lost.heard_at = now;
         }
@@ -158,8 +164,8 @@ impl Shard {
     /// Handles the start of an incoming snapshot transfer.
     pub(crate) fn snapshot_started(&mut self, now: u64, group: GroupId) {
         let Some(host) = self.groups.get_mut(&group) else { return };
-        if let Some(lost) = &mut host.lost {
-            self.snapshot_permit.start_transfer(group, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
+        if let Some(lost) = &mut host.repair.lost {
+            self.repairs.snapshot_permit.start_transfer(group, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
             (lost.requested_at, lost.next_at) = (None, now + SNAPSHOT_RECEIVE_TIMEOUT_MS);
         }
     }
@@ -168,11 +174,11 @@ impl Shard {
     /// transfer succeeded, the snapshot is activated before that request is due.
     pub(crate) fn snapshot_ended(&mut self, now: u64, group: GroupId) {
         let Some(host) = self.groups.get_mut(&group) else { return };
-        if let Some(lost) = &mut host.lost {
+        if let Some(lost) = &mut host.repair.lost {
             // The next group's transfer overlaps the activation of this one's snapshot.
-            self.snapshot_permit.end_transfer(group, now);
+            self.repairs.snapshot_permit.end_transfer(group, now);
             lost.next_at = lost.next_at.min(now + SNAPSHOT_START_TIMEOUT_MS);
-            mark(&mut self.dirty, host);
+            mark(&mut self.round.dirty, host);
         }
     }
 
@@ -180,7 +186,7 @@ impl Shard {
     pub(crate) fn state_wanted(&mut self, now: u64, wanted: StateWanted) {
         let StateWanted { group, from, to, at_least } = wanted;
         let Some(host) = self.groups.get_mut(&group) else { return };
-        if let Some(lost) = &mut host.lost {
+        if let Some(lost) = &mut host.repair.lost {
             lost.others.insert(from, now);
             return;
         }
@@ -190,14 +196,14 @@ impl Shard {
         if !is_known
             || !host.core.is_leader()
             || host.shared.applied() < at_least
-            || host.sending.iter().any(|(replica, _)| *replica == from)
+            || host.retention.sending.iter().any(|(replica, _)| *replica == from)
         {
             return;
         }
         if SENDING.should_log() {
             tracing::info!(%group, to = %from, "sending a snapshot to a replica that has lost its state");
         }
-        host.sending.push((from, LogIndex::ZERO));
+        host.retention.sending.push((from, LogIndex::ZERO));
         self.apply.send(host.shared.worker, Work::Snapshot(group, from));
     }
 
@@ -211,7 +217,7 @@ impl Shard {
     ) {
         let result = match self.groups.get_mut(&group) {
             None => Err(ControlError::NoReplica { group }),
-            Some(host) if host.lost.is_some() => Ok(()),
+            Some(host) if host.repair.lost.is_some() => Ok(()),
             Some(host) if host.core.configuration().members().len() < 2 => {
                 Err(ControlError::OnlyReplica { group })
             }
@@ -221,10 +227,10 @@ impl Shard {
                 }
                 let until = host.core.commit_index();
                 host.core.state_lost();
-                host.lost = Some(Box::new(LostState::new(until, now)));
+                host.repair.lost = Some(Box::new(LostState::new(until, now)));
                 host.shared.set_lost(true);
                 self.apply.send(host.shared.worker, Work::GiveUp(group, until));
-                mark(&mut self.dirty, host);
+                mark(&mut self.round.dirty, host);
                 Ok(())
             }
         };
@@ -238,7 +244,7 @@ impl Shard {
         index: LogIndex,
     ) {
         let is_back = |lost: &mut Box<LostState>| index >= lost.until;
-        if !host.core.is_stateless() && host.lost.take_if(is_back).is_some() {
+        if !host.core.is_stateless() && host.repair.lost.take_if(is_back).is_some() {
             if RECOVERED.should_log() {
                 tracing::info!(group = %host.shared.id, %index, "the replica has recovered its lost state");
             }

@@ -15,20 +15,20 @@ const COMPACTION_BYTES_MIN: u64 = 1 << 20;
 
 /// Returns the approximate size of the log after `index`.
 fn bytes_after(host: &GroupHost, index: LogIndex) -> u64 {
-    host.size.bytes() - host.size.bytes_until(index)
+    host.retention.size.bytes() - host.retention.size.bytes_until(index)
 }
 
 /// Records the end of a snapshot transfer to `replica`. After a success, the leader keeps its log while that
 /// follower catches up.
 pub(crate) fn snapshot_sent(host: &mut GroupHost, config: &NodeConfig, replica: ReplicaId, ok: bool) {
-    host.catching_up.retain(|follower| follower.replica != replica);
-    let sent = host.sending.iter().find(|(to, _)| *to == replica).filter(|_| ok);
+    host.retention.catching_up.retain(|follower| follower.replica != replica);
+    let sent = host.retention.sending.iter().find(|(to, _)| *to == replica).filter(|_| ok);
     if let Some(&(_, snapshot)) = sent {
         let lag_bytes_max =
             (2 * bytes_after(host, snapshot)).saturating_add(config.keep_bytes_for_slow_follower);
-        host.catching_up.push(CatchUp { replica, snapshot, lag_bytes_max });
+        host.retention.catching_up.push(CatchUp { replica, snapshot, lag_bytes_max });
     }
-    host.sending.retain(|(to, _)| *to != replica);
+    host.retention.sending.retain(|(to, _)| *to != replica);
 }
 
 /// Shortens or cancels a planned compaction, so that it keeps the entries that catching-up followers need.
@@ -38,7 +38,7 @@ pub(crate) fn limit(
     planned: SnapshotMeta,
 ) -> Option<SnapshotMeta> {
     let mut upto = planned.index;
-    let mut followers = std::mem::take(&mut host.catching_up);
+    let mut followers = std::mem::take(&mut host.retention.catching_up);
     followers.retain(|follower| {
         // Stop tracking a follower that the Raft core no longer lists, for example because this replica no
         // longer leads.
@@ -47,7 +47,7 @@ pub(crate) fn limit(
         };
         let has = status.match_index.max(follower.snapshot);
         let lag_bytes = bytes_after(host, has);
-        let is_kept = has >= host.begins_after.max(host.damaged)
+        let is_kept = has >= host.retention.begins_after.max(host.repair.damaged)
             && lag_bytes > config.keep_bytes
             && lag_bytes <= follower.lag_bytes_max;
         if is_kept {
@@ -55,9 +55,13 @@ pub(crate) fn limit(
         }
         is_kept
     });
-    host.catching_up = followers;
+    host.retention.catching_up = followers;
     if upto == planned.index {
         return Some(planned);
     }
-    if host.size.bytes_until(upto) >= COMPACTION_BYTES_MIN { host.core.snapshot_meta(upto) } else { None }
+    if host.retention.size.bytes_until(upto) >= COMPACTION_BYTES_MIN {
+        host.core.snapshot_meta(upto)
+    } else {
+        None
+    }
 }

@@ -43,7 +43,7 @@ impl Shard {
                     host.core.wake(now);
                 }
                 let permit = Some(Arc::clone(permit));
-                host.relayed.push(RelayedCommand { from, command: p, permit, slot: None });
+                host.commands.relayed.push(RelayedCommand { from, command: p, permit, slot: None });
             });
         }
     }
@@ -63,13 +63,13 @@ impl Shard {
             match waiter.attempt.on_response(reply.term, status) {
                 AttemptOutcome::Late => {}
                 AttemptOutcome::HandOn => {
-                    host.relay.over(reply.number);
-                    host.arrived.push(reply.id);
+                    host.commands.relay.over(reply.number);
+                    host.commands.arrived.push(reply.id);
                     host.retry_at = Some(host.retry_at.map_or(retry_at, |at| at.min(retry_at)));
                 }
                 // Keep waiting: this store learns the command's outcome from its own copy of the log.
                 AttemptOutcome::Wait => {
-                    host.relay.in_progress(now, reply.id, reply.term, reply.number);
+                    host.commands.relay.in_progress(now, reply.id, reply.term, reply.number);
                     let timeout = Duration::from_millis(2 * host.core.election_timer_ms());
                     waiter.alive_until = Some(Instant::now() + timeout);
                 }

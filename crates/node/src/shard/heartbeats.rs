@@ -21,15 +21,15 @@ impl Shard {
             if let Some(message) = self.dormant.receive(group, message) {
                 // The group is not open on this store. Buffer the message if it is a vote request. Raft
                 // retransmits any other message that matters.
-                self.early.keep(now, group, message);
+                self.elections.early.keep(now, group, message);
             }
             return;
         };
         let Some(message) = self.checks.filter(host, now, message) else { return };
         let disk = DiskHealth::of(&self.log);
         let asks_to_lead = matches!(message.body, Body::TimeoutNow);
-        if disk.declines(&host.core, &host.hand_over.admission, &self.full_disks, &message.body)
-            || (asks_to_lead && host.lost.is_some())
+        if disk.declines(&host.core, &host.hand_over.admission, &self.elections.full_disks, &message.body)
+            || (asks_to_lead && host.repair.lost.is_some())
         {
             tracing::debug!(%group, message = %message.body, "ignored a message: the disk hangs or is full, or the state is lost");
             if asks_to_lead && !host.core.is_leader() {
@@ -41,7 +41,7 @@ impl Shard {
             self.failures.received(&message);
         }
         if asks_to_lead && !host.core.is_leader() {
-            host.asked_to_lead = true;
+            host.leadership.asked_to_lead = true;
         }
         let is_beat = matches!(message.body, Body::Heartbeat(_) | Body::HeartbeatReply { .. });
         let is_quiet = is_beat && is_quiet(host, now, disk);
@@ -72,7 +72,7 @@ impl Shard {
             host.core.set_quiesce_after(self.config.quiesce_after_ms(self.timers.count()));
             let is_quiet = is_quiet(host, now, disk);
             if self.timers.count() > CROWDED_GROUPS && suspend_idle_election(host, now) {
-                self.starting.add_own(group);
+                self.elections.starting.add_own(group);
             } else if state_fetch::postpones_election(host, now) {
                 // This replica has lost its state, so its election is postponed to let other replicas
                 // campaign first.
@@ -88,12 +88,12 @@ impl Shard {
     /// `is_quiet` is the result of [`is_quiet`] from before the event.
     fn after_beat(&mut self, group: GroupId, is_quiet: bool) {
         let Some(host) = self.groups.get_mut(&group) else { return };
-        let outgoing = &mut self.outgoing;
+        let outgoing = &mut self.round.outgoing;
         let is_quiet = is_quiet && !self.failed && !self.failures.is_armed();
         if is_quiet && host.core.take_heartbeats(|message| outgoing.push(group, message)) {
             set_timer(&mut self.timers, host);
         } else {
-            mark(&mut self.dirty, host);
+            mark(&mut self.round.dirty, host);
         }
     }
 }
@@ -103,8 +103,10 @@ fn suspend_idle_election(host: &mut GroupHost, now: u64) -> bool {
     let is_due = host.core.leader().is_none() && host.core.next_deadline().is_some_and(|at| at <= now);
     let is_needed = || {
         host.shared.id == META_GROUP
-            || host.lost.is_some()
-            || !(host.readers.is_empty() && host.reads.is_empty() && host.shared.waiters.lock().is_empty())
+            || host.repair.lost.is_some()
+            || !(host.reads.waiting.is_empty()
+                && host.reads.in_flight.is_empty()
+                && host.shared.waiters.lock().is_empty())
     };
     if !is_due || is_needed() {
         return false;
@@ -117,7 +119,7 @@ fn suspend_idle_election(host: &mut GroupHost, now: u64) -> bool {
 /// path.
 fn is_quiet(host: &GroupHost, now: u64, disk: DiskHealth) -> bool {
     !host.dirty
-        && !host.in_doubt
+        && !host.repair.in_doubt
         && disk.space == Space::Enough
         && host.hand_over.room == SpaceState::Enough
         && deadline(host).is_none_or(|at| at > now)

@@ -27,8 +27,8 @@ impl Shard {
         let is_suspended = host.core.are_elections_suspended();
         if is_suspended {
             match while_dormant {
-                Some(_) => self.starting.add_needed(group),
-                None => self.starting.add(now, &host.core, group, is_first),
+                Some(_) => self.elections.starting.add_needed(group),
+                None => self.elections.starting.add(now, &host.core, group, is_first),
             }
         }
         if let Some(origin) = origin {
@@ -36,7 +36,7 @@ impl Shard {
         }
         self.groups.insert(group, host);
         self.on(group, |_| ());
-        for message in self.early.take(group).into_iter().chain(while_dormant.unwrap_or_default()) {
+        for message in self.elections.early.take(group).into_iter().chain(while_dormant.unwrap_or_default()) {
             self.receive(now, group, message);
         }
         if is_first == Some(true) && !is_suspended {
@@ -49,11 +49,11 @@ impl Shard {
         let Some(mut host) = self.groups.remove(&group) else { return };
         host.flow.close(group, &self.flow);
         self.checks.close(group);
-        self.snapshot_permit.leave(group);
+        self.repairs.snapshot_permit.leave(group);
         self.closed.insert(group, host.closed());
         host.shared.stop(StopReason::Closed);
-        self.activity.led(host.shared.leader(), None);
-        self.activity.changed(&[(group, host.shared.commit())]);
+        self.observers.activity.led(host.shared.leader(), None);
+        self.observers.activity.changed(&[(group, host.shared.commit())]);
         self.timers.set(group, &mut host.timer, None);
         self.apply.send(host.shared.worker, Work::Close(group, done));
     }

@@ -65,18 +65,18 @@ impl Shard {
             now,
             disk: DiskHealth::of(&self.log),
             no_space: self.log.no_space(),
-            with_space: self.full_disks.with_space(&self.linked),
+            with_space: self.elections.full_disks.with_space(&self.linked),
             is_armed: self.failures.is_armed(),
             batch: Batch::default(),
             tickets: Vec::new(),
             is_deferrable: true,
-            outgoing: std::mem::take(&mut self.outgoing),
+            outgoing: std::mem::take(&mut self.round.outgoing),
             applies: Applies::default(),
             changed: Vec::new(),
         };
         // The steps borrow the shard and one group at once.
         let mut groups = std::mem::take(&mut self.groups);
-        for group in std::mem::take(&mut self.dirty) {
+        for group in std::mem::take(&mut self.round.dirty) {
             if let Some(host) = groups.get_mut(&group) {
                 self.process(host, &mut round);
             }
@@ -85,7 +85,7 @@ impl Shard {
         // Submit the log write before sending messages, so that the transport can read the entries that they refer to.
         self.submit_writes(round.batch, round.tickets, round.is_deferrable);
         self.send_messages(round.outgoing, now);
-        self.activity.changed(&round.changed);
+        self.observers.activity.changed(&round.changed);
         self.wake_token_waiters(now);
         round.applies
     }
@@ -96,9 +96,9 @@ impl Shard {
         host.dirty = false;
         let attempts = self.feed_core(host, round);
         let mut ready = host.core.ready();
-        if host.in_doubt && !host.core.in_doubt() {
-            host.in_doubt = false;
-            self.doubts.settled(group);
+        if host.repair.in_doubt && !host.core.in_doubt() {
+            host.repair.in_doubt = false;
+            self.repairs.doubts.settled(group);
         }
         let has_changed = ready.state_change.is_some();
         if let Some(change) = ready.state_change.take() {
@@ -135,15 +135,15 @@ impl Shard {
             host.retry_at = None;
         }
         host.flow.note_applied(host.shared.applied());
-        let mean = host.size.mean_entry_bytes();
+        let mean = host.retention.size.mean_entry_bytes();
         host.flow.begin(&mut host.core, &host.shared, mean, &self.flow, now);
-        let has_snapshot = host.core.first_index() > host.begins_after.next();
+        let has_snapshot = host.core.first_index() > host.retention.begins_after.next();
         let attempts = if has_snapshot { host.shared.waiters.attempts() } else { Vec::new() };
         if self.failed {
             // Every waiting caller has received an error, so stop tracking forwarded commands.
-            host.relay = Relay::default();
+            host.commands.relay = Relay::default();
         } else {
-            state_fetch::advance(host, &self.transport, &self.apply, &self.snapshot_permit, now);
+            state_fetch::advance(host, &self.transport, &self.apply, &self.repairs.snapshot_permit, now);
             self.find_leader(host, round);
             self.route(host, round);
             ask_relayed(host, &self.transport, now);
@@ -156,9 +156,12 @@ impl Shard {
 
     /// Hands over a leadership that this replica cannot serve, and looks for a leader if a request needs one.
     fn find_leader(&self, host: &mut GroupHost, round: &Round) {
-        let (now, is_lost, is_full) = (round.now, host.lost.is_some(), self.is_quorum_full(host, round));
+        let (now, is_lost, is_full) =
+            (round.now, host.repair.lost.is_some(), self.is_quorum_full(host, round));
         host.hand_over.find_successor(&mut host.core, host.shared.id, now, round.disk, is_lost, is_full);
-        if host.core.are_elections_suspended() && !(host.arrived.is_empty() && host.readers.is_empty()) {
+        if host.core.are_elections_suspended()
+            && !(host.commands.arrived.is_empty() && host.reads.waiting.is_empty())
+        {
             if is_lost || round.is_armed || round.disk.hangs(&host.core) {
                 // Only restart the election timer, so that other replicas campaign first; see `Shard::tick_groups`.
                 host.core.wake(now);
@@ -185,7 +188,7 @@ impl Shard {
         });
         let no_space = round.no_space.as_ref().or(on_followers.as_ref());
         if round.disk.pending_ms >= SLOW_SYNC_MS {
-            host.appending = None;
+            host.commands.appending = None;
         }
         if round.is_armed {
             self.failures.route(host, &self.transport, &self.flow, round.now, no_space);
@@ -195,16 +198,16 @@ impl Shard {
     }
 
     fn change_state(&mut self, host: &mut GroupHost, round: &Round, change: &StateChange) {
-        self.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
+        self.observers.activity.led(host.shared.leader(), change.leader.map(|leader| leader.store));
         self.checks.state_changed(host);
         note_state_change(host, change, round.now);
-        if !host.arrived.is_empty() {
+        if !host.commands.arrived.is_empty() {
             self.route(host, round);
         }
         // Reads that waited for a leader have lost their retry timer, and an idle group has no later event
         // that would start them.
-        if !host.readers.is_empty() {
-            mark(&mut self.dirty, host);
+        if !host.reads.waiting.is_empty() {
+            mark(&mut self.round.dirty, host);
         }
     }
 
@@ -221,7 +224,7 @@ impl Shard {
             persist.truncate_from.is_none_or(|from| from > host.shared.applied()),
             "group {group} would truncate an entry that it has applied"
         );
-        let gap = now.saturating_sub(std::mem::replace(&mut host.written_at, now));
+        let gap = now.saturating_sub(std::mem::replace(&mut host.commands.written_at, now));
         round.is_deferrable &= gap >= OCCASIONAL_WRITE_GAP_MS && persist.hard_state.is_none();
         if let Some(meta) = &persist.snapshot {
             host.note_reset(meta);
@@ -230,11 +233,11 @@ impl Shard {
         if host.core.is_leader() && !persist.entries.is_empty() {
             self.failures.appends(host, &persist.entries);
             host.flow.leads_with(now, &persist.entries);
-            host.appending = Some(persist.ticket);
+            host.commands.appending = Some(persist.ticket);
             leads = note_leader(host);
         }
         host.note_appended(persist.truncate_from, &persist.entries);
-        if host.lost.is_some() {
+        if host.repair.lost.is_some() {
             // A replica that has lost its state cannot apply entries yet. Report them to flow control
             // as applied, so that they do not throttle the leader. They are applied in bulk later.
             host.flow.note_applied(host.core.last_index());
@@ -269,17 +272,17 @@ impl Shard {
             if !matches!(message.body, Body::InstallSnapshot(_)) {
                 effects.sent(&mut host.flow, &message);
                 round.outgoing.push(group, message);
-            } else if host.lost.is_some() {
+            } else if host.repair.lost.is_some() {
                 // This leader has lost its state and cannot take a snapshot, so report the transfer as failed. The Raft
                 // core requests it again after the next heartbeat, or the next leader sends it.
                 host.core.snapshot_sent(round.now, message.to, false);
-            } else if !host.sending.iter().any(|(replica, _)| *replica == message.to) {
-                host.sending.push((message.to, LogIndex::ZERO));
+            } else if !host.retention.sending.iter().any(|(replica, _)| *replica == message.to) {
+                host.retention.sending.push((message.to, LogIndex::ZERO));
                 self.apply.send(host.shared.worker, Work::Snapshot(group, message.to));
             }
         }
         if let Some(report) =
-            host.flow.end(&host.core, &self.flow, &self.log, round.now, &effects, &mut self.wakes)
+            host.flow.end(&host.core, &self.flow, &self.log, round.now, &effects, &mut self.round.wakes)
         {
             round.outgoing.report(report);
         }
@@ -294,14 +297,17 @@ impl Shard {
             tracing::info!(%group, replica = %done.replica, added = done.add, outcome = ?done.outcome, "a membership change finished");
         }
         // The send fails only if the channel has no subscribers.
-        let _ = self.member_events.send((group, done));
+        let _ = self.observers.member_events.send((group, done));
     }
 
     /// Returns the snapshot up to which the group's log is compacted in this round.
     fn compact(&self, host: &mut GroupHost) -> Option<SnapshotMeta> {
         let planned = compaction(host, &self.config)?;
         let meta = catch_up::limit(host, &self.config, planned)?;
-        assert!(meta.index <= host.synced, "a compaction would drop entries that are in no durable state");
+        assert!(
+            meta.index <= host.retention.synced,
+            "a compaction would drop entries that are in no durable state"
+        );
         host.note_compacted(&meta);
         Some(meta)
     }
@@ -316,10 +322,11 @@ impl Shard {
         if wants_sync(host, &self.config, host.shared.applied()) {
             // Expiring entries are old, so they are usually durable already. A forced sync for each of thousands of
             // groups would make their shared engine write one checkpoint after another.
-            let enough = (!has_grown(host, &self.config, host.shared.applied())).then_some(host.expiring);
-            host.syncing = true;
-            host.synced_total = host.size.total();
-            host.synced_for = host.expiring;
+            let enough =
+                (!has_grown(host, &self.config, host.shared.applied())).then_some(host.retention.expiring);
+            host.retention.syncing = true;
+            host.retention.synced_total = host.retention.size.total();
+            host.retention.synced_for = host.retention.expiring;
             round.applies.sync(&host.shared, enough);
         }
     }
@@ -327,13 +334,13 @@ impl Shard {
     /// Shows the group's new state to other threads, and schedules its next round.
     fn publish(&mut self, host: &mut GroupHost, round: &mut Round, has_new_state: bool) {
         if host.core.has_ready() {
-            mark(&mut self.dirty, host);
+            mark(&mut self.round.dirty, host);
         }
         let members = host.core.configuration().size();
         let has_changed = has_new_state || members != host.shared.members();
         if has_changed {
             host.shared.set_members(members);
-            self.news.fetch_add(1, Ordering::Relaxed);
+            self.observers.news.fetch_add(1, Ordering::Relaxed);
         }
         if has_changed || host.shared.commit() != host.core.commit_index() {
             round.changed.push((host.shared.id, host.shared.commit()));
@@ -347,7 +354,7 @@ impl Shard {
         if batch.groups.is_empty() {
             return;
         }
-        let (inbox, permits) = (self.own_inbox.clone(), std::mem::take(&mut self.permits));
+        let (inbox, permits) = (self.inboxes.own.clone(), std::mem::take(&mut self.round.permits));
         let submit = if is_deferrable { LogStore::submit_deferrable } else { LogStore::submit };
         submit(
             &self.log,
@@ -362,7 +369,10 @@ impl Shard {
     fn send_messages(&mut self, outgoing: Outgoing, now: u64) {
         for (store, messages) in outgoing.by_store {
             let sends = self.failures.sends(&messages, |group| {
-                self.groups.get(&group).filter(|host| host.core.is_leader()).map(|host| host.relayed_upto)
+                self.groups
+                    .get(&group)
+                    .filter(|host| host.core.is_leader())
+                    .map(|host| host.commands.relayed_upto)
             });
             self.transport.send_all(store, messages);
             self.failures.sent(&self.transport, store, &sends);
@@ -386,9 +396,9 @@ fn needs_apply_report(host: &GroupHost, config: &NodeConfig, last: LogIndex) -> 
     let backlog_max = config.flow_backlog.regular_bytes.min(config.flow_backlog.elastic_bytes);
     // The first entry of a term settles the commands that were sent to earlier leaders.
     host.applied_term != host.core.term()
-        || host.lost.is_some()
+        || host.repair.lost.is_some()
         || host.flow.backlog_bytes() > backlog_max / 2
-        || host.syncing
+        || host.retention.syncing
         || wants_sync(host, config, last)
 }
 
@@ -396,7 +406,7 @@ fn needs_apply_report(host: &GroupHost, config: &NodeConfig, last: LogIndex) -> 
 /// entries alone do not show which store led a term.
 fn note_leader(host: &mut GroupHost) -> Option<Term> {
     let term = host.core.term();
-    (std::mem::replace(&mut host.led, term) != term).then_some(term)
+    (std::mem::replace(&mut host.leadership.led, term) != term).then_some(term)
 }
 
 fn note_state_change(host: &mut GroupHost, change: &StateChange, now: u64) {
@@ -406,9 +416,9 @@ fn note_state_change(host: &mut GroupHost, change: &StateChange, now: u64) {
     debug_assert!(was.0 <= change.term.0, "the term of group {group} goes down");
     let is_other = was != (change.term.0, leader);
     if is_other || !matches!(change.role, Role::Candidate | Role::Leader) {
-        let asked = std::mem::take(&mut host.asked_to_lead);
-        let last = host.election.take().map(|election| *election);
-        host.election = Election::next(last, change.role, asked, now).map(Box::new);
+        let asked = std::mem::take(&mut host.leadership.asked_to_lead);
+        let last = host.leadership.election.take().map(|election| *election);
+        host.leadership.election = Election::next(last, change.role, asked, now).map(Box::new);
     }
     host.shared.set_leadership(change.term.0, leader);
     if is_other && LEADERSHIP.should_log() {

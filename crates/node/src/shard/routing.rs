@@ -41,7 +41,7 @@ pub(crate) fn route_commands(
         reject_unless_admitted(host, no_space);
     }
     host.flow.announce_commit(&mut host.core, now);
-    if host.core.is_leader() && host.appending.is_some() {
+    if host.core.is_leader() && host.commands.appending.is_some() {
         // A log write is in flight, so these commands join the next one (group commit). The group is
         // processed again when the write completes. Status queries cannot wait for a slow disk, because the forwarding
         // store would time out their commands.
@@ -50,16 +50,17 @@ pub(crate) fn route_commands(
     let mut gate = Gate::at(host.core.commit_index());
     take_relayed(host, transport, flow, &mut gate, now, no_space);
     let mut turn = host.flow.scan_queue(Origin::Here);
-    if host.arrived.is_empty() || host.retry_at.is_some_and(|at| at > now && !host.core.is_leader()) {
+    if host.commands.arrived.is_empty() || host.retry_at.is_some_and(|at| at > now && !host.core.is_leader())
+    {
         return;
     }
     host.retry_at = None;
     let Some(leader) = host.core.leader() else {
         // Drop cancelled commands, so that they do not accumulate while there is no quorum.
         let waiters = host.shared.waiters.lock();
-        host.arrived.retain(|id| waiters.contains_key(id));
+        host.commands.arrived.retain(|id| waiters.contains_key(id));
         drop(waiters);
-        if host.arrived.is_empty() {
+        if host.commands.arrived.is_empty() {
             return;
         }
         host.core.wake(now);
@@ -68,7 +69,7 @@ pub(crate) fn route_commands(
     };
     let term = host.core.term();
     let mut waiters = host.shared.waiters.lock();
-    let mut ids = std::mem::take(&mut host.arrived);
+    let mut ids = std::mem::take(&mut host.commands.arrived);
     if host.core.is_leader() {
         let (mut proposals, mut classes) = (Vec::new(), Vec::new());
         let look = QueuePass::new(&flow.queue, host.shared.id, now);
@@ -77,7 +78,7 @@ pub(crate) fn route_commands(
             let (class, bytes) = (waiter.class, waiter.data.len());
             if !gate.passes(&mut host.flow, flow, &mut turn, class, bytes) {
                 if look.waits(&mut waiter.slot, class, bytes) {
-                    host.arrived.push(*id);
+                    host.commands.arrived.push(*id);
                 } else if let Some(waiter) = waiters.remove(id) {
                     flow.rejections.count(Limiter::of_flow_control(class, bytes));
                     let what = "the flow-control window of the replicas' stores";
@@ -90,8 +91,8 @@ pub(crate) fn route_commands(
             classes.push(waiter.class);
             true
         });
-        host.shared.set_waits_for_room(!host.arrived.is_empty());
-        if !host.arrived.is_empty() {
+        host.shared.set_waits_for_room(!host.commands.arrived.is_empty());
+        if !host.commands.arrived.is_empty() {
             host.flow.waits(now);
         }
         if proposals.is_empty() {
@@ -123,8 +124,8 @@ pub(crate) fn route_commands(
                 host.flow.not_begun();
                 // Requeue the rejected commands ahead of those that wait for flow-control tokens, to keep the
                 // arrival order.
-                ids.append(&mut host.arrived);
-                host.arrived = ids;
+                ids.append(&mut host.commands.arrived);
+                host.commands.arrived = ids;
                 host.retry_at = Some(now + RETRY_MS);
             }
         }
@@ -141,13 +142,13 @@ pub(crate) fn route_commands(
             let is_large = waiter.data.len() as u64 >= LARGE_BYTES;
             if is_large && large_wait {
                 if look.waits(&mut waiter.slot, waiter.class, waiter.data.len()) {
-                    host.arrived.push(id);
+                    host.commands.arrived.push(id);
                 } else {
                     refuse_relay(flow, &mut waiters, id);
                 }
                 continue;
             }
-            let at = host.relay.sent(now, id, term, host.core.election_timer_ms());
+            let at = host.commands.relay.sent(now, id, term, host.core.election_timer_ms());
             let (class, data) = (waiter.class, waiter.data.clone());
             let relayed = RelayedProposal { group: host.shared.id, term, id, at, asks: false, class, data };
             match transport.send_proposal(leader.store, relayed) {
@@ -159,8 +160,8 @@ pub(crate) fn route_commands(
                 Err(QueueFull { why: NotQueued::Bytes { bytes, .. }, .. })
                     if is_large && look.waits(&mut waiter.slot, waiter.class, bytes) =>
                 {
-                    host.relay.over(at.number);
-                    host.arrived.push(id);
+                    host.commands.relay.over(at.number);
+                    host.commands.arrived.push(id);
                     large_wait = true;
                 }
                 Err(QueueFull { why: NotQueued::Messages { .. } | NotQueued::Bytes { .. }, .. }) => {
@@ -169,7 +170,7 @@ pub(crate) fn route_commands(
                 // The link to the leader's store is down. Keep the command until the link is back or there is
                 // another leader.
                 Err(_) => {
-                    host.arrived.push(id);
+                    host.commands.arrived.push(id);
                     host.retry_at = Some(now + RETRY_MS);
                 }
             }
@@ -196,7 +197,7 @@ fn wait_for_other_leader(
     no_space: &NoSpace,
 ) {
     take_relayed(host, transport, flow, &mut Gate::default(), now, Some(no_space));
-    if !host.arrived.is_empty() || !host.held.is_empty() {
+    if !host.commands.arrived.is_empty() || !host.commands.held.is_empty() {
         host.retry_at = Some(now + RETRY_MS);
     }
 }
@@ -206,7 +207,7 @@ fn reject_unless_admitted(host: &mut GroupHost, no_space: &NoSpace) {
     let waiters = host.shared.waiters.lock();
     let admission = &mut host.hand_over.admission;
     let is_rejected = |id: &mut _| !waiters.get(id).is_some_and(|waiter| admission.admits(&waiter.data));
-    let rejected: Vec<_> = host.arrived.extract_if(.., is_rejected).collect();
+    let rejected: Vec<_> = host.commands.arrived.extract_if(.., is_rejected).collect();
     drop(waiters);
     for id in rejected {
         host.shared.waiters.finish(id, Err(ProposeError::NoSpace { what: no_space.to_string().into() }));
@@ -225,16 +226,16 @@ fn respond(transport: &Transport, to: StoreId, command: &RelayedProposal, outcom
 fn receive_relayed(host: &mut GroupHost, transport: &Transport, now: u64) {
     let (term, is_leader) = (host.core.term(), host.core.is_leader());
     let not_leader = ProposalOutcome::NotLeader { leader: host.core.leader() };
-    for relayed in std::mem::take(&mut host.relayed) {
+    for relayed in std::mem::take(&mut host.commands.relayed) {
         let (from, p) = (relayed.from, &relayed.command);
-        let ledger = host.ledgers.of(from, p.id, now);
+        let ledger = host.commands.ledgers.of(from, p.id, now);
         // Accept a forwarded command only in the term that the sender saw, so that a retry cannot apply it
         // twice; see `Attempt`.
         let leads = is_leader && p.term == term;
         let verdict =
             if p.asks { ledger.asked(p.term, p.at, leads) } else { ledger.receive(p.term, p.at, leads) };
         match verdict {
-            Verdict::Take => host.held.push(relayed),
+            Verdict::Take => host.commands.held.push(relayed),
             Verdict::InProgress => respond(transport, from, p, &ProposalOutcome::InProgress),
             Verdict::NotTaken => respond(transport, from, p, &not_leader),
             Verdict::Silent => {}
@@ -253,7 +254,7 @@ fn take_relayed(
     no_space: Option<&NoSpace>,
 ) {
     let mut turn = host.flow.scan_queue(Origin::Elsewhere);
-    if host.relayed.is_empty() && host.held.is_empty() {
+    if host.commands.relayed.is_empty() && host.commands.held.is_empty() {
         return;
     }
     let (term, is_leader) = (host.core.term(), host.core.is_leader());
@@ -262,11 +263,12 @@ fn take_relayed(
     if no_space.is_some() && host.hand_over.room != SpaceState::Refused {
         return;
     }
-    let (mut fit, late): (Vec<_>, Vec<_>) =
-        std::mem::take(&mut host.held).into_iter().partition(|held| is_leader && held.command.term == term);
+    let (mut fit, late): (Vec<_>, Vec<_>) = std::mem::take(&mut host.commands.held)
+        .into_iter()
+        .partition(|held| is_leader && held.command.term == term);
     let mut refuse = |refused: Vec<RelayedCommand>, why: &ProposalOutcome| {
         for RelayedCommand { from, command, .. } in refused {
-            host.ledgers.of(from, command.id, now).refused(command.term, command.at.number);
+            host.commands.ledgers.of(from, command.id, now).refused(command.term, command.at.number);
             respond(transport, from, &command, why);
         }
     };
@@ -293,7 +295,7 @@ fn take_relayed(
     }
     refuse(refused, &ProposalOutcome::Overloaded);
     if !waiting.is_empty() {
-        host.held = waiting;
+        host.commands.held = waiting;
         host.flow.waits(now);
     }
     if begin.is_empty() {
@@ -307,7 +309,7 @@ fn take_relayed(
     match host.core.propose(now, proposals) {
         // No response is needed: the forwarding store learns the outcome when it applies the entry itself.
         Ok(range) => {
-            host.relayed_upto = range.end.prev();
+            host.commands.relayed_upto = range.end.prev();
             host.flow.note_proposed(range, begin.iter().map(|held| held.command.class));
         }
         Err(error) => {
@@ -320,16 +322,16 @@ fn take_relayed(
 
 /// Queries the leader about forwarded commands that have no response, and times out those whose queries get none.
 pub(crate) fn ask_relayed(host: &mut GroupHost, transport: &Transport, now: u64) {
-    if host.relay.next_deadline().is_none_or(|at| now < at) {
+    if host.commands.relay.next_deadline().is_none_or(|at| now < at) {
         return;
     }
     let (term, timer) = (host.core.term(), host.core.election_timer_ms());
-    let Some(leader) = host.core.leader() else { return host.relay.later(now, timer) };
+    let Some(leader) = host.core.leader() else { return host.commands.relay.later(now, timer) };
     let mut waiters = host.shared.waiters.lock();
     let is_open = |id, number| {
         waiters.get(&id).is_some_and(|waiter| waiter.attempt.is_in_flight() && waiter.number == number)
     };
-    let due = host.relay.due(now, timer, is_open);
+    let due = host.commands.relay.due(now, timer, is_open);
     if due.ask.iter().any(|(_, of, _)| *of == term) {
         // The leader has not responded about some forwarded commands since they were sent or last queried.
         host.core.leader_does_not_answer(now);
@@ -353,18 +355,18 @@ pub(crate) fn ask_relayed(host: &mut GroupHost, transport: &Transport, now: u64)
 
 /// Requests one read index for all readers that arrived since the last request.
 pub(crate) fn start_reads(host: &mut GroupHost, now: u64) {
-    if host.readers.is_empty() || host.retry_at.is_some_and(|at| at > now) {
+    if host.reads.waiting.is_empty() || host.retry_at.is_some_and(|at| at > now) {
         return;
     }
-    let context = host.next_read_context;
-    host.next_read_context += 1;
-    host.reads.push(ReadBatch { context, readers: std::mem::take(&mut host.readers) });
+    let context = host.reads.next_context;
+    host.reads.next_context += 1;
+    host.reads.in_flight.push(ReadBatch { context, readers: std::mem::take(&mut host.reads.waiting) });
     host.core.read_index(now, context);
 }
 
 pub(crate) fn finish_read(host: &mut GroupHost, context: u64, index: Option<LogIndex>, now: u64) {
-    let Some(at) = host.reads.iter().position(|batch| batch.context == context) else { return };
-    let batch = host.reads.swap_remove(at);
+    let Some(at) = host.reads.in_flight.iter().position(|batch| batch.context == context) else { return };
+    let batch = host.reads.in_flight.swap_remove(at);
     match index {
         Some(index) => host.shared.read_at(index, batch.readers),
         None => {
@@ -376,8 +378,8 @@ pub(crate) fn finish_read(host: &mut GroupHost, context: u64, index: Option<LogI
                 }
                 return;
             }
-            host.readers.extend(waiting);
-            if !host.readers.is_empty() {
+            host.reads.waiting.extend(waiting);
+            if !host.reads.waiting.is_empty() {
                 host.retry_at = Some(host.retry_at.map_or(now + RETRY_MS, |at| at.min(now + RETRY_MS)));
             }
         }

@@ -33,14 +33,14 @@ impl Shard {
                 // Notify an active group of its leader's loss immediately, without rate limiting. Its
                 // election timer would expire soon in any case, and the Raft core staggers the elections.
                 lose_leader(host, now, refused);
-                mark(&mut self.dirty, host);
+                mark(&mut self.round.dirty, host);
             }
         }
     }
 
     pub(crate) fn link_up(&mut self, store: StoreId) {
         self.linked.insert(store);
-        self.starting.poll_now();
+        self.elections.starting.poll_now();
         for host in self.groups.values() {
             if host.core.is_leader() && !peers_on(host, store).is_empty() {
                 self.waking.add(host.shared.id, host.core.is_quiesced(), StoreEvent::LinkUp { store });
@@ -55,7 +55,7 @@ impl Shard {
         for group in self.waking.step(now, is_awake) {
             match self.groups.get_mut(&group) {
                 // `finish_round` delivers the pending events when it processes the group.
-                Some(host) => mark(&mut self.dirty, host),
+                Some(host) => mark(&mut self.round.dirty, host),
                 None => drop(self.waking.take(group)),
             }
         }
@@ -68,13 +68,13 @@ impl Shard {
             Some(host) => host.core.leader().is_some(),
             None => true,
         };
-        let Some(late) = self.starting.poll(now, has_leader) else { return };
+        let Some(late) = self.elections.starting.poll(now, has_leader) else { return };
         for group in late {
             self.on(group, |host| host.core.suspend_elections());
         }
         let mut unreached = Vec::new();
         while unreached.len() < SKIPPED_GROUPS_MAX
-            && let Some(group) = self.starting.take(now)
+            && let Some(group) = self.elections.starting.take(now)
         {
             // Skip a group that was closed, or that a message or request has already woken.
             let Some(host) = self.groups.get_mut(&group).filter(|host| host.core.are_elections_suspended())
@@ -85,17 +85,17 @@ impl Shard {
                 unreached.push(group);
                 continue;
             }
-            mark(&mut self.dirty, host);
-            if host.lost.is_some() || self.failures.is_armed() {
+            mark(&mut self.round.dirty, host);
+            if host.repair.lost.is_some() || self.failures.is_armed() {
                 // A replica that has lost its state, or runs under a failure test, may have to postpone its
                 // election. Start its timer instead of campaigning now; see `Shard::tick_groups`.
                 host.core.wake(now);
             } else {
                 host.core.seek_leader(now);
-                self.starting.begun(now, &host.core, group);
+                self.elections.starting.begun(now, &host.core, group);
             }
         }
-        self.starting.put_back(now, unreached);
+        self.elections.starting.put_back(now, unreached);
     }
 
     /// Detects when the disk starts to hang and when it recovers. A store whose disk hangs should not lead even
@@ -113,7 +113,7 @@ impl Shard {
                 pending_ms = disk.pending_ms,
                 "the disk hangs: leaderships move if other stores have better disks"
             );
-            for shard in self.shards.iter() {
+            for shard in self.inboxes.all.iter() {
                 let _ = shard.send(Input::DiskHangs);
             }
         } else if std::mem::take(&mut self.waking.found_out) {
