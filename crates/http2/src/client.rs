@@ -19,14 +19,14 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, TE};
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::{Body, Frame};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use self::state::CallError;
 pub(crate) use self::state::STREAM_WINDOW_BYTES;
 use self::state::Shared;
-use crate::head::{TIMEOUT, TRACE_PARENT, is_connection_specific};
+use crate::head::{TIMEOUT, is_connection_specific};
 use crate::hpack::put_literal;
 
 /// The encoded headers of a POST request, without its `grpc-timeout`. Any number of calls on any connection can share them.
@@ -57,11 +57,13 @@ impl EncodedHead {
         Self(block.into())
     }
 
-    /// Returns these headers with a call's `traceparent`.
+    /// Returns these headers with those of one call.
     #[must_use]
-    pub fn with_trace_parent(&self, parent: &HeaderValue) -> Self {
+    pub fn with(&self, own_headers: &[(HeaderName, HeaderValue)]) -> Self {
         let mut block = self.0.to_vec();
-        put_literal(&mut block, TRACE_PARENT, parent.as_bytes());
+        for (name, value) in own_headers {
+            put_literal(&mut block, name.as_str().as_bytes(), value.as_bytes());
+        }
         Self(block.into())
     }
 }

@@ -14,7 +14,7 @@ use std::{fmt, io};
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, CatchUnwind};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::Sleep;
 
@@ -66,21 +66,22 @@ pub trait Handler {
         HEADS_MAX
     }
 
-    /// Returns whether the header list also excludes `traceparent`, so that traced calls share a cache entry too. A request
-    /// with that header then starts with [`call_traced`](Self::call_traced). Called once; the default is `false`.
-    fn separates_trace_parent(&self) -> bool {
-        false
+    /// Returns the names of further headers that differ from call to call, such as `traceparent`. The header list excludes them
+    /// too, so that such calls still share a cache entry. Called once; the default is none.
+    fn own_header_names(&self) -> &'static [HeaderName] {
+        &[]
     }
 
-    /// Like [`call`](Self::call), with the value of the request's `traceparent` header. The default ignores it.
-    fn call_traced(
+    /// Like [`call`](Self::call), for a request with any of the [`own_header_names`](Self::own_header_names). `headers` has those
+    /// fields in the client's order. The default ignores them.
+    fn call_with(
         &self,
         head: &Arc<Self::Head>,
+        headers: Vec<(HeaderName, HeaderValue)>,
         request: Request,
-        trace_parent: HeaderValue,
         answer: Answer,
     ) -> Call {
-        drop(trace_parent);
+        drop(headers);
         self.call(head, request, answer)
     }
 }
@@ -138,7 +139,7 @@ where
     H: Handler,
 {
     let shared = Shared::new(rules, handler.budget());
-    shared.with(|session| session.separates_trace_parent = handler.separates_trace_parent());
+    shared.with(|session| session.own_header_names = handler.own_header_names());
     let mut connection = Connection {
         io,
         shared,
@@ -306,7 +307,7 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
         }
     }
 
-    fn begin(&mut self, Arrival { stream, fields, timeout, trace_parent }: Arrival, all_fields: &[u8]) {
+    fn begin(&mut self, Arrival { stream, fields, timeout, own_headers }: Arrival, all_fields: &[u8]) {
         let (work, ends) = AbortHandle::new_pair();
         let Some(whole) = self.shared.with(|session| session.begin(stream, work)) else { return };
         let Some(head) = self.head(&all_fields[fields]) else {
@@ -314,9 +315,9 @@ impl<Io: AsyncRead + AsyncWrite + Unpin, H: Handler> Connection<Io, H> {
         };
         let request = Request { timeout, body: Incoming::new(whole, &self.shared, stream) };
         let answer = Answer::new(&self.shared, stream);
-        let call = match trace_parent {
-            Some(parent) => self.handler.call_traced(&head, request, parent, answer),
-            None => self.handler.call(&head, request, answer),
+        let call = match own_headers.is_empty() {
+            true => self.handler.call(&head, request, answer),
+            false => self.handler.call_with(&head, own_headers, request, answer),
         };
         match call {
             Call::Here(call) => {

@@ -3,9 +3,8 @@
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderName, HeaderValue, Method, Request, Uri, Version};
 
-/// The names of the headers of a gRPC call that differ from one call to the next.
+/// The name of the header that differs from one gRPC call to the next, whatever the service.
 pub(crate) const TIMEOUT: &[u8] = b"grpc-timeout";
-pub(crate) const TRACE_PARENT: &[u8] = b"traceparent";
 
 /// Returns whether a field is one of HTTP/1.1's connection-specific fields, which HTTP/2 forbids.
 pub(crate) fn is_connection_specific(name: &[u8]) -> bool {

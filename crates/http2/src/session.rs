@@ -11,7 +11,7 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use futures_util::future::AbortHandle;
-use http::HeaderValue;
+use http::{HeaderName, HeaderValue};
 
 use crate::budget::Budget;
 use crate::frame::{self, Code, Fault, INITIAL_WINDOW_BYTES, NUMBER_MAX, PREFACE};
@@ -103,7 +103,7 @@ pub(crate) struct Arrival {
     /// The position of the request's header fields in [`Arrivals::fields`]. They exclude the next two.
     pub(crate) fields: Range<usize>,
     pub(crate) timeout: Option<HeaderValue>,
-    pub(crate) trace_parent: Option<HeaderValue>,
+    pub(crate) own_headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 /// A header block that awaits CONTINUATION frames.
@@ -151,8 +151,8 @@ pub(crate) struct Session {
     charged_bytes: usize,
     pings: PingPolicy,
     pub(crate) arrivals: Arrivals,
-    /// Whether an [`Arrival`] has its `traceparent` apart from its other header fields.
-    pub(crate) separates_trace_parent: bool,
+    /// The headers that an [`Arrival`] has apart from its other header fields.
+    pub(crate) own_header_names: &'static [HeaderName],
     /// Encoded frames that wait to be written to the client.
     out: Vec<u8>,
     encoder: Encoder,
@@ -194,7 +194,7 @@ impl Session {
             budget,
             charged_bytes: 0,
             pings: PingPolicy::default(),
-            separates_trace_parent: false,
+            own_header_names: &[],
             arrivals: Arrivals::default(),
             out,
             encoder: Encoder::default(),

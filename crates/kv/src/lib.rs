@@ -140,6 +140,7 @@ pub use mvcc::frames::{MAGIC as SNAPSHOT_MAGIC, saved_revision};
 pub use mvcc::hash::VERSION as STATE_HASH_VERSION;
 pub use mvcc::state::{Keyspace, KvHash, Limited, QuotaPermit, ReadFailure};
 pub use pontoon_btree::DiskUsage;
+#[doc(inline)]
 pub use pontoon_platform::internal::sharing::pool::PoolUsage;
 #[doc(hidden)]
 pub use pontoon_platform::internal::sharing::pool::{Permit as PoolPermit, Pool};

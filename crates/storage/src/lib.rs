@@ -147,6 +147,7 @@ pub use damage::Damage;
 pub use error::{InitializeError, NoteError, OpenError, StoreFailed};
 pub use log_store::{GroupLog, LogStore};
 pub use metadata::header::Header;
+#[doc(inline)]
 pub use pontoon_platform::internal::sharing::background;
 pub use recovery::{RecoveryReport, TornTail};
 pub use scrub::Scrub;

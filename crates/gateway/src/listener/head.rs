@@ -17,7 +17,7 @@ use crate::protocol::methods::{self, GrpcMethod};
 use crate::protocol::take_compression;
 use crate::tenancy::{Call, work_class};
 
-/// A request's headers, without `grpc-timeout` and `traceparent`, and all that follows from them.
+/// A request's headers, without those that differ from call to call, and all that follows from them.
 pub(super) struct Head {
     pub(super) request: Request<()>,
     pub(super) method: Option<&'static GrpcMethod>,

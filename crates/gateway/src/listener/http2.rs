@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
 use pontoon_http2::{Answer, Budget, Call, Handler, Rules};
 use pontoon_kv::StreamAbort;
 use pontoon_tls::ConnectionInfo;
@@ -22,7 +22,7 @@ use crate::admission::{self, Account, Charge, Pools, Tenant};
 use crate::listener::dismissal::{Dismissal, is_resumable};
 use crate::listener::head;
 use crate::listener::open_connections::OpenConnections;
-use crate::listener::pipeline::{Own, Pipeline, RequestBody};
+use crate::listener::pipeline::{OWN_HEADERS, Own, Pipeline, RequestBody};
 use crate::listener::stream_queue::{QueueSlot, StreamQueue};
 use crate::protocol::is_grpc;
 
@@ -181,43 +181,27 @@ impl Handler for Client {
         })
     }
 
-    fn separates_trace_parent(&self) -> bool {
-        true
+    fn own_header_names(&self) -> &'static [HeaderName] {
+        &OWN_HEADERS
     }
 
     fn call(&self, head: &Arc<Head>, own: pontoon_http2::Request, answer: Answer) -> Call {
-        self.start(head, own, None, answer)
+        self.call_with(head, Vec::new(), own, answer)
     }
 
-    fn call_traced(
+    fn call_with(
         &self,
         head: &Arc<Head>,
+        headers: Vec<(HeaderName, HeaderValue)>,
         own: pontoon_http2::Request,
-        parent: HeaderValue,
-        answer: Answer,
-    ) -> Call {
-        self.start(head, own, Some(parent), answer)
-    }
-}
-
-impl Client {
-    fn start(
-        &self,
-        head: &Arc<Head>,
-        own: pontoon_http2::Request,
-        trace_parent: Option<HeaderValue>,
         answer: Answer,
     ) -> Call {
         let abort = (!head.is_small).then(StreamAbort::default);
         // The pipeline starts a stream's deadline, so one that has a deadline must not wait before it.
         let queue_slot =
             if head.is_resumable && own.timeout.is_none() { self.queue_slot.lend() } else { None };
-        let own = Own {
-            timeout: own.timeout,
-            trace_parent,
-            abort: abort.clone(),
-            body: RequestBody::Http2(own.body),
-        };
+        let own =
+            Own { timeout: own.timeout, headers, abort: abort.clone(), body: RequestBody::Http2(own.body) };
         let (account, head) = (self.account.for_request(), Arc::clone(head));
         let (state, dismissal) = (Arc::clone(&self.state), Arc::clone(&self.dismissal));
         // Returns the response, unless it is sent.

@@ -18,11 +18,12 @@ use std::time::Duration;
 use axum::body::Body as FullBody;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
 use pontoon_cluster::NodeConsensus;
 use pontoon_http2::{Answer, Incoming};
 use pontoon_kv::keyspace::{BoundKeyspace, FoundKeyspace};
 use pontoon_kv::{FastPathKv, FastPathResponse, Keyspace, SmallCall, StreamAbort};
+use pontoon_proto::metadata::ENTRY_ID;
 use tonic::Status;
 use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
@@ -45,6 +46,10 @@ use crate::tenancy::rate_limits::Meter;
 use crate::tenancy::{Call, FairQueue};
 
 pub(super) type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// The headers besides `grpc-timeout` that differ from call to call. No decision of a [`Head`] depends on them.
+pub(super) static OWN_HEADERS: [HeaderName; 2] =
+    [HeaderName::from_static(PARENT), HeaderName::from_static(ENTRY_ID)];
 
 /// The counters and limits of a listener's requests.
 pub(super) struct Accounting {
@@ -72,7 +77,8 @@ pub(super) struct Pipeline {
 /// The parts of a call that it does not share with others.
 pub(super) struct Own {
     pub(super) timeout: Option<HeaderValue>,
-    pub(super) trace_parent: Option<HeaderValue>,
+    /// The call's [`OWN_HEADERS`].
+    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) abort: Option<StreamAbort>,
     pub(super) body: RequestBody,
 }
@@ -100,18 +106,22 @@ impl RequestBody {
 }
 
 impl Own {
-    fn parent(&self) -> Option<Parent> {
-        self.trace_parent.as_ref().and_then(Parent::read)
+    fn header(&self, name: &str) -> Option<&HeaderValue> {
+        self.headers.iter().find(|(own, _)| own.as_str() == name).map(|(_, value)| value)
+    }
+
+    /// Returns `head` with the call's own headers.
+    fn complete(&self, head: &Request<()>) -> Request<()> {
+        let mut head = head.clone();
+        head.headers_mut().extend(self.headers.iter().cloned());
+        head
     }
 
     /// Returns the complete request, for a service or another store.
     pub(super) fn into_request(self, head: &Request<()>) -> Request<Body> {
-        let mut request = head.clone().map(|()| self.body.into_body());
+        let mut request = self.complete(head).map(|()| self.body.into_body());
         if let Some(timeout) = self.timeout {
             request.headers_mut().insert(TIMEOUT, timeout);
-        }
-        if let Some(parent) = self.trace_parent {
-            request.headers_mut().insert(PARENT, parent);
         }
         if let Some(abort) = self.abort {
             request.extensions_mut().insert(abort);
@@ -166,8 +176,9 @@ impl Pipeline {
             Some(refusal) => http(refusal),
             None => {
                 let path = head.request.uri().path();
-                let span = own.parent().map_or_else(|| head.span.clone(), |parent| parent.log_span(path));
-                let served = pin!(self.admit(head, account, own, limit, &mut slots));
+                let parent = own.header(PARENT).and_then(Parent::read);
+                let span = parent.map_or_else(|| head.span.clone(), |parent| parent.log_span(path));
+                let served = pin!(self.admit(head, account, own, parent, limit, &mut slots));
                 served.instrument(span).await.unwrap_or_else(FastPathResponse::from)
             }
         };
@@ -180,6 +191,7 @@ impl Pipeline {
         head: &Head,
         account: &Arc<Account>,
         own: Own,
+        parent: Option<Parent>,
         limit: Option<Duration>,
         slots: &mut Option<Charge>,
     ) -> Result<FastPathResponse, Status> {
@@ -187,7 +199,7 @@ impl Pipeline {
         let mut _timer = None;
         if let Some(Accounting { admission, times, traces }) = &self.accounting {
             *slots = Some(admission.take(account, head.demand, || self.guard.origin(&head.request))?);
-            _timer = times.begin(&head.request, traces.as_ref().map(|traces| (traces, own.parent())));
+            _timer = times.begin(&head.request, traces.as_ref().map(|traces| (traces, parent)));
         }
         let class = *head.class.as_ref().map_err(|status| Status::clone(status))?;
         // Pinned, so that the large future is not moved into those that wrap it.
@@ -250,11 +262,11 @@ impl Pipeline {
         {
             authorized.decision.confirm()?;
             let encoded = authorized.forwarded.get_or_init(|| upstream.encode(request));
-            let traced = own.trace_parent.map(|parent| encoded.with_trace_parent(&parent));
+            let extended = (!own.headers.is_empty()).then(|| encoded.with(&own.headers));
             return Box::pin(self.forwarder.forward_message(
                 upstream,
                 request,
-                traced.as_ref().unwrap_or(encoded),
+                extended.as_ref().unwrap_or(encoded),
                 own.timeout,
                 message,
             ))
@@ -277,7 +289,9 @@ impl Pipeline {
         mut own: Own,
         limit: Option<Duration>,
     ) -> Result<FastPathResponse, Status> {
-        let request = &decision.request;
+        // Of a call's own headers, `answer_small` reads only the idempotency key.
+        let keyed = head.small.and(own.header(ENTRY_ID)).map(|_| Box::new(own.complete(&decision.request)));
+        let request = keyed.as_deref().unwrap_or(&decision.request);
         let meter = Meter::admit(&keyspace, self.forwarder.limiter(), request)?;
         let message = match own.body.take_message() {
             Some(message) => meter.counted_message(message),
@@ -294,9 +308,8 @@ impl Pipeline {
                 return self.keys.answer_small(small, keyspace, request, message).await;
             }
             let body = RequestBody::Other(Body::new(FullBody::from(message)));
-            let mut request =
-                Own { timeout: own.timeout, trace_parent: own.trace_parent, abort: own.abort, body }
-                    .into_request(request);
+            let mut request = Own { timeout: own.timeout, headers: own.headers, abort: own.abort, body }
+                .into_request(request);
             request.extensions_mut().insert(FoundKeyspace(keyspace));
             let Ok(response) = Box::pin(self.services.clone().oneshot(request)).await;
             Ok(http(match head.is_long_lived.then(|| decision.grant()).flatten() {
@@ -331,8 +344,17 @@ impl Service<Request<Body>> for PipelineService {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (pipeline, (mut parts, body)) = (Arc::clone(&self.0), request.into_parts());
-        let (timeout, trace_parent) = (parts.headers.remove(TIMEOUT), parts.headers.remove(PARENT));
-        let own = Own { timeout, trace_parent, abort: None, body: RequestBody::Other(body) };
+        let mut headers = Vec::new();
+        for name in &OWN_HEADERS {
+            headers.extend(parts.headers.get_all(name).iter().map(|value| (name.clone(), value.clone())));
+            parts.headers.remove(name);
+        }
+        let own = Own {
+            timeout: parts.headers.remove(TIMEOUT),
+            headers,
+            abort: None,
+            body: RequestBody::Other(body),
+        };
         Box::pin(async move {
             let (head, account) =
                 (pipeline.head(Request::from_parts(parts, ())), pipeline.forwarder.account());

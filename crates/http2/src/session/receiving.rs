@@ -148,7 +148,7 @@ impl Session {
         let is_taken = self.phase != Phase::Closing && self.streams.len() < self.rules.streams_max as usize;
         let (mut length, mut is_malformed, mut is_head) = (None, false, false);
         let fields = &mut self.arrivals.fields;
-        let (begin, mut size, mut timeout, mut trace_parent) = (fields.len(), 0, None, None);
+        let (begin, mut size, mut timeout, mut own_headers) = (fields.len(), 0, None, Vec::new());
         // Decode the header block even if its request is refused, because it updates HPACK's dynamic table.
         let decoded = self.decoder.decode(block, |name, value| {
             size += name.len() + value.len() + FIELD_BYTES;
@@ -161,15 +161,15 @@ impl Session {
                 is_malformed |= declared.is_none() || length.is_some_and(|earlier| Some(earlier) != declared);
                 length = declared;
             }
-            let own = match name {
-                head::TIMEOUT => Some(&mut timeout),
-                head::TRACE_PARENT if self.separates_trace_parent => Some(&mut trace_parent),
-                _ => None,
-            };
-            if let Some(own @ None) = own
+            if name == head::TIMEOUT
+                && timeout.is_none()
                 && let Ok(value) = HeaderValue::from_bytes(value)
             {
-                *own = Some(value);
+                timeout = Some(value);
+            } else if let Some(own) = self.own_header_names.iter().find(|own| own.as_str().as_bytes() == name)
+                && let Ok(value) = HeaderValue::from_bytes(value)
+            {
+                own_headers.push((own.clone(), value));
             } else {
                 head::put_field(fields, name, value);
             }
@@ -187,7 +187,7 @@ impl Session {
                 self.send_head(id, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, &HeaderMap::new(), true);
             } else {
                 let fields = begin..fields.len();
-                self.arrivals.requests.push(Arrival { stream: id, fields, timeout, trace_parent });
+                self.arrivals.requests.push(Arrival { stream: id, fields, timeout, own_headers });
             }
         }
         Ok(())

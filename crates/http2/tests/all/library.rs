@@ -87,10 +87,12 @@ async fn bodies_larger_than_all_windows_pass_concurrently() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_that_differ_in_their_trace_parents_share_cached_headers() {
+async fn calls_that_differ_in_their_own_headers_share_cached_headers() {
     let (client, server) = connect(&Builder::new(), 4096).await;
     for n in 0..300 {
-        let headers = HeaderMap::from_iter([("traceparent".parse().unwrap(), HeaderValue::from(n))]);
+        let fields = [("traceparent", n), ("request-id", n + 1), ("request-id", n + 2)];
+        let headers =
+            HeaderMap::from_iter(fields.map(|(name, n)| (name.parse().unwrap(), HeaderValue::from(n))));
         assert_eq!(whole(ask(&client, "/", headers.clone(), Vec::new()).await).await.unwrap().0, headers);
     }
     assert!(whole(get(&client, "/").await).await.unwrap().0.is_empty());

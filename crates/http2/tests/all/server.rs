@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body_util::{BodyExt as _, Empty, Full};
 use pontoon_http2::{Answer, Call, Ended, Handler, Request, Rules};
 use tokio::io::DuplexStream;
@@ -36,19 +36,21 @@ impl Handler for ByPath {
         head
     }
 
-    fn separates_trace_parent(&self) -> bool {
-        true
+    fn own_header_names(&self) -> &'static [HeaderName] {
+        static NAMES: [HeaderName; 2] =
+            [HeaderName::from_static("traceparent"), HeaderName::from_static("request-id")];
+        &NAMES
     }
 
-    fn call_traced(
+    fn call_with(
         &self,
         head: &Arc<Self::Head>,
+        headers: Vec<(HeaderName, HeaderValue)>,
         request: Request,
-        parent: HeaderValue,
         answer: Answer,
     ) -> Call {
         let mut head = http::Request::clone(head);
-        head.headers_mut().append("traceparent", parent);
+        head.headers_mut().extend(headers);
         self.call(&Arc::new(head), request, answer)
     }
 
