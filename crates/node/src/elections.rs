@@ -1,6 +1,7 @@
-//! The leader policy, leadership on stores with full or failing disks, and a store's first elections after a start.
+//! The leader policy, leadership on stores with full or failing disks, and a store's elections after a start or a pause.
 
 pub(crate) mod first_elections;
 pub(crate) mod full_disks;
 pub(crate) mod hand_over;
 pub(crate) mod leader_policy;
+pub(crate) mod pause;

@@ -46,6 +46,7 @@ use crate::dormant::Dormant;
 use crate::elections::first_elections::{EarlyVotes, FirstElections};
 use crate::elections::full_disks::FullDisks;
 use crate::elections::hand_over::DiskHealth;
+use crate::elections::pause::Pauses;
 use crate::error::{ControlError, ReadError, StopReason};
 use crate::failure::{FailureTest, Failures};
 use crate::flow::Flow;
@@ -298,6 +299,7 @@ pub(crate) struct Elections {
     /// Buffered vote requests for groups that are not open on this store yet.
     pub(crate) early: EarlyVotes,
     pub(crate) full_disks: Arc<FullDisks>,
+    pub(crate) pauses: Pauses,
 }
 
 /// The store's trackers of replicas that recover; see `repair.rs`.
@@ -368,6 +370,7 @@ impl Shard {
                 }
             }
             let now = self.clock.now();
+            self.elections.pauses.note_iteration(now, next, self.config.election_timer_ms);
             for input in inputs.drain(..) {
                 self.handle(now, input);
             }

@@ -18,6 +18,7 @@ use crate::config::NodeConfig;
 use crate::dormant::Dormant;
 use crate::elections::first_elections::{EarlyVotes, FirstElections, RequestedGroups};
 use crate::elections::full_disks::FullDisks;
+use crate::elections::pause::Pauses;
 use crate::error::StartError;
 use crate::flow::Flow;
 use crate::group_host::EVENTS_MAX;
@@ -137,6 +138,7 @@ impl Node {
                     elections: Elections {
                         starting: FirstElections::default(),
                         early: EarlyVotes::new(asked.clone()),
+                        pauses: Pauses::default(),
                         full_disks: Arc::clone(&full_disks),
                     },
                     dormant: Arc::clone(&dormant),

@@ -73,6 +73,8 @@ impl Shard {
             let is_quiet = is_quiet(host, now, disk);
             if self.timers.count() > CROWDED_GROUPS && suspend_idle_election(host, now) {
                 self.elections.starting.add_own(group);
+            } else if self.elections.pauses.is_resuming(now) && !host.core.is_leader() {
+                host.hand_over.hold_until = Some(now + (host.core.election_timer_ms() / 4).max(1));
             } else if state_fetch::postpones_election(host, now) {
                 // This replica has lost its state, so its election is postponed to let other replicas
                 // campaign first.
