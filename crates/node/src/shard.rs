@@ -15,6 +15,7 @@ pub(crate) mod outgoing;
 pub(crate) mod replica_checks;
 mod round;
 pub(crate) mod routing;
+mod snapshot_reader;
 mod store_events;
 pub(crate) mod timers;
 
@@ -38,6 +39,7 @@ use tokio::sync::{broadcast, oneshot};
 use self::event_queue::StoreEventQueue;
 use self::outgoing::Outgoing;
 use self::replica_checks::ReplicaChecks;
+use self::snapshot_reader::ChargedReader;
 use self::timers::Timers;
 use crate::apply::{ApplyHandle, Done, Work};
 use crate::clock::Clock;
@@ -661,7 +663,8 @@ impl Shard {
         }
         host.retention.sending.retain(|(replica, _)| *replica != to);
         host.retention.sending.push((to, index));
-        self.transport.send_snapshot(to.store, group, message, reader);
+        let reader = ChargedReader { reader, background: self.log.background().clone() };
+        self.transport.send_snapshot(to.store, group, message, Box::new(reader));
     }
 
     /// Handles a failure of the store: no replica votes or acknowledges from now on.

@@ -202,7 +202,7 @@ struct Worker {
 impl Worker {
     fn run(&self) {
         while let Some(mut job) = self.next() {
-            let began = Instant::now();
+            let (began, was_awaited) = (Instant::now(), job.is_awaited());
             let step = AssertUnwindSafe(|| job.step(&self.tables, self.step));
             let unfinished = catch_unwind(step)
                 .unwrap_or_else(|_| Err(StoreError::damaged("the background job panicked")));
@@ -210,20 +210,27 @@ impl Worker {
                 Ok(true) if job.is_parked(&self.tables) => {
                     self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner).parked.push(job);
                 }
-                Ok(true) => {
+                Ok(false) if was_awaited => {}
+                // The last step counts too, or the single steps of many small jobs would run without a pause.
+                Ok(has_more) => {
                     let is_awaited = job.is_awaited();
                     let priority =
                         if is_awaited || job.is_behind() { Priority::Urgent } else { Priority::Maintenance };
-                    let pause = self.tables.db.background().charge(priority, began.elapsed()).max(self.pause);
+                    let pause = self.tables.db.background().charge(priority, began.elapsed());
+                    let (job, pause) = if has_more {
+                        (Some(job), pause.max(self.pause))
+                    } else {
+                        drop(job);
+                        (None, pause)
+                    };
                     let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
-                    queue.jobs.push_back(job);
+                    queue.jobs.extend(job);
                     if !is_awaited && !queue.stop {
                         // A newly submitted background job ends the pause early, so a growing queue speeds
                         // the work up.
                         drop(self.shared.changed.wait_timeout(queue, pause));
                     }
                 }
-                Ok(false) => {}
                 Err(e) => {
                     tracing::error!(error = %e, ?job, "background work failed; it is retried at the next start");
                 }
@@ -251,5 +258,38 @@ impl Worker {
                 self.shared.changed.wait_timeout(queue, PARKED_POLL).unwrap_or_else(PoisonError::into_inner).0
             };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::Engine;
+
+    /// A job of one step, during which the store is busy.
+    #[derive(Debug)]
+    struct OneStep(mpsc::Sender<Duration>);
+
+    impl Job for OneStep {
+        fn step(&mut self, tables: &Tables, _: usize) -> Result<bool, StoreError> {
+            thread::sleep(Duration::from_millis(1));
+            tables.db.background().note_delay();
+            self.0.send(tables.db.background().paused(Priority::Maintenance)).expect("the test waits");
+            Ok(false)
+        }
+    }
+
+    #[test]
+    fn jobs_of_one_step_are_charged_to_the_budget() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = Engine::open(dir.path(), &EngineOptions::default()).expect("opened");
+        let (sender, paused) = mpsc::channel();
+        for _ in 0..10 {
+            engine.submit(OneStep(sender.clone()));
+        }
+        let last = paused.iter().nth(9).expect("ten steps");
+        assert!(last >= Duration::from_millis(15), "nine steps of 1 ms paused for {last:?}");
     }
 }
