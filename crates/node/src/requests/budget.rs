@@ -95,6 +95,25 @@ mod tests {
         assert!(budget.take(group, 1000).is_some(), "one that is too large for the bound may go alone");
     }
 
+    /// Groups that get stuck one after another take all permits at first. Their shares even out as their requests time out.
+    #[test]
+    fn many_stuck_groups_leave_room_once_their_requests_have_timed_out() {
+        for stuck in [2, 10, 100] {
+            let budget = Budget::new(16_384, usize::MAX);
+            let mut pending = std::collections::VecDeque::new();
+            for group in (0..stuck).map(GroupId) {
+                pending.extend(std::iter::from_fn(|| budget.take(group, 0)));
+            }
+            for _ in 0..pending.len() {
+                pending.pop_front();
+                // The groups' clients retry at once.
+                pending.extend((0..stuck).filter_map(|group| budget.take(GroupId(group), 0)));
+            }
+            let room = std::iter::from_fn(|| budget.take(GroupId(stuck), 0)).collect::<Vec<_>>().len();
+            assert!(room as u64 >= 2_000 / stuck, "{stuck} stuck groups leave {room} permits");
+        }
+    }
+
     #[test]
     fn the_usage_reaches_its_limit_when_a_group_is_rejected_and_never_exceeds_it() {
         let usage = |permits_by_group: &[usize]| {
