@@ -21,13 +21,27 @@ fn is_listed(health: &HealthResponse, group: u64) -> bool {
 }
 
 /// Returns once the backup lists the keyspace and has its current ownership state and `revision`, or if the cluster has no backup.
-/// Warns if that takes too long.
+/// Warns if that takes too long, or if the cluster does not tell.
 pub(crate) async fn wait(session: &Session, name: &str, revision: i64) {
     let (begun, request) =
         (Instant::now(), HealthRequest { group: name.to_owned(), ..HealthRequest::default() });
-    while let Ok(health) =
-        session.admin(Retry::Idempotent, async |client| client.health(request.clone()).await).await
-    {
+    let warn = |problem: String| {
+        session.note(&format!(
+            "warning: {problem}; until `pontoon status` there shows no lag, keep the source's data: a restore or a forced \
+             promotion would leave the keyspace out"
+        ));
+    };
+    loop {
+        let health =
+            match session.admin(Retry::Idempotent, async |client| client.health(request.clone()).await).await
+            {
+                Ok(health) => health,
+                Err(error) => {
+                    return warn(format!(
+                        "cannot tell whether the target's continuous backup has the keyspace {name} ({error})"
+                    ));
+                }
+            };
         let Some((leader, backed_up)) = health
             .group
             .iter()
@@ -46,11 +60,40 @@ pub(crate) async fn wait(session: &Session, name: &str, revision: i64) {
             Duration::from_secs(if trouble.is_some() { 0 } else { leader.size_bytes / BYTES_PER_SECOND_MIN });
         if begun.elapsed() > WAIT_MIN + upload {
             let why = trouble.map(|trouble| format!(" ({trouble})")).unwrap_or_default();
-            return session.note(&format!(
-                "warning: the target's continuous backup lags behind the keyspace {name}{why}; until `pontoon status` there shows \
-                 no lag, keep the source's data: a restore or a forced promotion would leave the keyspace out"
-            ));
+            return warn(format!("the target's continuous backup lags behind the keyspace {name}{why}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use tonic::Status;
+    use tonic::body::Body;
+
+    use super::*;
+    use crate::session::Event;
+
+    #[tokio::test]
+    async fn a_failed_health_call_ends_the_wait_with_a_warning() {
+        let failing =
+            tower::service_fn(|_| async { Err::<http::Response<Body>, _>(Status::unavailable("no quorum")) });
+        let notes = Arc::new(Mutex::new(String::new()));
+        let noted = Arc::clone(&notes);
+        let session = Session::new(failing).on_event(move |event| {
+            if let Event::Note(text) = event {
+                noted.lock().expect("not poisoned").push_str(text);
+            }
+        });
+        wait(&session, "tenant-a", 7).await;
+        let notes = notes.lock().expect("not poisoned");
+        assert!(
+            ["warning: cannot tell", "tenant-a", "no quorum", "keep the source's data"]
+                .iter()
+                .all(|it| notes.contains(it)),
+            "{notes}"
+        );
     }
 }
