@@ -290,7 +290,8 @@ impl Pipeline {
         limit: Option<Duration>,
     ) -> Result<FastPathResponse, Status> {
         // Of a call's own headers, `answer_small` reads only the idempotency key.
-        let keyed = head.small.and(own.header(ENTRY_ID)).map(|_| Box::new(own.complete(&decision.request)));
+        let is_keyed = head.small.is_some() && own.header(ENTRY_ID).is_some();
+        let keyed = is_keyed.then(|| Box::new(own.complete(&decision.request)));
         let request = keyed.as_deref().unwrap_or(&decision.request);
         let meter = Meter::admit(&keyspace, self.forwarder.limiter(), request)?;
         let message = match own.body.take_message() {

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use pontoon_flow::tenant_pool::Size;
 
-use pontoon_platform::internal::sharing::pool::{Pool, PoolUsage};
+use pontoon_platform::internal::sharing::pool::{Pool, PoolUsage, total};
 
 pub(crate) const LARGE_RESPONSES: &str = "large_response_bytes";
 pub(crate) const WRITE_RESPONSES: &str = "write_response_bytes";
@@ -27,10 +27,7 @@ pub(crate) fn listed_pool(name: &'static str, size: Size) -> Arc<Pool> {
 pub fn pool_usage() -> Vec<PoolUsage> {
     let listed = LISTED.lock().unwrap_or_else(PoisonError::into_inner);
     let all: Vec<_> = listed.iter().filter_map(|pool| Some(pool.upgrade()?.usage())).collect();
-    let usage = |name| {
-        let sum = |field: fn(&PoolUsage) -> u64| all.iter().filter(|it| it.name == name).map(field).sum();
-        let (used, delayed) = (sum(|it| it.used), sum(|it| it.delayed));
-        PoolUsage { name, used, delayed, rejected: sum(|it| it.rejected), timed_out: sum(|it| it.timed_out) }
-    };
-    [LARGE_RESPONSES, WRITE_RESPONSES, STREAM_BUFFERS, PASSWORD_HASHES, SNAPSHOTS].map(usage).into()
+    [LARGE_RESPONSES, WRITE_RESPONSES, STREAM_BUFFERS, PASSWORD_HASHES, SNAPSHOTS]
+        .map(|name| total(name, &all))
+        .into()
 }

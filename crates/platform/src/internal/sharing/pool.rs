@@ -34,6 +34,14 @@ pub struct PoolUsage {
     pub timed_out: u64,
 }
 
+/// Adds up the statistics of the pools with this name.
+#[must_use]
+pub fn total(name: &'static str, all: &[PoolUsage]) -> PoolUsage {
+    let sum = |field: fn(&PoolUsage) -> u64| all.iter().filter(|it| it.name == name).map(field).sum();
+    let (used, delayed) = (sum(|it| it.used), sum(|it| it.delayed));
+    PoolUsage { name, used, delayed, rejected: sum(|it| it.rejected), timed_out: sum(|it| it.timed_out) }
+}
+
 impl Pool {
     /// Creates a pool. `name` is the value of its metrics' label.
     #[must_use]
