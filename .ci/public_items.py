@@ -4,6 +4,7 @@ It knows items by their public paths, with their methods, fields, variants and r
 what macros generate.
 """
 import re
+from functools import cache, cached_property
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
@@ -70,15 +71,29 @@ class Api:
         for alias, target in aliases:
             self.members[alias].update(self.members.get(target, ()))
 
-    def of_other_crate(self, name: str) -> dict[str, str]:
-        """The public paths of a crate of the workspace that is re-exported as a whole. Its members count as this crate's."""
-        home = self.source.parents[1] / name.removeprefix("pontoon_").replace("_", "-") / "src"
-        if not name.startswith("pontoon_") or not home.is_dir():
+    @cached_property
+    def paths(self) -> dict[str, str]:
+        """All public paths of the crate, each with the name of its item."""
+        # A private module may re-export a type of another crate, and so provide its members.
+        for use in re.findall(r"\bpub use (pontoon_[^;]+);", "".join(self.code.values())):
+            for path, name in modules.uses(use):
+                self.of_other_crate(path[:-1] if name == "*" else path)
+        return self.public()
+
+    def of_other_crate(self, path: list[str]) -> dict[str, str]:
+        """The public paths at and below `path`, if that leads into another crate of the workspace. They are relative to `path`.
+
+        The members of their items count as this crate's.
+        """
+        home = self.source.parents[1] / path[0].removeprefix("pontoon_").replace("_", "-") / "src"
+        if not path[0].startswith("pontoon_") or not home.is_dir():
             return {}
-        other = Api(home)
-        for item, inside in other.members.items():
-            self.members.setdefault(item, set()).update(inside)
-        return other.public()
+        other, found = read(home), {}
+        for public, item in other.paths.items():
+            if (parts := public.split("::"))[: len(path) - 1] == path[1:]:
+                found["::".join(parts[len(path) - 1 :])] = item
+                self.members.setdefault(item, set()).update(other.members.get(item, ()))
+        return found
 
     def public(self, module: Module = (), seen: tuple[Module, ...] = ()) -> dict[str, str]:
         """Public paths below a module, each with the name of its item."""
@@ -94,24 +109,24 @@ class Api:
             for path, name in modules.uses(use[1]):
                 target = (*module, *path[:-1]) if path[0] not in ("crate", "self") else tuple(path[1:-1])
                 if name == "*":
-                    found.update(self.of_other_crate(path[0]))
+                    found.update(self.of_other_crate(path[:-1]))
                     found.update(self.public(target, (*seen, module)))
                     continue
-                found[name] = path[-1]
-                inner = self.public((*target, path[-1]), (*seen, module))
+                inner = self.of_other_crate(path) or self.public((*target, path[-1]), (*seen, module))
+                found[name] = inner.pop("", path[-1])
                 found.update({f"{name}::{path}": item for path, item in inner.items()})
         return found
 
 
+@cache
+def read(source: Path) -> Api:
+    return Api(source)
+
+
 def api(source: Path) -> set[str]:
-    crate = Api(source)
-    # A type that has moved to another crate of the workspace, and is re-exported, has its members there.
-    for other, name in re.findall(r"\bpub use pontoon_(\w+)::([A-Z]\w*);", "".join(crate.code.values())):
-        home = source.parents[1] / other.replace("_", "-") / "src"
-        if home.is_dir() and name not in crate.members:
-            crate.members[name] = Api(home).members.get(name, set())
+    crate = read(source)
     found = set()
-    for path, item in crate.public().items():
+    for path, item in crate.paths.items():
         found.add(path)
         found.update(f"{path}::{member}" for member in crate.members.get(item, ()))
     return found
