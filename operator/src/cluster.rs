@@ -18,7 +18,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use tonic::{Code, Response};
 
 use crate::config::Connection;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Reason, Result};
 
 pub const TLS_FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -169,8 +169,8 @@ impl Cluster {
         });
         match response.await?.and_then(|mut response| response.outcomes.pop()) {
             Some(outcome) if outcome.error.is_empty() => Ok(()),
-            Some(outcome) => Err(Failure::new("Refused", outcome.error)),
-            None => Err(Failure::new("PontoonUnavailable", "the store ended its response early")),
+            Some(outcome) => Err(Failure::new(Reason::Refused, outcome.error)),
+            None => Err(Failure::new(Reason::PontoonUnavailable, "the store ended its response early")),
         }
     }
 
@@ -186,7 +186,7 @@ impl Cluster {
         name.clone_into(&mut request.definition.get_or_insert_default().name);
         match call!(self.admin, KeyspacesClient.update_keyspace, request) {
             Err(error) if has_code(&error, Code::Unimplemented) => Err(Failure::new(
-                "Refused",
+                Reason::Refused,
                 "the store is older than 0.2.0; the settings apply once the stores are upgraded",
             )),
             updated => Ok(updated.map(drop)?),

@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::Connector;
 use crate::config::Config;
-use crate::failure::Failure;
+use crate::failure::{Failure, Reason};
 use crate::jobs::Jobs;
 use crate::pass::Shared;
 use crate::reconcile::reconcile;
@@ -69,13 +69,13 @@ async fn on_event(resource: Arc<Watched>, context: Arc<Context>) -> Result<Actio
     let (delay, failures) = match result.unwrap_or_else(|_| Err(Failure::internal("the pass timed out"))) {
         Ok(None) => return Ok(Action::await_change()),
         Ok(Some(delay)) => (delay, 0),
-        Err(failure) if failure.reason == Failure::STALE => (BACKOFF_MIN, failures),
+        Err(failure) if failure.reason == Reason::Stale => (BACKOFF_MIN, failures),
         Err(failure) => {
             tracing::warn!("{failure}");
             let backoff = BACKOFF_MIN * (1 << failures.min(10));
             // Use the maximum back-off after a failed import or restore. Exponential back-off would not work
             // here: the reconciliation that starts the next attempt succeeds, which resets the failure count.
-            let backoff = if failure.reason == "SourceFailed" { BACKOFF_MAX } else { backoff };
+            let backoff = if failure.reason == Reason::SourceFailed { BACKOFF_MAX } else { backoff };
             (backoff.min(BACKOFF_MAX).min(context.shared.config.resync), failures.saturating_add(1))
         }
     };

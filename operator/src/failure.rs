@@ -2,30 +2,53 @@
 
 use pontoon_client::{CallError, Outcome};
 
+/// The reasons of a false `Ready` condition. A variant's name is the text that users see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    ControllerError,
+    EarlierKeyspace,
+    Forbidden,
+    InUse,
+    InvalidSpec,
+    KeyspaceMissing,
+    KeyspaceReplaced,
+    KubernetesError,
+    NameConflict,
+    PontoonUnavailable,
+    Refused,
+    ShardsDiffer,
+    SourceFailed,
+    SourceNotFound,
+    /// An API write lost a race. The reconciliation is retried without updating the status.
+    Stale,
+}
+
+impl std::fmt::Display for Reason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{self:?}")
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The condition's reason, in CamelCase.
-    pub reason: &'static str,
+    pub reason: Reason,
     pub message: String,
 }
 
 pub type Result<T> = std::result::Result<T, Failure>;
 
 impl Failure {
-    /// The failure reason for an API write that lost a race. The reconciliation is retried without updating the status.
-    pub const STALE: &str = "Stale";
-
-    pub fn new(reason: &'static str, message: impl ToString) -> Self {
+    pub fn new(reason: Reason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string() }
     }
 
     pub fn invalid(message: impl ToString) -> Self {
-        Self::new("InvalidSpec", message)
+        Self::new(Reason::InvalidSpec, message)
     }
 
     /// A fault in the controller's own environment.
     pub fn internal(message: impl ToString) -> Self {
-        Self::new("ControllerError", message)
+        Self::new(Reason::ControllerError, message)
     }
 }
 
@@ -40,8 +63,10 @@ impl std::error::Error for Failure {}
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         match error.status() {
-            Some(status) if error.outcome() == Outcome::Refused => Self::new("Refused", status.message()),
-            _ => Self::new("PontoonUnavailable", error),
+            Some(status) if error.outcome() == Outcome::Refused => {
+                Self::new(Reason::Refused, status.message())
+            }
+            _ => Self::new(Reason::PontoonUnavailable, error),
         }
     }
 }
@@ -49,9 +74,9 @@ impl From<CallError> for Failure {
 impl From<kube::Error> for Failure {
     fn from(error: kube::Error) -> Self {
         match error {
-            kube::Error::Api(status) if status.is_conflict() => Self::new(Self::STALE, status.message),
-            kube::Error::Api(status) => Self::new("KubernetesError", status.message),
-            error => Self::new("KubernetesError", error),
+            kube::Error::Api(status) if status.is_conflict() => Self::new(Reason::Stale, status.message),
+            kube::Error::Api(status) => Self::new(Reason::KubernetesError, status.message),
+            error => Self::new(Reason::KubernetesError, error),
         }
     }
 }

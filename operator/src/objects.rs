@@ -7,7 +7,7 @@ use kube::api::{
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Reason, Result};
 use crate::resource::{FINALIZER, Keyspace, Layout};
 
 /// The label that marks the controller's objects, and its value.
@@ -135,7 +135,7 @@ impl Owned {
         match found {
             Some(object) if self.is_owned(&object) => Ok(Some(serde_json::to_value(object)?)),
             Some(_) => Err(Failure::new(
-                "NameConflict",
+                Reason::NameConflict,
                 format!(
                     "the {} {} exists and does not belong to this resource; delete it, or use another name",
                     self.kind.kind, self.name

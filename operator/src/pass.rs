@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, Connector, Described};
 use crate::config::Config;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Reason, Result};
 use crate::jobs::Jobs;
 use crate::naming;
 use crate::objects::Owned;
@@ -88,7 +88,7 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         Err(Failure::new(
-            "Forbidden",
+            Reason::Forbidden,
             format!(
                 "the keyspace {keyspace} was not created for the namespace {namespace}; an administrator can add it to the \
                  chart's operator.grants"

@@ -8,7 +8,7 @@ use pontoon_client::proto::v1::{GroupDiagnosis, HealthResponse};
 use serde_json::json;
 
 use crate::cluster::Described;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Reason, Result};
 use crate::objects::Owned;
 use crate::pass::{CLIENT_PORT, Pass, Shared};
 use crate::resource::{ACCEPT_ID, DeletionPolicy, Layout};
@@ -33,8 +33,10 @@ pub async fn reconcile(shared: &Shared, namespace: &str, name: &str) -> Result<O
         }
     };
     match &result {
-        Err(failure) if failure.reason == Failure::STALE => return result.map(Some),
-        Err(failure) => pass.resource.set_condition("Ready", false, failure.reason, &failure.message),
+        Err(failure) if failure.reason == Reason::Stale => return result.map(Some),
+        Err(failure) => {
+            pass.resource.set_condition("Ready", false, &failure.reason.to_string(), &failure.message)
+        }
         Ok(_) => {}
     }
     pass.resource.status.observed_generation = pass.resource.metadata.generation;
@@ -86,7 +88,7 @@ async fn bound(pass: &Pass<'_>) -> Result<Vec<Described>> {
         keyspaces.push(pass.cluster.describe(&keyspace).await?.ok_or_else(|| {
             let message =
                 format!("the keyspace {keyspace} was deleted; `pontoon keyspace undelete` may bring it back");
-            Failure::new("KeyspaceMissing", message)
+            Failure::new(Reason::KeyspaceMissing, message)
         })?);
     }
     let accepted = pass.resource.metadata.annotations.as_ref().and_then(|all| all.get(ACCEPT_ID));
@@ -102,7 +104,7 @@ async fn bound(pass: &Pass<'_>) -> Result<Vec<Described>> {
             names.join(", and another the name "),
             ids.join(",")
         );
-        return Err(Failure::new("KeyspaceReplaced", message));
+        return Err(Failure::new(Reason::KeyspaceReplaced, message));
     }
     Ok(keyspaces)
 }
@@ -125,7 +127,7 @@ async fn configure(pass: &mut Pass<'_>, keyspaces: &[Described]) -> Result<bool>
         for update in definition.updates(pass.resource.namespace(), default_retention, described) {
             match async { pass.cluster.update(name, update?).await }.await {
                 Ok(()) => changed = true,
-                Err(failure) if ["Refused", "InvalidSpec"].contains(&failure.reason) => {
+                Err(failure) if matches!(failure.reason, Reason::Refused | Reason::InvalidSpec) => {
                     rejected.push(about(pass, name, &failure.message))
                 }
                 Err(failure) => return Err(failure),
@@ -152,7 +154,7 @@ async fn publish_data_store(pass: &mut Pass<'_>) -> Result<()> {
     let data_store = Owned::data_store(&pass.shared.kube, &pass.resource, &name);
     data_store.apply(layout::data_store(&pass.resource, &pass.address(&pass.keyspace))).await.map_err(
         |mut failure| {
-            if failure.reason == "KubernetesError" {
+            if failure.reason == Reason::KubernetesError {
                 failure.message = format!(
                     "cannot write the DataStore; it needs Kamaji's CRDs and the chart's operator.kamaji: {}",
                     failure.message
@@ -256,7 +258,7 @@ async fn finalize(pass: &mut Pass<'_>) -> Result<()> {
             Ok(true) => {}
             Ok(false) => {
                 return Err(Failure::new(
-                    "InUse",
+                    Reason::InUse,
                     format!("waiting for Kamaji to release the DataStore {name}"),
                 ));
             }

@@ -9,7 +9,7 @@ use kube::Api;
 use serde_json::Value;
 
 use crate::cluster::{Described, TLS_FILES};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Reason, Result};
 use crate::jobs::{Invocation, State};
 use crate::pass::Pass;
 use crate::resource::{Backup, Etcd, KEYSPACE_NAME, Reference, Source};
@@ -25,7 +25,7 @@ pub enum Progress {
 const COPYING: Progress = Progress::Pending("Copying", "the keyspace is being filled from its source");
 
 fn not_found(message: String) -> Failure {
-    Failure::new("SourceNotFound", message)
+    Failure::new(Reason::SourceNotFound, message)
 }
 
 /// Takes the next step towards a complete keyspace.
@@ -58,7 +58,7 @@ pub async fn provision(pass: &mut Pass<'_>) -> Result<Progress> {
             if let Some(filled) = filled(pass).await? {
                 pass.cluster.delete(&filled.keyspace, Some(0)).await?;
             }
-            return Err(Failure::new("SourceFailed", error));
+            return Err(Failure::new(Reason::SourceFailed, error));
         }
         State::Absent => {}
     }
@@ -109,7 +109,7 @@ async fn refuse_to_abandon(pass: &Pass<'_>) -> Result<()> {
         earlier.join(" and "),
         pass.keyspace
     );
-    Err(Failure::new("EarlierKeyspace", message))
+    Err(Failure::new(Reason::EarlierKeyspace, message))
 }
 
 fn complete(described: Described) -> Result<Progress> {
@@ -118,7 +118,7 @@ fn complete(described: Described) -> Result<Progress> {
 
 async fn existing(pass: &Pass<'_>, keyspace: &str) -> Result<Described> {
     let described = pass.cluster.describe(keyspace).await?;
-    described.ok_or_else(|| Failure::new("KeyspaceMissing", format!("there is no keyspace {keyspace}")))
+    described.ok_or_else(|| Failure::new(Reason::KeyspaceMissing, format!("there is no keyspace {keyspace}")))
 }
 
 async fn ensure_exists(pass: &Pass<'_>, keyspace: &str) -> Result<Described> {
@@ -171,7 +171,7 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Vec<Described>> {
     names.iter().try_for_each(|name| pass.authorize(name))?;
     let _exclusive = pass.shared.adoption.lock().await;
     let main = existing(pass, &pass.keyspace).await.map_err(|mut failure| {
-        if failure.reason == "KeyspaceMissing" && pass.resource.recorded_keyspace_name().is_some() {
+        if failure.reason == Reason::KeyspaceMissing && pass.resource.recorded_keyspace_name().is_some() {
             failure.message +=
                 &format!("; restore it, or remove the annotation {KEYSPACE_NAME} to get a new keyspace");
         }
@@ -182,7 +182,7 @@ async fn adopt(pass: &mut Pass<'_>) -> Result<Vec<Described>> {
             && let Some(held) = other.keyspace_names().iter().find(|held| names.contains(held))
         {
             return Err(Failure::new(
-                "InUse",
+                Reason::InUse,
                 format!("the resource {} has the keyspace {held}", other.name()),
             ));
         }
@@ -214,7 +214,7 @@ async fn adoptable_shards(pass: &Pass<'_>, wanted: &[String]) -> Result<Vec<Desc
             "spec.shards omits the shard {omitted}; create the resource again with that shard, or have an administrator delete \
              the shard's keyspace"
         );
-        return Err(Failure::new("ShardsDiffer", message));
+        return Err(Failure::new(Reason::ShardsDiffer, message));
     }
     let mut shards = Vec::new();
     for name in wanted {
@@ -223,7 +223,7 @@ async fn adoptable_shards(pass: &Pass<'_>, wanted: &[String]) -> Result<Vec<Desc
                 "the keyspace {main} has no shard {name}; create the resource again without that shard, or have an \
                  administrator restore the shard's keyspace"
             );
-            Failure::new("ShardsDiffer", message)
+            Failure::new(Reason::ShardsDiffer, message)
         })?);
     }
     Ok(shards)
@@ -329,7 +329,7 @@ async fn import(pass: &Pass<'_>, etcd: &Etcd) -> Result<Invocation> {
         && etcd.endpoints.iter().all(|url| url.starts_with("https://"));
     if !has_certificate && !pass.shared.config.import_without_certificate.iter().any(|it| it == namespace) {
         return Err(Failure::new(
-            "Forbidden",
+            Reason::Forbidden,
             "an import needs https endpoints and a Secret with ca.crt, tls.crt and tls.key, unless an administrator adds the \
              namespace to the chart's operator.importWithoutCertificate",
         ));
