@@ -185,6 +185,9 @@ pub struct StoreWarning {
     /// The recommended action; may be empty.
     #[prost(string, tag = "3")]
     pub next: ::prost::alloc::string::String,
+    /// The keyspace that the warning is about; empty if it is about the store or the cluster.
+    #[prost(string, tag = "4")]
+    pub keyspace: ::prost::alloc::string::String,
 }
 /// The data that only a debug bundle needs.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -2,7 +2,7 @@
 //!
 //! A store before 0.4 sends each warning only as a line of `StoreHealth.exposed`. The phrases here identify the kind of such a line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_proto::v1::{StoreHealth, StoreWarning, StoreWarningKind as Kind};
 
@@ -50,7 +50,7 @@ fn parse_line(line: &str) -> StoreWarning {
         .find(|(prefix, _)| line.starts_with(prefix))
         .map_or(Kind::Unspecified, |(_, kind)| kind);
     let (what, next) = line.split_once("; ").unwrap_or((line, ""));
-    StoreWarning { kind: kind.into(), what: what.to_owned(), next: next.to_owned() }
+    StoreWarning { kind: kind.into(), what: what.to_owned(), next: next.to_owned(), keyspace: String::new() }
 }
 
 fn warnings(report: &StoreHealth) -> Vec<StoreWarning> {
@@ -132,8 +132,11 @@ fn problem(kind: Kind, warnings: &[(&str, StoreWarning)]) -> Problem {
             let what = "a certificate that a keyspace accepts expires soon or has expired";
             let next = "renew it (`pontoon keyspace credentials NAME --renew`, or `certificates add-ca` for a CA), deploy the new one, \
                         then run `pontoon keyspace certificates revoke NAME ID`";
+            let keyspaces =
+                warnings.iter().map(|(_, it)| it.keyspace.as_str()).filter(|name| !name.is_empty());
             return Problem::new("keyspace-certificate-expires", Severity::Risk, what, next)
-                .because(evidence);
+                .because(evidence)
+                .of(keyspaces.collect::<BTreeSet<_>>());
         }
     };
     problem.because(evidence).at(names)
@@ -151,7 +154,7 @@ mod tests {
     fn a_warning_is_classified_by_its_kind_and_an_unknown_one_is_shown_as_it_is() {
         let names = |exposed: &str, kind: Option<i32>| {
             let mut health = cluster(1);
-            let warning = |kind| StoreWarning { kind, what: exposed.to_owned(), next: String::new() };
+            let warning = |kind| StoreWarning { kind, what: exposed.to_owned(), ..Default::default() };
             health.reports[0].exposed = exposed.to_owned();
             health.reports[0].self_report =
                 kind.map(|kind| SelfReport { warnings: vec![warning(kind)], ..Default::default() });
@@ -161,5 +164,20 @@ mod tests {
         assert_eq!(names("the peer port is open on h:1", Some(Kind::ReloadFailed.into())), ["reload-failed"]);
         assert_eq!(names("the fan has stopped", None), ["store-warning"]);
         assert_eq!(names("the fan has stopped", Some(999)), ["store-warning"]);
+    }
+
+    #[test]
+    fn a_keyspace_whose_certificate_expires_counts_as_troubled() {
+        let mut health = cluster(3);
+        let kind = Kind::KeyspaceCertificateExpires.into();
+        let warning =
+            |keyspace: &str| StoreWarning { kind, keyspace: keyspace.to_owned(), ..Default::default() };
+        for report in &mut health.reports {
+            let warnings = ["b", "a", "b", ""].map(warning).into();
+            report.self_report = Some(SelfReport { warnings, ..Default::default() });
+        }
+        let verdict = Verdict::of(&health);
+        assert_eq!(verdict.tenants[0].groups, ["a", "b"]);
+        assert_eq!(verdict.troubled_keyspaces()["a"].name, "keyspace-certificate-expires");
     }
 }

@@ -25,7 +25,7 @@ const NAMED_MAX: usize = 5;
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 pub(super) fn warning(kind: Kind, what: String, next: &str) -> StoreWarning {
-    StoreWarning { kind: kind.into(), what, next: next.to_owned() }
+    StoreWarning { kind: kind.into(), what, next: next.to_owned(), keyspace: String::new() }
 }
 
 /// Returns `expires at TIME` or `expired at TIME` for the warning about a credential that is valid from
@@ -58,14 +58,40 @@ fn accepted(registry: &Registry) -> impl Iterator<Item = (&str, &KeyspaceCertifi
     })
 }
 
+/// A listener that verifies certificates against the cluster's CAs.
+#[derive(Clone, Copy)]
+enum Side {
+    Client,
+    Peer,
+}
+
+impl Side {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Client => "client",
+            Self::Peer => "peer",
+        }
+    }
+
+    /// The label of its CA in metrics.
+    const fn ca_label(self) -> &'static str {
+        match self {
+            Self::Client => "client-ca",
+            Self::Peer => "peer-ca",
+        }
+    }
+}
+
 /// Returns the CA of each listener as `(listener, not_before, not_after)`, with the times in Unix
 /// milliseconds.
-fn cluster_cas(tls: &Tls) -> impl Iterator<Item = (&'static str, u64, u64)> {
+fn cluster_cas(tls: &Tls) -> impl Iterator<Item = (Side, u64, u64)> {
     let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
-    [("client", &tls.clients), ("peer", &tls.peers)].into_iter().filter_map(move |(side, listener)| {
-        let valid = listener.as_ref()?.authority_valid()?;
-        Some((side, ms(valid.start), ms(valid.end)))
-    })
+    [(Side::Client, &tls.clients), (Side::Peer, &tls.peers)].into_iter().filter_map(
+        move |(side, listener)| {
+            let valid = listener.as_ref()?.authority_valid()?;
+            Some((side, ms(valid.start), ms(valid.end)))
+        },
+    )
 }
 
 fn token_warning(operators: &Operators, now_ms: u64) -> Option<StoreWarning> {
@@ -89,18 +115,25 @@ fn certificate_warnings(registry: &Registry, now_ms: u64) -> Vec<StoreWarning> {
         let mut id = hex::encode(&certificate.key_sha256);
         id.truncate(16);
         let kind = if certificate.is_ca { "CA" } else { "client certificate" };
-        format!("{KEYSPACE_CERTIFICATE}: the {kind} {id} of {keyspace} {expires}")
+        (format!("{KEYSPACE_CERTIFICATE}: the {kind} {id} of {keyspace} {expires}"), (*keyspace).to_owned())
     });
     let more = expiring.len().checked_sub(NAMED_MAX).filter(|more| *more > 0);
-    let lines =
-        named.chain(more.map(|more| format!("{KEYSPACE_CERTIFICATE}: {more} more expire after these")));
-    lines.map(|what| warning(Kind::KeyspaceCertificateExpires, what, "")).collect()
+    let lines = named.chain(
+        more.map(|more| (format!("{KEYSPACE_CERTIFICATE}: {more} more expire after these"), String::new())),
+    );
+    lines
+        .map(|(what, keyspace)| StoreWarning {
+            keyspace,
+            ..warning(Kind::KeyspaceCertificateExpires, what, "")
+        })
+        .collect()
 }
 
 /// All warnings about the expiry of the last admin token, the cluster's CAs and keyspaces' certificates.
 pub(crate) fn warnings(registry: &Registry, tls: &Tls, now_ms: u64) -> Vec<StoreWarning> {
     let cas = cluster_cas(tls).filter_map(|(side, begins_ms, ends_ms)| {
-        let what = format!("{CLUSTER_CA} for {side} certificates {}", due(begins_ms, ends_ms, now_ms)?);
+        let what =
+            format!("{CLUSTER_CA} for {} certificates {}", side.name(), due(begins_ms, ends_ms, now_ms)?);
         Some(warning(Kind::CaExpires, what, ""))
     });
     let token = token_warning(&registry.operators, now_ms);
@@ -119,8 +152,7 @@ impl Collector for ExpiryMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let registry = self.registry.borrow().clone();
         let token = last_admin_token(&registry.operators).map(|token| ("admin-token", token.ends_ms));
-        let cas = cluster_cas(&self.tls)
-            .map(|(side, _, ends_ms)| (if side == "peer" { "peer-ca" } else { "client-ca" }, ends_ms));
+        let cas = cluster_cas(&self.tls).map(|(side, _, ends_ms)| (side.ca_label(), ends_ms));
         let certificates = accepted(&registry)
             .map(|(_, it)| (if it.is_ca { "keyspace-ca" } else { "keyspace-certificate" }, it.ends_ms));
         let mut earliest = BTreeMap::new();
