@@ -13,15 +13,15 @@ use super::backup::session;
 pub(super) mod definition;
 
 /// A connection to the first reachable store of `--endpoints`.
-pub(super) struct Store(pontoon_archive::session::Store);
+pub(super) struct Connection(pontoon_archive::session::Store);
 
-impl Store {
+impl Connection {
     pub(super) async fn connect(global: &Global) -> anyhow::Result<Self> {
         session(global)?.connect().await.map(Self)
     }
 }
 
-impl Deref for Store {
+impl Deref for Connection {
     type Target = pontoon_archive::session::Store;
 
     fn deref(&self) -> &Self::Target {

@@ -55,7 +55,7 @@ mod work_kind;
 pub use compat::*;
 pub use consensus::{NodeConsensus, Schemes};
 pub use ids::is_id;
-pub use membership::driver::{Members, is_settled, now_ms, observed};
+pub use membership::driver::{Members, is_settled, observed};
 pub use membership::join::request_join_with_token;
 pub use membership::join::{
     Granted, JoinAttempt, JoinAudit, JoinNote, MembershipService, Peer, establish, request_join,
@@ -66,6 +66,8 @@ pub use net::advertise::advertised_address;
 pub use net::hosts;
 pub use net::liveness::{answers, leads, reached};
 pub use operator_token::OperatorToken;
+#[doc(inline)]
+pub use pontoon_platform::internal::now_ms;
 pub use process::build_info::BuildInfo;
 pub use process::error::{UsageError, exit_code, one_line};
 pub use process::escape::{escape_unprintable, is_unprintable};

@@ -1,4 +1,4 @@
-//! What the `pontoon` process needs in every role, as a store or as a command. Nothing here knows the cluster.
+//! Helpers of the `pontoon` process, whether it runs a store or a command. None of them knows the cluster.
 //!
 //! | file | job |
 //! |---|---|

@@ -1,5 +1,8 @@
 //! Detects when regular (latency-sensitive) commands exceed their baseline latency, so that elastic
 //! (background) work can back off.
+//!
+//! The fair queue has other baselines (`fair/window.rs`). Those are the latencies of each tenant's requests without load, which it
+//! measures by shrinking its window. This one must not delay commands to measure them, and also serves stores without a fair queue.
 
 /// Latency up to 1.25 times the baseline plus this many microseconds counts as noise.
 const SLACK_MICROS: u64 = 250;

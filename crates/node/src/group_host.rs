@@ -93,7 +93,7 @@ pub(crate) struct Reads {
     pub(crate) next_context: u64,
 }
 
-/// What decides when the group's log is compacted, and how far; see `retention.rs`.
+/// The positions that decide when the group's log is compacted, and how far; see `retention.rs`.
 pub(crate) struct Retention {
     /// The log begins after this entry.
     pub(crate) begins_after: LogIndex,
@@ -128,7 +128,7 @@ pub(crate) struct Leadership {
     pub(crate) led: Term,
 }
 
-/// What this replica has lost, or may have lost; see `repair.rs`.
+/// The data that this replica has lost, or may have lost; see `repair.rs`.
 pub(crate) struct Repair {
     /// The replica may have started with a log that lost its last record, and the store-wide tracker
     /// (`DoubtTracker`) has not yet been told that it has recovered.

@@ -294,7 +294,7 @@ pub(crate) struct Round {
     pub(crate) wakes: BTreeSet<GroupId>,
 }
 
-/// What decides whether and when the replicas campaign; see `elections.rs`.
+/// The state that decides whether and when the replicas campaign; see `elections.rs`.
 pub(crate) struct Elections {
     /// The queue that staggers the elections of opened groups that have not found a leader yet.
     pub(crate) starting: FirstElections,
@@ -311,7 +311,7 @@ pub(crate) struct Repairs {
     pub(crate) snapshot_permit: Arc<SnapshotPermit>,
 }
 
-/// Where the shard reports what happens in its groups.
+/// The recipients of the shard's reports about its groups.
 pub(crate) struct Observers {
     pub(crate) activity: Arc<Activity>,
     /// Publishes the results of membership changes.

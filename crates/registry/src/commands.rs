@@ -55,7 +55,7 @@ pub mod meta_command {
         /// Records a completed recovery from quorum loss.
         #[prost(message, tag = "11")]
         RecordRecovery(super::RecoveryRecord),
-        /// Sets the secret with which stores sign a client's identity when they forward its request. It
+        /// Sets the secret with which earlier releases signed a client's identity in a forwarded request. It
         /// always replaces the current secret. A store that skipped an earlier such command, because its
         /// release did not know it, thus converges with the others.
         #[prost(message, tag = "14")]

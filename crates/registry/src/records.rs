@@ -136,8 +136,8 @@ pub struct Registry {
     pub removed: BTreeMap<u64, RemovedStore>,
     /// The last [`RECOVERIES_MAX`] recoveries from quorum loss, oldest first.
     pub recoveries: Vec<RecoveryRecord>,
-    /// The secrets with which stores sign a client's identity when they forward its request, newest first; at
-    /// most two.
+    /// The secrets with which earlier releases signed a client's identity in a forwarded request, newest first; at most two.
+    /// They are unused, and remain so that old logs and snapshots give the same registry.
     pub vouch_secrets: Vec<VouchSecret>,
     /// The users of the admin API.
     pub operators: Operators,

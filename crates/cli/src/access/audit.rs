@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use crate::Global;
 use crate::output::{OutputFormat, print_text, table};
-use crate::saved::{Store, addressed};
+use crate::saved::{Connection, addressed};
 use crate::{screen, units};
 
 /// The number of audit records that each range request reads.
@@ -102,7 +102,7 @@ fn calls_table(calls: &[Value], columns: Option<usize>) -> String {
 
 /// Prints the calls that the audit log has recorded.
 pub(crate) async fn run(args: AuditArgs, global: &Global) -> anyhow::Result<()> {
-    let store = Store::connect(global).await?;
+    let store = Connection::connect(global).await?;
     let since = args.since.and_then(|ago| SystemTime::now().checked_sub(ago));
     let since = since.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
     // Keys have the form `[CLASS/]TIME…`, where the class is the kind of record (such as a change or a
@@ -156,7 +156,7 @@ fn print_line(call: &Value, args: &AuditArgs, output: OutputFormat) -> anyhow::R
     }
 }
 
-fn refusal(store: &Store, status: &Status) -> anyhow::Error {
+fn refusal(store: &Connection, status: &Status) -> anyhow::Error {
     let error = store.refusal(status);
     if status.code() != Code::NotFound {
         return error;
@@ -164,7 +164,12 @@ fn refusal(store: &Store, status: &Status) -> anyhow::Error {
     error.context("there is no audit log that you may read: it starts with the first admin, and needs the operator or admin role")
 }
 
-async fn follow(args: &AuditArgs, store: &Store, revision: i64, output: OutputFormat) -> anyhow::Result<()> {
+async fn follow(
+    args: &AuditArgs,
+    store: &Connection,
+    revision: i64,
+    output: OutputFormat,
+) -> anyhow::Result<()> {
     let (requests, sent) = mpsc::channel(1);
     let create = WatchCreateRequest {
         key: "\0".into(),

@@ -350,6 +350,7 @@ fn with_cause(dialer: &Dialer, status: &Status) -> String {
 /// Whether the error means that the server accepted the connection and then closed it. A slow client can get
 /// this error while connecting, before it sends a request.
 fn has_hung_up(error: &(dyn Error + 'static)) -> bool {
+    // h2 keeps only the kind and the text of an I/O error, so the type of a TLS alert is lost.
     let ended = |error: &io::Error| {
         matches!(
             error.kind(),

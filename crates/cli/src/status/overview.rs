@@ -161,11 +161,18 @@ fn state(store: &StoreSummary, report: Option<&StoreHealth>) -> &'static str {
         StoreState::Kicked => "kicked",
         StoreState::Left => "left",
         StoreState::Fenced => "fenced",
-        StoreState::Member if store.draining && report.is_some() => "draining",
-        StoreState::Member | StoreState::Unspecified if report.is_some() => "up",
+        StoreState::Member | StoreState::Unspecified if is_up(store, report) => "up",
+        StoreState::Member | StoreState::Unspecified if report.is_some() => "draining",
         StoreState::Member | StoreState::Unspecified if store.alive => "silent",
         StoreState::Member | StoreState::Unspecified => "DOWN",
     }
+}
+
+/// Returns whether a store is a member that responds and is not being drained.
+fn is_up(store: &StoreSummary, report: Option<&StoreHealth>) -> bool {
+    matches!(store.state(), StoreState::Member | StoreState::Unspecified)
+        && report.is_some()
+        && !store.draining
 }
 
 /// Formats a rate per second with few digits.
@@ -196,7 +203,7 @@ pub(crate) fn stores(health: &HealthResponse, most: usize) -> String {
     // If not all stores fit, unhealthy ones come first.
     let all = shown.len();
     if all > most {
-        shown.sort_by_key(|store| state(store, reports.get(&store.store).copied()) == "up");
+        shown.sort_by_key(|store| is_up(store, reports.get(&store.store).copied()));
         shown.truncate(most);
     }
     let rows = shown.into_iter().map(|store| {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use pontoon_node::meta::{ControlCommand, Permit, Registry};
 use pontoon_node::{Node, ProposeError};
+use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
 use pontoon_platform::time::Instant;
 use pontoon_proto::v1::HealthResponse;
 use tokio::sync::watch;
 
 use super::decision::{Stop, Verdict, check_stop};
-use crate::membership::driver::now_ms;
 use crate::process::escape::escape_unprintable;
 use crate::registry::change_control;
 

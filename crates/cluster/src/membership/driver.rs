@@ -6,7 +6,7 @@
 //! handshake as that of a removed store; the store records this and exits.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -14,8 +14,9 @@ use pontoon_node::Node;
 use pontoon_node::meta::{Observed, Registry, plan_rebuilding};
 pub use pontoon_node::mover::is_settled;
 use pontoon_node::mover::{Mover, StepThrottle, is_busy};
+use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
-use pontoon_platform::time::{Instant, wall_clock};
+use pontoon_platform::time::Instant;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -80,13 +81,6 @@ impl Members {
             }
         }
     }
-}
-
-/// The time by this store's clock, in milliseconds since 1970.
-#[must_use]
-pub fn now_ms() -> u64 {
-    let since = wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the stores that this one can reach, including itself.

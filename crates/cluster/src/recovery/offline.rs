@@ -10,11 +10,11 @@ use pontoon_node::internal::recovery::{DirectoryPlan, RecoveryError, outcome};
 use pontoon_node::meta::{GroupRecord, META_GROUP, MetaCommand, RecoveryRecord, Registry, meta_command};
 use pontoon_node::recovery::{Fate, Forced};
 use pontoon_node::{DriverStep, Failures};
+use pontoon_platform::internal::now_ms;
 use pontoon_proto::v1::PlanRecoveryResponse;
 use pontoon_raft_core::types::{EntryId, GroupId, StoreId};
 
 use super::summary::{PlanSummary, confirmation_code, named_stores, names, planned_group};
-use crate::membership::driver::now_ms;
 use crate::process::error::{UsageError, wrong_state};
 use crate::random::random_entry_id;
 use crate::replicas::force;

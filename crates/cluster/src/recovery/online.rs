@@ -13,6 +13,7 @@ use pontoon_node::meta::{ClusterVersion, GroupRecord, META_GROUP, RecoveryRecord
 use pontoon_node::mover::is_settled;
 use pontoon_node::recovery::Fate;
 use pontoon_node::{DriverStep, Node};
+use pontoon_platform::internal::now_ms;
 use pontoon_platform::task::in_order;
 use pontoon_proto::peer::v1::SurveyReply;
 use pontoon_proto::v1::{ApplyRecoveryRequest, PlanRecoveryResponse};
@@ -22,7 +23,6 @@ use tonic::Status;
 
 use super::summary::{confirmation_code, named_stores, names, planned_group};
 use super::survey::{Surveyor, left_of};
-use crate::membership::driver::now_ms;
 use crate::registry::propose;
 use crate::replicas::force::FollowedRecovery;
 

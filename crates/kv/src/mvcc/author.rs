@@ -9,8 +9,8 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
+use pontoon_platform::internal::now_ms;
 use pontoon_proto::keyspace::v1::Author;
 
 use crate::db::{put_varint, take_varint};
@@ -40,10 +40,6 @@ pub(crate) fn of_client(user: Option<&str>, identity: &ClientIdentity) -> Vec<u8
 /// Encodes the author of a lease expiry that is proposed now.
 pub(crate) fn of_lease_expiry() -> Vec<u8> {
     encode(FLAG_LEASE_EXPIRED, now_ms(), [""; 3])
-}
-
-fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 fn encode(flags: u8, time_ms: u64, names: [&str; 3]) -> Vec<u8> {

@@ -15,6 +15,7 @@ use pontoon_node::Node;
 use pontoon_node::meta::{
     META_GROUP, MetaCommand, MetaReply, Registry, StoreRecord, StoreState, UseJoinToken, meta_command,
 };
+use pontoon_platform::internal::now_ms;
 use pontoon_platform::time::Instant;
 use pontoon_proto::peer::v1::membership_server::Membership;
 use pontoon_proto::peer::v1::{JoinOutcome, JoinReply, JoinRequest, KnownStore};
@@ -24,7 +25,7 @@ use tokio::sync::{Semaphore, watch};
 use tonic::{Request, Response, Status};
 
 use super::founding::AwaitedPeers;
-use crate::membership::driver::{now_ms, observed};
+use crate::membership::driver::observed;
 use crate::net::address::{HostPort, check_store_name};
 use crate::operator_token::OperatorToken;
 use crate::placement::Downtime;
@@ -289,14 +290,14 @@ impl MembershipService {
             return Err("a join request must have a store id and a data-directory id".to_owned());
         }
         check_store_name(&request.name)?;
-        for (what, address) in [("peer", &request.peer_address), ("client", &request.client_address)] {
-            let parsed: HostPort =
-                address.parse().map_err(|e| format!("its {what} address {address:?}: {e}"))?;
-            if what == "peer" && parsed.is_unspecified() {
-                return Err(format!("its peer address {address} cannot be dialled; give --advertise-peer"));
-            }
+        let parse = |what: &str, address: &str| {
+            address.parse::<HostPort>().map_err(|e| format!("its {what} address {address:?}: {e}"))
+        };
+        let peer = &request.peer_address;
+        if parse("peer", peer)?.is_unspecified() {
+            return Err(format!("its peer address {peer} cannot be dialled; give --advertise-peer"));
         }
-        Ok(())
+        parse("client", &request.client_address).map(drop)
     }
 
     fn reply(&self) -> JoinReply {
