@@ -22,6 +22,7 @@
 //! - The rest is a normal `kick`: the lost stores' replicas, and then the stores, get tombstones.
 
 pub(crate) mod directories;
+mod loss;
 pub(crate) mod running;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,15 +160,18 @@ pub struct Forced {
     pub learners: BTreeSet<ReplicaId>,
     /// The term of the configuration entries that the recovery appends to the group's log.
     pub epoch: Term,
-    /// The lost voters formed a quorum, so they may have committed entries that no survivor has.
+    /// The lost voters formed a quorum, or a membership change may have made them one. So they may have committed entries
+    /// that no survivor has.
     pub may_have_lost: bool,
 }
 
 /// Plans the recovery of one group from quorum loss. `left` is its Raft state in each surviving data
 /// directory, `hosts` are its stores according to the registry, and `lost` are the stores declared lost.
+///
+/// It knows only of the membership changes that `left` shows. [`fate`] also considers those that the registry has requested.
 #[must_use]
 pub fn decide(left: &[Left], hosts: &BTreeSet<StoreId>, lost: &BTreeSet<StoreId>) -> Fate {
-    decide_among(left, hosts, &|replica| lost.contains(&replica.store), &BTreeSet::new())
+    decide_among(left, hosts, &|replica| lost.contains(&replica.store), &BTreeSet::new(), &BTreeSet::new())
 }
 
 /// The surviving replicas of one group.
@@ -194,7 +198,8 @@ pub fn fate(
     };
     let left: Vec<_> = remains.left.iter().filter(|it| !is_lost(it.replica)).cloned().collect();
     let hosts = record.iter().flat_map(|it| &it.replicas).map(|replica| StoreId(replica.store));
-    decide_among(&left, &hosts.collect(), &is_lost, &remains.in_doubt)
+    let changing = loss::changing(record, registry.and_then(|it| it.meta.as_ref()), &left, lost);
+    decide_among(&left, &hosts.collect(), &is_lost, &remains.in_doubt, &changing)
 }
 
 fn decide_among(
@@ -202,6 +207,7 @@ fn decide_among(
     hosts: &BTreeSet<StoreId>,
     is_lost: &dyn Fn(ReplicaId) -> bool,
     in_doubt: &BTreeSet<StoreId>,
+    changing: &BTreeSet<ReplicaId>,
 ) -> Fate {
     let votes = |l: &Left| l.configuration.is_voter(l.replica);
     // Ignore a joining replica that has not received a configuration yet. A learner can have applied entries that every
@@ -239,9 +245,7 @@ fn decide_among(
     let all_learners = best.configuration.learners.iter().chain(&best.configuration.next_learners).copied();
     let learners = all_learners.filter(|replica| !is_lost(*replica) && !voters.contains(replica)).collect();
     let term = left.iter().map(|l| l.hard_state.term.max(l.last_term)).max().unwrap_or_default();
-    let may_have_lost = configurations
-        .into_iter()
-        .any(|it| joint::vote(it, |replica| Some(is_weak(replica))) == VoteResult::Won);
+    let may_have_lost = [candidate, best].into_iter().any(|it| loss::is_possible(it, changing, is_weak));
     Fate::Forced(Box::new(Forced {
         best: best.clone(),
         voters,
@@ -412,6 +416,31 @@ mod tests {
         Registry::bootstrap(
             stores.iter().map(|&store| crate::meta::StoreRecord { store, ..Default::default() }),
         )
+    }
+
+    #[test]
+    fn a_quorum_of_one_half_of_a_joint_configuration_may_have_committed_writes() {
+        let may_have_lost = |incoming, outgoing: &[u64], commit| {
+            let mut joint = Left { commit: LogIndex(commit), ..left(3, 4, 90, incoming) };
+            joint.configuration.outgoing_voters = outgoing.iter().map(|voter| id(*voter)).collect();
+            let both = [Left { replica: id(4), ..joint.clone() }, joint];
+            forced(decide(&both, &stores(&[1, 2, 3, 4]), &stores(&[1, 2]))).3
+        };
+        assert!(may_have_lost(&[1, 3, 4], &[1, 2, 3], 89), "they may never have entered it");
+        assert!(!may_have_lost(&[1, 3, 4], &[1, 2, 3], 90));
+        assert!(may_have_lost(&[1, 2, 4], &[1, 3, 4], 90), "they may have left it");
+    }
+
+    #[test]
+    fn half_of_the_voters_may_have_committed_writes_if_they_had_a_quorum_of_the_registry() {
+        let left = [3, 4].map(|store| left(store, 4, 90, &[1, 2, 3, 4])).into();
+        let remains = Remains { left, ..Remains::default() };
+        let may_have_lost =
+            |registry: &Registry| forced(fate(Some(registry), GroupId(1), &remains, &stores(&[1, 2]))).3;
+        let mut four = registry(&[1, 2, 3, 4]);
+        assert!(!may_have_lost(&four));
+        four.meta = registry(&[1, 2, 3]).meta;
+        assert!(may_have_lost(&four), "they may have removed a survivor");
     }
 
     #[test]
