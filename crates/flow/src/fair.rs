@@ -236,6 +236,9 @@ struct Tenant<W> {
     scan_heavy_until_us: u64,
     /// The time from which each kind of request counts as stalled, unless one succeeds.
     stalls_at_us: [u64; KINDS],
+    /// The time of the first success after the last timeout, by kind of request, or `u64::MAX` while there was none. The store
+    /// still executes requests that have timed out, so those that started before this time have waited behind them.
+    drained_at_us: [u64; KINDS],
 }
 
 impl<W> Default for Tenant<W> {
@@ -252,6 +255,7 @@ impl<W> Default for Tenant<W> {
             order: None,
             scan_heavy_until_us: 0,
             stalls_at_us: [0; KINDS],
+            drained_at_us: [0; KINDS],
         }
     }
 }
@@ -433,18 +437,21 @@ impl<W> Scheduler<W> {
                 pacer.observe_quiet(now_us, latency_us - *fastest_us);
             }
         }
+        let drained_at_us = &mut tenant.drained_at_us[permit.kind as usize];
         if succeeded {
             tenant.stalls_at_us[permit.kind as usize] = now_us + STALLED_US;
+            *drained_at_us = now_us.min(*drained_at_us);
         }
         if !permit.is_light {
             let baseline = &mut tenant.baselines[permit.kind as usize];
-            if succeeded && is_draining {
+            if succeeded && (is_draining || permit.started_us < *drained_at_us) {
                 self.window.observe_loaded(permit.cost, latency_us, baseline);
             } else if succeeded {
                 self.window.observe(permit.cost, latency_us, baseline);
             } else if latency_us >= HOLD_US {
                 self.window.note_timeout(now_us >= tenant.stalls_at_us[permit.kind as usize]);
                 self.timing_out_until_us = now_us + CONTENDED_US;
+                *drained_at_us = u64::MAX;
             }
             self.in_flight -= u64::from(permit.cost);
             tenant.held.expire(self.held.interval);

@@ -259,6 +259,24 @@ fn stores_do_not_take_each_others_load_as_their_baseline() {
 }
 
 #[test]
+fn a_backlog_of_requests_that_have_timed_out_does_not_become_the_baseline() {
+    let mut scheduler = Scheduler::default();
+    let mut round = |from_us, to_us, succeeded| {
+        let count = u64::from(LIGHT_COST) + WINDOW_MIN;
+        let arrivals: Vec<_> =
+            (0..count).map(|_| scheduler.arrive(from_us, request(1, Kind::Write), || ())).collect();
+        for arrival in arrivals {
+            let Arrival::Started(permit) = arrival else { panic!("the smallest window has room") };
+            scheduler.finish(to_us, permit, succeeded);
+        }
+        scheduler.tenants[&GroupId(1)].baselines[Kind::Write as usize].mean_us()
+    };
+    round(0, SECOND, false);
+    assert_eq!(round(1100 * MS, 1400 * MS, true), None);
+    assert_eq!(round(1400 * MS, 1420 * MS, true), Some(20 * MS));
+}
+
+#[test]
 fn a_lone_tenant_queues_while_its_requests_time_out() {
     let mut scheduler = Scheduler::default();
     let arrive =

@@ -122,7 +122,8 @@ impl Window {
         self.sample(cost, latency_us, baseline, !self.current.is_loaded && latency_us < self.unloaded_us);
     }
 
-    /// Like [`Self::observe`], for a request that has waited behind a backlog from an earlier, larger window.
+    /// Like [`Self::observe`], for a request that has waited behind a backlog: from an earlier, larger window, or of
+    /// requests that have timed out.
     pub(super) fn observe_loaded(&mut self, cost: u32, latency_us: u64, baseline: &mut Baseline) {
         self.sample(cost, latency_us, baseline, false);
     }
@@ -229,7 +230,7 @@ impl Baseline {
         }
     }
 
-    fn mean_us(self) -> Option<u64> {
+    pub(super) fn mean_us(self) -> Option<u64> {
         (self.samples >= BASELINE_SAMPLES_MIN).then(|| self.sum_us / self.samples)
     }
 }
