@@ -9,6 +9,7 @@
 //! the old voter, which is removed later. With an extra voter in between, one zone could hold two of four votes.
 //! The meta group swaps a learner and a voter in the same way (`mover/meta_swap.rs`).
 
+mod drain;
 mod meta_swap;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use pontoon_storage::background::Priority;
 use prost::Message as _;
 use tokio::sync::watch;
 
+use self::drain::{Activity, Drain};
 use self::meta_swap::MetaSwap;
 use crate::error::{ChangeMembersError, ProposeError};
 use crate::failure::crash_points::DriverStep;
@@ -35,11 +37,6 @@ use crate::node::Node;
 
 /// The polling interval while membership changes are in flight. Polling is needed because leaders change without notification.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// A replica is removed once it has been marked for removal, and has forwarded no command, for this time. Its store stops using it
-/// when it has followed the registry, which a busy store does late. A removed replica would never learn its commands' outcomes.
-const DRAIN_DELAY: Duration = Duration::from_secs(1);
-/// A replica that keeps forwarding commands is removed after this time.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cost of a membership change in the background budget: some disk syncs on the group's stores, and a short stall of its clients.
 const STEP_COST: Duration = Duration::from_millis(8);
 
@@ -49,17 +46,21 @@ static CHANGES: LogDigest = LogDigest::new("more registry changes were applied")
 #[derive(Debug, Default)]
 pub struct StepThrottle {
     resumes_at: Option<Instant>,
-    /// The time at which each replica was first seen to be marked for removal.
-    draining: BTreeMap<(GroupId, ReplicaId), Instant>,
+    /// The replicas that are marked for removal.
+    draining: BTreeMap<(GroupId, ReplicaId), Drain>,
 }
 
 impl StepThrottle {
     /// Returns whether a replica that is to be removed has had the time to finish its requests in flight.
-    async fn is_drained(&mut self, node: &Node, group: GroupId, replica: ReplicaId) -> bool {
-        let marked = self.draining.entry((group, replica)).or_insert_with(Instant::now).elapsed();
-        marked >= DRAIN_TIMEOUT
-            || (marked >= DRAIN_DELAY
-                && node.since_forward(group, replica.store).await.is_none_or(|idle| idle >= DRAIN_DELAY))
+    async fn is_drained(&mut self, node: &Node, group: GroupId, core: &Status, replica: ReplicaId) -> bool {
+        let silent_ms = core.followers.iter().find(|it| it.id == replica).and_then(|it| it.silent_ms);
+        let activity = Activity {
+            is_silent: silent_ms.is_some_and(|ms| ms >= core.election_timer_ms),
+            since_forward: node.since_forward(group, replica.store).await,
+        };
+        let now = Instant::now();
+        let drain = self.draining.entry((group, replica)).or_insert_with(|| Drain::new(now, core.term));
+        drain.is_over(now, core.term, activity)
     }
 
     /// Drops the timers that delay the removal of replicas, for those replicas that the registry no longer
@@ -263,8 +264,7 @@ impl Mover {
     ) {
         let id = replica.id();
         let drains = replica.state() == ReplicaState::Removing
-            && !pace.is_drained(&self.node, group.id(), id).await
-            && (id == core.id || is_responsive(core, id));
+            && !pace.is_drained(&self.node, group.id(), core, id).await;
         // Start no membership change for this replica while it finishes its requests, while it waits for its part in
         // a swap, while a change for it is already in progress, or while the throttle pauses. Repairs skip the throttle.
         let waits = drains
