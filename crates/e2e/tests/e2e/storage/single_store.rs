@@ -12,6 +12,7 @@ use super::damage::hang_checkpoints;
 use super::log_repair::{put_values, remove, zero_in_journal};
 
 const SEGMENT: &str = "log/journal-00000001.seg";
+const FLAGS: &[&str] = &[KEEP_HISTORY, "--scrub-interval=off"];
 
 pub(crate) fn stop(cluster: &mut Cluster, store: usize) {
     cluster.signal(store, "TERM");
@@ -53,7 +54,7 @@ pub(crate) fn is_salvaged<'a>(
 }
 
 fn start() -> Cluster {
-    Cluster::start(1, &[KEEP_HISTORY, "--scrub-interval=off"])
+    Cluster::start(1, FLAGS)
 }
 
 /// Starts the store, which must refuse, and returns its error.
@@ -65,7 +66,8 @@ fn refusal(cluster: &mut Cluster) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreadable_block_is_repaired_and_the_commands_read_the_result() {
-    let mut cluster = start();
+    // A static binary loads no preloaded library.
+    let mut cluster = Cluster::new(1, FLAGS).with_debug_server().started();
     let Some(bad_blocks) = BadBlocks::install(&mut cluster) else { return };
     put_values(&cluster).await;
     stop(&mut cluster, 0);
