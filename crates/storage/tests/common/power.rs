@@ -88,6 +88,8 @@ impl Layer {
 
 impl PowerDisk {
     pub(crate) fn new(dir: &Path) -> Self {
+        // Each disk keeps about a hundred files open, so a few of them exceed the soft limit of macOS.
+        pontoon_platform::internal::raise_open_files_limit();
         let real = Arc::new(RealDisk::new(dir).unwrap());
         Self { root: dir.to_owned(), prefix: String::new(), real, layer: Arc::default() }
     }
