@@ -424,8 +424,6 @@ impl<W> Scheduler<W> {
     pub fn finish(&mut self, now_us: u64, permit: Permit, succeeded: bool) {
         let now_us = self.advance(now_us);
         let latency_us = now_us - permit.started_us;
-        // If the cost in flight has fallen since a slow request began, that request has waited behind a backlog.
-        let is_draining = latency_us >= INTERVAL_US && self.in_flight + WINDOW_MIN < permit.behind;
         let Some(tenant) = self.tenants.get_mut(&permit.tenant) else { return };
         tenant.outstanding[permit.kind as usize] -= permit.cost;
         if let Some(pacer) = self.pacer.as_mut().filter(|_| succeeded) {
@@ -444,7 +442,12 @@ impl<W> Scheduler<W> {
         }
         if !permit.is_light {
             let baseline = &mut tenant.baselines[permit.kind as usize];
-            if succeeded && (is_draining || permit.started_us < *drained_at_us) {
+            // A request has waited behind a backlog if it was slow and the cost in flight has fallen since it began, or if the
+            // store was still executing requests that had timed out.
+            let was_behind_backlog = (latency_us >= INTERVAL_US
+                && self.in_flight + WINDOW_MIN < permit.behind)
+                || permit.started_us < *drained_at_us;
+            if succeeded && was_behind_backlog {
                 self.window.observe_loaded(permit.cost, latency_us, baseline);
             } else if succeeded {
                 self.window.observe(permit.cost, latency_us, baseline);

@@ -53,9 +53,8 @@ pub struct StepThrottle {
 impl StepThrottle {
     /// Returns whether a replica that is to be removed has had the time to finish its requests in flight.
     async fn is_drained(&mut self, node: &Node, group: GroupId, core: &Status, replica: ReplicaId) -> bool {
-        let silent_ms = core.followers.iter().find(|it| it.id == replica).and_then(|it| it.silent_ms);
         let activity = Activity {
-            is_silent: silent_ms.is_some_and(|ms| ms >= core.election_timer_ms),
+            is_silent: silent_ms(core, replica).is_some_and(|ms| ms >= core.election_timer_ms),
             since_forward: node.since_forward(group, replica.store).await,
         };
         let now = Instant::now();
@@ -504,14 +503,14 @@ fn blocks(pending: ServerPhase, replica: &ReplicaRecord) -> bool {
     !(is_addition && replica.state() == ReplicaState::Removing)
 }
 
-/// Returns the time since the leader last received a message from a follower, in milliseconds.
-fn silent_ms(core: &Status, replica: ReplicaId) -> u64 {
-    core.followers.iter().find(|f| f.id == replica).and_then(|f| f.silent_ms).unwrap_or(u64::MAX)
+/// Returns the time since the leader last received a message from a follower, in milliseconds, or `None` if it has received none.
+fn silent_ms(core: &Status, replica: ReplicaId) -> Option<u64> {
+    core.followers.iter().find(|f| f.id == replica).and_then(|f| f.silent_ms)
 }
 
 /// Returns whether a follower has responded within the election timeout.
 fn is_responsive(core: &Status, replica: ReplicaId) -> bool {
-    silent_ms(core, replica) < core.election_timer_ms
+    silent_ms(core, replica).is_some_and(|ms| ms < core.election_timer_ms)
 }
 
 /// Returns the members that the registry has removed, but that a leader with a stale registry added again.

@@ -13,7 +13,7 @@ const DELAY: Duration = Duration::from_secs(1);
 /// A replica that keeps forwarding commands is removed after this time.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the leader knows about the use of a replica.
+/// A replica's recent responses and forwarded commands.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Activity {
     /// The replica has responded in this term, but not within the election timeout. One that has not responded yet may merely be

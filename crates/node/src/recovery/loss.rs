@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use pontoon_raft_core::quorum::{VoteResult, majority};
 use pontoon_raft_core::types::{ReplicaId, StoreId};
 
 use super::Left;
@@ -28,7 +29,7 @@ pub(super) fn changing(
         ReplicaState::Joining | ReplicaState::JoiningLearner | ReplicaState::Removing => true,
     });
     // With a quorum of the registry, the lost stores may have requested any change.
-    let is_stale = is_majority(meta.into_iter().flat_map(GroupRecord::voters), is_lost);
+    let is_stale = meta.is_some_and(|meta| meta.has_quorum(&lost.iter().map(|store| store.0).collect()));
     let survivors = left.iter().map(|it| it.replica).filter(|_| is_stale);
     requested.map(ReplicaRecord::id).chain(survivors).collect()
 }
@@ -42,16 +43,12 @@ pub(super) fn is_possible(
     // In the worst case, the changing replicas vote if and only if they are gone.
     let is_quorum_of = |voters: &BTreeSet<ReplicaId>| {
         let voting = voters.union(changing).copied().filter(|it| is_gone(*it) || !changing.contains(it));
-        is_majority(voting, &is_gone)
+        majority::vote(&voting.collect(), |voter| Some(is_gone(voter))) == VoteResult::Won
     };
     let Left { configuration, commit, last_index, .. } = survivor;
     // The incoming voters of a joint configuration suffice after it, and the outgoing ones before it.
     is_quorum_of(&configuration.voters)
         || (configuration.is_joint() && commit < last_index && is_quorum_of(&configuration.outgoing_voters))
-}
-
-fn is_majority<T>(all: impl Iterator<Item = T>, is_counted: impl Fn(T) -> bool) -> bool {
-    all.map(|it| if is_counted(it) { 1 } else { -1 }).sum::<i32>() > 0
 }
 
 #[cfg(test)]
