@@ -18,7 +18,7 @@ use pontoon_transport::{
     EntrySource, Inbound, ProposalOutcome, ProposalReply, ReceivePermit, Refused, RelayedProposal,
     SnapshotSink, Transport, TransportConfig,
 };
-use support::{Applied, GROUP, open, options, until};
+use support::{Applied, GROUP, allow_many_files, open, options, until};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -226,6 +226,7 @@ impl Fixture {
     }
 
     async fn with_timer(propose_timeout: Duration, election_timer_ms: u64) -> Self {
+        allow_many_files();
         let mut listeners = Vec::new();
         for _ in 0..3 {
             listeners.push(TcpListener::bind("127.0.0.1:0").await.expect("a free port"));

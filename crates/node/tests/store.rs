@@ -12,7 +12,7 @@ use pontoon_node::{
 };
 use tokio::net::TcpListener;
 
-use crate::support::until;
+use crate::support::{allow_many_files, until};
 
 const GROUP: GroupId = GroupId(1);
 
@@ -45,6 +45,7 @@ pub(crate) struct Setup {
 
 impl Setup {
     pub(crate) fn new(stores: usize) -> Self {
+        allow_many_files();
         let bind = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         Self { root: tempfile::tempdir().unwrap(), sockets: (0..stores).map(bind).collect() }
     }

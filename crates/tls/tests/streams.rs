@@ -79,6 +79,8 @@ async fn a_version_outside_the_policy_is_refused_with_an_alert() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_stall_in_their_handshake_hold_up_no_other() {
+    // Both ends of 300 connections are in this process, which exceeds the soft limit of macOS.
+    pontoon_platform::internal::raise_open_files_limit();
     let (address, client) = echo_server(V1_2..=V1_3, V1_2..=V1_3).await;
     let (near, mut far) = tokio::io::duplex(4096);
     let mut hello = Vec::with_capacity(4096);

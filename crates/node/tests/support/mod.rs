@@ -165,6 +165,12 @@ pub(crate) struct Cluster {
     addresses: Vec<(StoreId, String)>,
 }
 
+/// Raises the soft limit on open files, which is 256 on macOS. A cluster in one process holds both ends of every link, and
+/// several tests run at once.
+pub(crate) fn allow_many_files() {
+    pontoon_platform::internal::raise_open_files_limit();
+}
+
 /// Log options with small segments, which a few writes fill, and a small reserve of free space.
 pub(crate) fn options() -> Options {
     let mut options = Options::default();
@@ -259,6 +265,7 @@ impl Cluster {
         options: Options,
         configure: impl Fn(&mut NodeConfig),
     ) -> Self {
+        allow_many_files();
         let (mut stores, mut addresses) = (Vec::new(), Vec::new());
         for id in 1..=n {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
