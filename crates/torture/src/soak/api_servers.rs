@@ -19,7 +19,7 @@ impl ApiServers {
     pub(super) async fn start(context: &Context) -> anyhow::Result<Self> {
         let (cli, mut servers) = (&context.cli, Vec::new());
         for (name, first_store, authenticates) in [("kubeadm", 0, false), ("kamaji", 2, true)] {
-            if !context.stores.binary(0).is_built() {
+            if !context.stores.binary(0).is_current() {
                 break;
             }
             let create = format!("keyspace create {name} --closed");

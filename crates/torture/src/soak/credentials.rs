@@ -121,7 +121,7 @@ pub(super) async fn create_tenant(
     let (cli, name) = (&context.cli, format!("tenant-{index}"));
     // An earlier release may lack `keyspace credentials`.
     let logins = &[Login::Issued, Login::Certificate, Login::Password, Login::Token]
-        [usize::from(!context.stores.binary(0).is_built())..];
+        [usize::from(!context.stores.binary(0).is_current())..];
     let login = logins[index % logins.len()];
     let common_name = format!("{name}.0");
     let has_users = matches!(login, Login::Certificate | Login::Password);

@@ -242,7 +242,7 @@ async fn apply(context: &Context, fault: Fault, first: usize, mut random: SplitM
     let fail = async |store| kill_and_restart(context, store).await;
     let procedure = |random| Procedure { context, store, first, random, fail };
     // Earlier releases report readiness too early, or lack the commands.
-    let runs_procedures = (0..STORES).all(|store| stores.binary(store).is_built());
+    let runs_procedures = stores.are_current();
     match fault {
         Fault::Kill => {
             let work = async {

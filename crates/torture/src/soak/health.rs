@@ -22,8 +22,12 @@ pub(super) fn reports(status: &Value, keyspace: &str) -> bool {
 /// since `DIAGNOSED_AFTER` before the call, and fail again after it.
 pub(super) async fn check(context: &Context) -> anyhow::Result<()> {
     let failures = || context.tenants.iter().map(|tenant| lock(&tenant.failures).clone());
-    // Earlier releases do not count failed requests.
-    while !context.is_over() && context.stores.binary(0).is_built() {
+    while !context.is_over() {
+        // Earlier releases do not count failed requests, so the check begins after an upgrade.
+        if !context.stores.are_current() {
+            context.pause(STATUS_INTERVAL).await;
+            continue;
+        }
         let before: Vec<_> = failures().collect();
         let status = context.cli.run("status --problems").await;
         let answered = context.recorder.now();

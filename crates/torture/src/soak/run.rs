@@ -99,6 +99,10 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
         if binary.accepts("--zone") { " in three zones" } else { "" }
     )];
     notes.extend(arguments.from.iter().map(|old| format!("Upgraded from {}.", old.display())));
+    notes.extend((!binary.is_current()).then(|| {
+        "No procedures, API servers or check of health: the binary's commit differs from that of the `pontoon` next to this program."
+            .to_owned()
+    }));
     notes.extend(real_disks.map(|reason| format!("No power cuts or full disks: {reason}.")));
     notes.extend(
         (!is_long).then(|| "Resource growth is checked only in runs of 10 minutes or more.".to_owned()),

@@ -26,7 +26,7 @@ const DOMAIN: &str = "db.localhost";
 #[derive(Clone, Debug)]
 pub(super) struct Binary {
     pub(super) path: PathBuf,
-    /// The output of `pontoon serve --help`. `None` for the binary built with this test: it gets every setting, so a
+    /// The output of `pontoon serve --help`. `None` for a [current](Self::is_current) binary: it gets every setting, so a
     /// setting that it rejects fails the run.
     serve_help: Option<String>,
 }
@@ -40,13 +40,14 @@ impl Binary {
     pub(super) async fn inspect(path: &Path, launcher: &Launcher) -> anyhow::Result<Self> {
         let path =
             path.canonicalize().with_context(|| format!("cannot find the binary {}", path.display()))?;
-        let is_built = Self::built_path()?.canonicalize().is_ok_and(|built| built == path);
-        let serve_help = if is_built { None } else { Some(launcher.output(&path, "serve --help").await?) };
+        let (version, built) = (launcher.output(&path, "--version").await?, Self::built_path()?);
+        let is_current = built.exists() && launcher.output(&built, "--version").await? == version;
+        let serve_help = if is_current { None } else { Some(launcher.output(&path, "serve --help").await?) };
         Ok(Self { path, serve_help })
     }
 
-    /// Whether this is the binary that was built with this test.
-    pub(super) fn is_built(&self) -> bool {
+    /// Whether this binary has the version and commit of the one that was built with this test. Its profile may differ.
+    pub(super) fn is_current(&self) -> bool {
         self.serve_help.is_none()
     }
 
@@ -264,6 +265,11 @@ impl Stores {
 
     pub(super) fn binary(&self, store: usize) -> Binary {
         self.store(store).binary.clone()
+    }
+
+    /// Whether every store runs a [current](Binary::is_current) binary.
+    pub(super) fn are_current(&self) -> bool {
+        (0..STORES).all(|store| self.store(store).binary.is_current())
     }
 
     /// Fails if a store has exited without being told to.
