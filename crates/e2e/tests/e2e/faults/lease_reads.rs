@@ -1,6 +1,8 @@
 //! `--lease-reads`: a recently confirmed leader serves reads without a quorum round trip, but only if all stores honour the
 //! lease.
 
+use std::time::Instant;
+
 use pontoon_harness::{Cluster, in_touch, json, metric, retry, until};
 use pontoon_proto::etcdserverpb::RangeRequest;
 
@@ -27,9 +29,12 @@ async fn reads_need_no_round_trip_while_all_stores_enable_leases() {
     let mut cluster = Cluster::start(3, &["--lease-reads"]);
     cluster.leader(&ALL).await;
     cluster.put(0, "k", "v").await;
+    // A lease lasts 50 ms, so no read can use it while the machine is so overloaded that each takes longer.
     retry("reads under a lease", || async {
+        let start = Instant::now();
         let messages = messages_of_reads(&cluster).await;
-        if messages < ASKED { Ok(()) } else { Err(format!("{messages} messages")) }
+        let summary = format!("{READS} reads took {messages} messages and {:?}", start.elapsed());
+        if messages < ASKED { Ok(()) } else { Err(summary) }
     })
     .await;
 
