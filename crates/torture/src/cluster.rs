@@ -52,6 +52,11 @@ pub(crate) fn become_child(child: &ChildArguments) -> std::io::Error {
     Command::new(&child.program).args(&child.arguments).exec()
 }
 
+/// Returns the path of the `pontoon` that was built with this program.
+pub(crate) fn built_server() -> std::io::Result<PathBuf> {
+    Ok(std::env::current_exe()?.with_file_name("pontoon"))
+}
+
 /// Returns a command for `program`, whose process dies with this one.
 pub(crate) fn child_command(program: impl AsRef<std::ffi::OsStr>) -> std::io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
@@ -86,7 +91,7 @@ impl Cluster {
         let software = match (&arguments.etcd, &arguments.pontoon) {
             (Some(etcd), _) => Software::Etcd(etcd.clone()),
             (None, Some(pontoon)) => Software::Pontoon(pontoon.clone()),
-            (None, None) => Software::Pontoon(std::env::current_exe()?.with_file_name("pontoon")),
+            (None, None) => Software::Pontoon(built_server()?),
         };
         let (Software::Pontoon(program) | Software::Etcd(program)) = &software;
         if !program.exists() {

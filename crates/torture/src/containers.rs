@@ -11,6 +11,7 @@ use tokio::process::Command;
 
 use super::args::ContainerArguments;
 use super::client::Connection;
+use super::cluster::built_server;
 use super::engine::Engine;
 use super::leader::leader_of;
 use super::run::longest_gap;
@@ -34,7 +35,7 @@ struct ContainerTest {
 pub(crate) async fn run(arguments: &ContainerArguments) -> anyhow::Result<bool> {
     let pontoon = match &arguments.pontoon {
         Some(pontoon) => pontoon.clone(),
-        None => std::env::current_exe()?.with_file_name("pontoon"),
+        None => built_server()?,
     };
     let origin = Instant::now();
     let away = Duration::from_secs(arguments.away_seconds);

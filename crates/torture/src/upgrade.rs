@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 
 use super::args::{ClusterArguments, UpgradeArguments};
-use super::cluster::{Cluster, STORES};
+use super::cluster::{Cluster, STORES, built_server};
 use super::faults::FaultLog;
 use super::run::phase;
 use super::workload::{Load, Plan};
@@ -17,7 +17,7 @@ use super::workload::{Load, Plan};
 pub(crate) async fn run(arguments: &UpgradeArguments) -> anyhow::Result<bool> {
     let new = match &arguments.cluster.pontoon {
         Some(new) => new.clone(),
-        None => std::env::current_exe()?.with_file_name("pontoon"),
+        None => built_server()?,
     };
     for program in [&arguments.from, &new] {
         println!("{}: {}", program.display(), version(program).await?);

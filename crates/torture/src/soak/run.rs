@@ -22,6 +22,7 @@ use super::stores::{Binary, STORES, Stores, ZONES, name};
 use super::tenant::Tenant;
 use super::workload::{Workload, is_pod};
 use super::{audit, busy, credentials, health, report, restore, watch};
+use crate::cluster::built_server;
 use crate::power::fuse_unavailable;
 use crate::random::SplitMix64;
 
@@ -98,9 +99,11 @@ pub(crate) async fn run(arguments: &SoakArguments) -> anyhow::Result<bool> {
         humantime::format_duration(duration),
         if binary.accepts("--zone") { " in three zones" } else { "" }
     )];
-    notes.extend(arguments.from.iter().map(|old| format!("Upgraded from {}.", old.display())));
+    notes.extend(arguments.from.iter().map(|old| {
+        format!("Upgraded from {}, and therefore without API servers or issued logins.", old.display())
+    }));
     notes.extend((!binary.is_current()).then(|| {
-        "No procedures, API servers or check of health: the binary's commit differs from that of the `pontoon` next to this program."
+        "No procedures, API servers or check of health: they need a `pontoon` of the binary's commit next to this program."
             .to_owned()
     }));
     notes.extend(real_disks.map(|reason| format!("No power cuts or full disks: {reason}.")));
@@ -163,7 +166,7 @@ async fn prepare(
         .context("the backup needs an S3 server: run `pip install nanio`")?;
     let bucket_proxy = bucket.proxy().await;
     let launcher = Launcher { dir: dir.to_owned(), bucket_credentials: bucket.environment() };
-    let built = Binary::built_path()?;
+    let built = built_server()?;
     let path = arguments.pontoon.clone().unwrap_or_else(|| built.clone());
     let binary = Binary::inspect(&path, &launcher).await?;
     let first = Binary::inspect(arguments.from.as_ref().unwrap_or(&path), &launcher).await?;

@@ -11,6 +11,7 @@ use super::cli::{Cli, Launcher};
 use super::recorder::{Recorder, retry};
 use super::session::{Credentials, Session};
 use super::stores::{Binary, Stores};
+use crate::cluster::built_server;
 
 /// The directory, the binary and the S3 server that the clusters of one run share.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ impl Lab {
         let bucket = Server::start(&dir.path().join("bucket"))
             .context("the backup needs an S3 server: run `pip install nanio`")?;
         let launcher = Launcher { dir: dir.path().to_owned(), bucket_credentials: bucket.environment() };
-        let built = Binary::built_path()?;
+        let built = built_server()?;
         let binary = Binary::inspect(pontoon.unwrap_or(&built), &launcher).await?;
         println!("Logs: {}", dir.path().display());
         Ok(Self { bucket, binary, dir })

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::cli::{Cli, Launcher, items};
 use super::recorder::{Check, DEADLINE, lock, retry};
-use crate::cluster::{TAIL_LINES, exit_of};
+use crate::cluster::{TAIL_LINES, built_server, exit_of};
 use crate::power::{Cut, Mount, Rules};
 use crate::proxy::Proxy;
 use crate::random::SplitMix64;
@@ -32,15 +32,10 @@ pub(super) struct Binary {
 }
 
 impl Binary {
-    /// The path of the binary that was built with this test.
-    pub(super) fn built_path() -> std::io::Result<PathBuf> {
-        Ok(std::env::current_exe()?.with_file_name("pontoon"))
-    }
-
     pub(super) async fn inspect(path: &Path, launcher: &Launcher) -> anyhow::Result<Self> {
         let path =
             path.canonicalize().with_context(|| format!("cannot find the binary {}", path.display()))?;
-        let (version, built) = (launcher.output(&path, "--version").await?, Self::built_path()?);
+        let (version, built) = (launcher.output(&path, "--version").await?, built_server()?);
         let is_current = built.exists() && launcher.output(&built, "--version").await? == version;
         let serve_help = if is_current { None } else { Some(launcher.output(&path, "serve --help").await?) };
         Ok(Self { path, serve_help })

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::super::flood::{connect_with, lower_priority};
 use super::fleet::Tenant;
 use crate::args::ClusterArguments;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, built_server};
 use crate::keyspaces::make_keyspaces;
 use crate::profile::Profile;
 
@@ -92,7 +92,7 @@ impl Hosting {
         }
 
         // etcd gets its certificates from `pontoon init` too.
-        let built = std::env::current_exe()?.with_file_name("pontoon");
+        let built = built_server()?;
         let pontoon = arguments.pontoon.clone().unwrap_or(built);
         let dir = files.path().join("cluster");
         let stores = (1..=stores).map(|n| format!("n{n}=127.0.0.1:{}", 20_000 + 10 * n));
