@@ -28,6 +28,14 @@ async fn space_becomes(cluster: &Cluster, at: usize, space: Space) {
     until("a look at the room", || async { (log(cluster, at).space() == space).then_some(()) }).await;
 }
 
+async fn followers_catch_up(cluster: &Cluster, leader: usize) {
+    until("the followers to have the whole log", || async {
+        let status = cluster.stores[leader].node.group_status(GROUP).await?.core;
+        status.followers.iter().all(|follower| follower.match_index == status.last_index).then_some(())
+    })
+    .await;
+}
+
 fn leads(cluster: &Cluster, at: usize) -> bool {
     cluster.stores[at].node.leadership(GROUP).is_some_and(|(_, l)| l == Some(cluster.stores[at].id))
 }
@@ -66,11 +74,7 @@ async fn cluster_with_a_full_successor() -> (Cluster, usize, usize) {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.disable_timeouts(leader).await;
-    until("the followers to have the whole log", || async {
-        let status = cluster.stores[leader].node.group_status(GROUP).await?.core;
-        status.followers.iter().all(|follower| follower.match_index == status.last_index).then_some(())
-    })
-    .await;
+    followers_catch_up(&cluster, leader).await;
     let full = usize::from(leader == 0);
     leave(&cluster, full, 50 << 10);
     space_becomes(&cluster, full, Space::Low).await;
@@ -268,5 +272,34 @@ async fn a_leader_stays_while_all_disks_hang() {
     // The outcome of the command proposed during the hang may be unknown, but the next command succeeds.
     let _ = waiting.await.expect("no panic");
     cluster.propose(leader, "after it").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_whose_last_sync_hung_declines_a_transfer_until_it_has_tested_its_disk() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let (node, follower) = (&cluster.stores[leader].node, (leader + 1) % 3);
+    let (target, before) = (&cluster.stores[follower], term(&cluster, leader));
+    cluster.propose(leader, "before the hang").await;
+    followers_catch_up(&cluster, leader).await;
+    target.disk.hang(true);
+    cluster.propose(leader, "during the hang").await;
+    let hangs = || Duration::from_micros(log(&cluster, follower).sync_pending_micros()) > 2 * TIMER;
+    until("the sync to hang", || async { hangs().then_some(()) }).await;
+    target.disk.hang(false);
+    followers_catch_up(&cluster, leader).await;
+
+    let declined = node.begin_transfer(GROUP, Some(target.id)).await.expect("the transfer begins");
+    tokio::select! {
+        () = declined => assert_eq!(term(&cluster, leader), before),
+        () = until("a decline", || async { leads(&cluster, follower).then_some(()) }) => panic!("the store has accepted"),
+    }
+    // Nothing is written, so only the store's own test shows that its disk has recovered.
+    until("the store to accept", || async {
+        let _ = node.try_transfer_leadership(GROUP, Some(target.id)).await;
+        leads(&cluster, follower).then_some(())
+    })
+    .await;
     cluster.stop().await;
 }

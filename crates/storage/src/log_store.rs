@@ -529,6 +529,12 @@ impl LogStore {
     }
 }
 
+/// Returns the duration of the log's last completed sync, in microseconds. Lock-free.
+#[must_use]
+pub fn last_sync_micros(log: &LogStore) -> u64 {
+    log.inner.shared.counters.slow_syncs.last_micros()
+}
+
 thread_local! {
     /// Per-thread buffer for encoding write batches.
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };

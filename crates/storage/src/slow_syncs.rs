@@ -14,18 +14,25 @@ const EXPIRY_MICROS: u64 = 300_000_000;
 pub(crate) struct SlowSyncs {
     /// One bit for each of the last eight syncs, set if the sync was slow.
     history: AtomicU8,
+    last_micros: AtomicU64,
     last_slow_micros: AtomicU64,
     last_slow_at: AtomicU64,
 }
 
 impl SlowSyncs {
     pub(crate) fn record(&self, micros: u64, now: impl FnOnce() -> u64) {
+        self.last_micros.store(micros, Relaxed);
         let is_slow = micros >= SLOW_MICROS;
         if is_slow {
             self.last_slow_micros.store(micros, Relaxed);
             self.last_slow_at.store(now(), Relaxed);
         }
         self.history.store((self.history.load(Relaxed) << 1) | u8::from(is_slow), Relaxed);
+    }
+
+    /// Returns the duration of the last sync, slow or not.
+    pub(crate) fn last_micros(&self) -> u64 {
+        self.last_micros.load(Relaxed)
     }
 
     /// Returns the duration of the last slow sync if the disk is persistently slow, or else 0.

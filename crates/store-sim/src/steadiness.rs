@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a scale-out, a drain, the rebalancing after it, a graceful restart | no error |
 //! | a store is killed, silent or isolated, or its disk hangs | errors for at most 3 s, and no call that takes longer |
-//! | all syncs take 1.5 s | no error, and no election |
+//! | all syncs take 1.5 s, and the leaders try to hand over | no error, and no election |
 //!
 //! No stream of theirs ever ends, and no lease of 10 s is lost. A store that is isolated, or whose disk hangs, sends its own clients
 //! away.
@@ -214,7 +214,16 @@ impl Run<'_> {
             |delay| cluster.stores().into_iter().for_each(|store| cluster.drive(store).delay_syncs(delay));
         let before = self.terms();
         delay(STALLED_SYNC);
-        sleep(STALL_DURATION).await;
+        // By then each store has completed a stalled sync.
+        let attempt_at = 3 * STALLED_SYNC + cluster.world().millis(0, 6_000);
+        sleep(attempt_at).await;
+        for (_, store) in cluster.serving() {
+            for group in self.groups.iter().filter(|group| store.node.leads(**group)) {
+                // The terms show whether a transfer has led to an election.
+                let _ = store.node.try_transfer_leadership(*group, None).await;
+            }
+        }
+        sleep(STALL_DURATION.saturating_sub(attempt_at)).await;
         let after = self.terms();
         delay(Duration::ZERO);
         let property = "a stall of all disks causes no error and no election";

@@ -7,6 +7,10 @@
 //! the core holds back those that depend on the sync. All of this ends when the sync completes. Quiesced groups are
 //! woken in batches (`shard/event_queue.rs`), so the store ends up leading no group.
 //!
+//! A replica also declines a transfer if its **last sync hung**. The leader orders the election just after the follower has
+//! synced the log, so no sync hangs at that moment, even if every one takes seconds. The election would last as long as the
+//! stall. A replica that declines tests its disk, so that an idle store accepts the next transfer if it has recovered.
+//!
 //! A **full** disk accepts no new commands. The leader offers leadership to each other voter in turn: it cannot know
 //! which of them have space, but one without space declines. Commands wait meanwhile. If no voter takes over, they
 //! are rejected, reads continue, and the leader tries again periodically.
@@ -25,6 +29,7 @@ use std::time::Duration;
 use pontoon_raft_core::Group;
 use pontoon_raft_core::message::{Body, Entries};
 use pontoon_raft_core::types::{GroupId, ReplicaId, StoreId};
+use pontoon_storage::internal::last_sync_micros;
 use pontoon_storage::{GroupLog, LogStore, Space};
 use pontoon_transport::Transport;
 use tokio::sync::oneshot;
@@ -47,13 +52,19 @@ const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 pub(crate) struct DiskHealth {
     /// The time for which the log's current disk sync has been in flight.
     pub(crate) pending_ms: u64,
+    /// The duration of the log's last completed sync.
+    last_sync_ms: u64,
     pub(crate) space: Space,
 }
 
 impl DiskHealth {
-    /// Reads the disk's state from the log store, at the cost of two atomic loads.
+    /// Reads the disk's state from the log store, at the cost of a few atomic loads.
     pub(crate) fn of(log: &LogStore) -> Self {
-        Self { pending_ms: log.sync_pending_micros() / 1000, space: log.space() }
+        Self {
+            pending_ms: log.sync_pending_micros() / 1000,
+            last_sync_ms: last_sync_micros(log) / 1000,
+            space: log.space(),
+        }
     }
 
     /// Returns whether the current disk sync has taken longer than this group's election timeout.
@@ -70,7 +81,11 @@ impl DiskHealth {
         body: &Body,
     ) -> bool {
         match body {
-            Body::TimeoutNow => self.hangs(core) || self.space != Space::Enough,
+            Body::TimeoutNow => {
+                self.hangs(core)
+                    || self.last_sync_ms > core.election_timer_ms()
+                    || self.space != Space::Enough
+            }
             // The disk is nearly full, and the remaining space is reserved for votes and for commands that
             // free space. Drop appends with other entries; the leader sends them again later.
             Body::AppendEntries(append) if self.space == Space::AlmostNone => {

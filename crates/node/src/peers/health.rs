@@ -27,10 +27,10 @@ pub(crate) fn reported_disk_wait(log: &LogStore) -> Duration {
     Duration::from_micros(log.sync_pending_micros().max(log.slow_sync_micros().min(SLOW_REPORT_MICROS_MAX)))
 }
 
-/// Starts a sync of a log that reports no wait, so that its store's report says something about the disk. An idle store would
+/// Starts a sync of an idle log, so that its store's report says something about the disk. An idle store would
 /// otherwise look better than its peers while shared storage stalls.
 pub fn test_disk(log: &LogStore) {
-    if reported_disk_wait(log).is_zero() && log.space() == Space::Enough {
+    if log.sync_pending_micros() == 0 && log.space() == Space::Enough {
         // The node reports a failed log.
         let _ = log.submit_note(DISK_TEST_NOTE, &[], Box::new(|_| ()));
     }

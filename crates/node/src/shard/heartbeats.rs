@@ -10,6 +10,7 @@ use crate::config::CROWDED_GROUPS;
 use crate::elections::hand_over::{DiskHealth, SpaceState};
 use crate::group_host::GroupHost;
 use crate::meta::META_GROUP;
+use crate::peers::health::test_disk;
 use crate::repair::state_fetch;
 use crate::shard::timers::Timer;
 use crate::shard::{Shard, deadline, mark, set_timer};
@@ -34,6 +35,9 @@ impl Shard {
             tracing::debug!(%group, message = %message.body, "ignored a message: the disk hangs or is full, or the state is lost");
             if asks_to_lead && !host.core.is_leader() {
                 self.transport.decline_transfer(message.from.store, group);
+            }
+            if asks_to_lead {
+                test_disk(&self.log);
             }
             return;
         }
