@@ -42,6 +42,7 @@
 //! - `operators`: copies operators from a backup or another cluster.
 //! - `moves`: moves a keyspace to another cluster ([`move_keyspace`]).
 //! - `standby`: follows another cluster's continuous backup ([`StandbyTask`]).
+//! - `startup`: the status of an uploader or a standby that has not found its history yet.
 //! - `compat`: reads and prunes the backup layouts of earlier releases.
 
 mod backup;
@@ -62,6 +63,7 @@ mod rewind;
 pub mod session;
 pub mod snapshot;
 mod standby;
+mod startup;
 #[cfg(test)]
 mod tests;
 

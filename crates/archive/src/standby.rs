@@ -26,7 +26,6 @@ use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry, RestoreCommand, Standby};
-use pontoon_platform::time::Instant;
 use pontoon_proto::v1::PromotionCheck;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -38,6 +37,7 @@ use crate::reader::location::BackupLocation;
 use crate::reader::selection::{Query, check_key, choose_history, pick_history};
 use crate::restore::keyspace::RevisionBump;
 use crate::session::Session;
+use crate::startup::Startup;
 use crate::{histories, now_ms};
 use follower::POLL_INTERVAL;
 
@@ -142,7 +142,7 @@ impl StandbyTask {
 
     /// Waits until the registry records which history the cluster follows.
     async fn attach(&self, work: &Work) -> Standby {
-        let begun = Instant::now();
+        let mut startup = Startup::new(work);
         work.details(PromotionCheck {
             not_ready: [(String::new(), report::UNREAD.to_owned())].into(),
             loading: vec![String::new()],
@@ -153,9 +153,8 @@ impl StandbyTask {
             if let Some(standby) = registry.standby() {
                 return standby.clone();
             }
-            if let Err(error) = self.choose(&registry).await {
-                work.trouble(&one_line(&error));
-                work.behind(begun.elapsed());
+            if let Err(error) = startup.attempt(self.choose(&registry)).await {
+                startup.fail(&one_line(&error));
                 tokio::time::sleep(2 * POLL_INTERVAL).await;
             }
         }

@@ -11,12 +11,12 @@ use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
 use pontoon_node::meta::{META_GROUP, Registry};
-use pontoon_platform::time::Instant;
 use pontoon_proto::v1::{HealthResponse, UploadMark};
 use tokio::sync::watch;
 
 use crate::format::history;
 use crate::now_ms;
+use crate::startup::Startup;
 use uploader::Uploader;
 
 mod catalogues;
@@ -131,7 +131,7 @@ impl Archivist {
     /// Finds this cluster's history (its backup directory in the bucket). Waits until the leader of the
     /// registry's Raft group has created it.
     async fn attach(&self, work: &Work) -> Bucket {
-        let (mut logged, begun) = (String::new(), Instant::now());
+        let (mut logged, mut startup) = (String::new(), Startup::new(work));
         loop {
             let registry = Arc::clone(&self.registry.borrow());
             let (own, leads) = (self.node.identity().lineage, self.node.leads(META_GROUP));
@@ -142,7 +142,7 @@ impl Archivist {
                 }
                 Ok::<_, BucketError>(bucket)
             };
-            let trouble = match attached.await {
+            let trouble = match startup.attempt(attached).await {
                 Ok(Some(bucket)) => {
                     work.trouble("");
                     work.behind(Duration::ZERO);
@@ -151,8 +151,7 @@ impl Archivist {
                 Ok(None) => "waiting for the leader of the registry to create the history".to_owned(),
                 Err(error) => error.to_string(),
             };
-            work.trouble(&trouble);
-            work.behind(begun.elapsed());
+            startup.fail(&trouble);
             if logged != trouble {
                 tracing::warn!("the backup has not started yet: {trouble}");
                 logged = trouble;

@@ -29,6 +29,7 @@ use crate::format::piece::Kind;
 use crate::format::segment::{SEGMENT_AGE_MAX, Segment};
 use crate::format::timeline::{Sample, Timeline};
 use crate::now_ms;
+use crate::startup::{STALLED_AFTER, stalled};
 use maintenance::Maintenance;
 
 mod maintenance;
@@ -36,9 +37,6 @@ mod maintenance;
 /// The limits on concurrent uploads of large full copies and of large incremental backups. Each upload takes
 /// up to 40 MiB of memory.
 const SLOTS: Slots = Slots { full_copies: 2, changes: 2 };
-/// If the upload of a batch takes longer than this, the backup's status reports an error. The upload's
-/// retries continue.
-const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// A group that this store leads.
 #[derive(Debug)]
@@ -436,8 +434,6 @@ impl<'a> Uploader<'a> {
         self.work.at(done as u64, self.groups.len() as u64, "keyspaces");
         self.work.behind(behind.map_or(Duration::ZERO, |since| since.elapsed()));
         let is_stalled = self.batch_since.is_some_and(|since| since.elapsed() > STALLED_AFTER);
-        let stalled =
-            || format!("the bucket has not completed a request for more than {STALLED_AFTER:?}; retrying");
         let trouble = (self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone())
             .or_else(|| self.maintenance.trouble.clone())
             .or_else(|| pending().find_map(|group| group.trouble.clone()))

@@ -159,6 +159,22 @@ async fn a_time_inside_an_outage_restores_the_revision_of_that_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_starts_during_an_outage_reports_its_lag_before_a_request_fails() {
+    let mut scene = Scene::new(&[]).await;
+    scene.cluster.kill(0);
+    scene.proxy.set(Fault::Throttled);
+    scene.cluster.restart_all();
+    let gauge = |name| metric(&scene.cluster, 0, name).expect("a gauge");
+    retry("a failing backup", || async {
+        (gauge("pontoon_backup_failing") > 0.0).then_some(()).ok_or_else(|| "no error".to_owned())
+    })
+    .await;
+    assert!(gauge("pontoon_backup_behind_seconds") >= 15.0);
+    scene.proxy.set(Fault::None);
+    scene.put_and_wait(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_changed_byte_in_a_log_fails_restore_and_verify() {
     let scene = Scene::new(&[]).await;
     scene.cli.done(&["log", "create", "orders"]);

@@ -145,6 +145,21 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_starts_during_an_outage_reports_it_before_a_request_fails() {
+    let stage = Stage::new();
+    let proxy = stage.server.proxy().await;
+    proxy.set(Fault::Throttled);
+    let standby = stage.cluster(1, &["--standby-of", &proxy.url("b")]).started();
+    retry("a problem", || async {
+        let problems = standby.cli(0).try_json(&["status"]).1["problems"].to_string();
+        let is_named =
+            problems.contains("standby-behind") && problems.contains("has not completed a request");
+        is_named.then_some(()).ok_or(problems)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn other_keyspaces_keep_following_after_a_partial_promotion() {
     let pair = Pair::start(1).await;
     let Pair { primary, standby, proxy, .. } = &pair;
