@@ -158,7 +158,13 @@ async fn offer(node: &Node, group: GroupId, reason: Reason, successors: &[u64]) 
     // Choose the successor by group id, which spreads the leaderships over the candidates.
     let successor = current.get((group.0 % current.len().max(1) as u64) as usize);
     let Some(to) = successor.filter(|_| status.transferring_to.is_none()) else { return };
-    match node.try_offer_leadership(group, *to).await {
+    // An offer is refused for ten minutes if the successor lost the leadership in a partial partition, which may have healed
+    // long ago. A drain cannot wait for that.
+    let begun = match reason <= Reason::Drain {
+        true => node.try_transfer_leadership(group, Some(*to)).await,
+        false => node.try_offer_leadership(group, *to).await,
+    };
+    match begun {
         Ok(()) if TRANSFERS.should_log() => {
             tracing::info!(%group, %to, ?reason, "transferring the leadership");
         }

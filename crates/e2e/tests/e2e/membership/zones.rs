@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pontoon_harness::{
-    Cluster, KEEP_HISTORY, Open, free_ports, golden_directory, json, pontoon, pontoon_at, retry,
+    Cluster, KEEP_HISTORY, Open, Proxy, free_ports, golden_directory, json, pontoon, pontoon_at, retry,
 };
 use pontoon_proto::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
@@ -115,6 +115,33 @@ async fn new_keyspaces_go_to_stores_that_are_up() {
         assert!(hosts.iter().all(|name| ["n1", "n2", "n3"].contains(&name.as_str())), "{hosts:?}");
         cluster.keys(0, &format!("t{n}")).put("k", "v").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_returns_a_leadership_that_a_partial_partition_has_moved() {
+    let (mut cluster, mut links) = (Cluster::new(3, &[]), Vec::new());
+    for (store, peer) in [(0, 1), (1, 0)] {
+        let link = Proxy::start(vec![cluster.stores[peer].peer_address()]).await;
+        cluster.extra_mut().push(format!("--dial=n{}={}", peer + 1, link.address));
+        cluster.spawn(store);
+        cluster.extra_mut().pop();
+        links.push(link);
+    }
+    cluster.spawn(2);
+    (0..3).for_each(|store| cluster.wait_ready(store));
+    cluster.provision();
+    cluster.run_until(0, &["take-leadership", cluster.keyspace()], |it| it.is_some());
+    cluster.put(1, "k", "before").await;
+
+    links.iter().for_each(|link| link.cut(true));
+    cluster.put(0, "k", "during").await;
+    assert_eq!(cluster.leader(&[2]).await, 2, "only n3 reaches both other stores");
+    links.iter().for_each(|link| link.cut(false));
+
+    // That leaves the former leader as the only successor.
+    cluster.run_until(0, &["store", "drain", "n2", "--detach"], |it| it.is_some());
+    assert_eq!(json(&cluster, &["store", "drain", "n3", "--wait=60s"])["state"], "drained");
+    assert_eq!(cluster.leader(&[0, 1, 2]).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
