@@ -76,9 +76,10 @@ fn the_availability_check_finds_a_store_that_rejects_members_that_joined_while_i
 #[test]
 fn a_running_cluster_recovers_the_keyspaces_that_have_lost_their_quorum() {
     let run = |seed| Simulation::new(seed).seconds(0).scenario(Scenario::QuorumLoss).run();
-    let reports =
-        (1..=pontoon_testing::variant(3, 30)).map(|seed| run(seed).unwrap_or_else(|it| panic!("{it}")));
-    let lossy = reports.filter(|report| report.events.contains_key("writes lost")).count();
+    let run = |seed| run(seed).unwrap_or_else(|failure: Failure| panic!("{failure}"));
+    let reports: Vec<_> = (1..=pontoon_testing::variant(3, 30)).map(run).collect();
+    assert_eq!(reports[0], run(1));
+    let lossy = reports.iter().filter(|report| report.events.contains_key("writes lost")).count();
     assert!(lossy > 0, "no seed covers lost writes");
 }
 

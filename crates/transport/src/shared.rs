@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::UNIX_EPOCH;
 
 use pontoon_measure::log_limit::LogLimit;
+use pontoon_platform::hash::RandomState;
 use pontoon_platform::time::{Instant, wall_clock};
 use pontoon_proto::peer::v1 as pb;
 use pontoon_raft_core::types::{GroupId, StoreId};
@@ -82,7 +83,7 @@ pub(crate) struct Shared {
     /// The id of the snapshot being received, and the token that cancels the gRPC call that carries it.
     pub(crate) snapshot_call: Mutex<Option<(u64, CancellationToken)>>,
     pub(crate) stop: CancellationToken,
-    pub(crate) peers: RwLock<HashMap<StoreId, Arc<Peer>>>,
+    pub(crate) peers: RwLock<HashMap<StoreId, Arc<Peer>, RandomState>>,
     pub(crate) names: Names,
     pub(crate) reports: Arc<LinkReports>,
     pub(crate) misdirected: LogLimit,
