@@ -110,6 +110,8 @@ pub(crate) struct Retention {
     pub(crate) synced_for: LogIndex,
     /// The running total of bytes appended to the log, as of the last request to sync the state machine.
     pub(crate) synced_total: u64,
+    /// The applied index as of that request. A sync may fail, or end at an earlier index.
+    pub(crate) synced_applied: LogIndex,
     /// Outgoing snapshots and their indexes. The log after each index is retained for the receiver.
     pub(crate) sending: Vec<(ReplicaId, LogIndex)>,
     /// Followers that have received a snapshot and still lag; see `retention/catch_up.rs`.
@@ -281,6 +283,7 @@ impl GroupHost {
                 expiring: LogIndex::ZERO,
                 synced_for: LogIndex::ZERO,
                 synced_total: 0,
+                synced_applied: LogIndex::ZERO,
                 sending: Vec::new(),
                 catching_up: Vec::new(),
             },
@@ -378,6 +381,7 @@ impl GroupHost {
     pub(crate) fn note_reset(&mut self, snapshot: &SnapshotMeta) {
         self.retention.begins_after = snapshot.index;
         self.retention.size = LogSize::default();
+        self.retention.synced_total = 0;
         self.flow.note_reset(snapshot.index);
     }
 

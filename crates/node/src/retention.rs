@@ -59,10 +59,12 @@ pub(crate) fn wants_sync(host: &GroupHost, config: &NodeConfig, applied: LogInde
             || host.retention.expiring > host.retention.synced.max(host.retention.synced_for))
 }
 
-/// Returns whether the group's own log has grown enough since the last sync to call for another.
+/// Returns whether the group's own log has grown enough to call for another sync. The growth counts from the last request,
+/// so that a sync that makes nothing durable is not repeated at once.
 pub(crate) fn has_grown(host: &GroupHost, config: &NodeConfig, applied: LogIndex) -> bool {
+    let since = host.retention.synced.max(host.retention.synced_applied);
     host.retention.size.total().saturating_sub(host.retention.synced_total) >= config.compact_after_bytes
-        || applied.0.saturating_sub(host.retention.synced.0) >= config.compact_after_entries
+        || applied.0.saturating_sub(since.0) >= config.compact_after_entries
 }
 
 /// Returns the point up to which the log can be compacted now, if that frees enough.

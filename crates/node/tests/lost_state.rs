@@ -88,6 +88,24 @@ async fn a_transfer_to_a_follower_without_its_state_does_not_stall_commands() {
     cluster.stop().await;
 }
 
+/// A failed store requests no snapshot, so an overdue request must not keep its shard busy.
+#[tokio::test(flavor = "current_thread")]
+async fn a_failed_store_with_a_lost_state_becomes_idle() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    let node = &cluster.stores[0].node;
+    node.replace_state(GROUP, "a test").await.expect("there are others");
+    node.fail_store("injected by the test");
+    // For four election timeouts, the replica postpones its ticks to let others campaign first.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let metrics = tokio::runtime::Handle::current().metrics();
+    let parks = metrics.worker_park_count(0);
+    until("the runtime has nothing to do", || async { (metrics.worker_park_count(0) > parks).then_some(()) })
+        .await;
+    cluster.stop().await;
+}
+
 /// No replica can supply the state, and an empty state is never served.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_reads_are_served_if_all_replicas_have_lost_the_state() {

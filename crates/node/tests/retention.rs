@@ -13,11 +13,15 @@ use pontoon_storage::LogStore;
 use pontoon_storage::disk::memory::MemoryDisk;
 use pontoon_transport::TransportConfig;
 
+type SyncResult = fn() -> Result<LogIndex, MachineError>;
+
 /// A state machine that holds only its applied index, and reports it as durable at every sync.
 struct Counter {
     applied: LogIndex,
     /// Whether all but the last entry are durable without a sync.
     has_checkpoints: bool,
+    /// The result of every sync, in place of the applied index.
+    sync_result: Option<SyncResult>,
     syncs: Arc<AtomicU64>,
 }
 
@@ -31,7 +35,7 @@ impl StateMachine for Counter {
     }
     fn sync(&mut self) -> Result<LogIndex, MachineError> {
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        Ok(self.applied)
+        self.sync_result.map_or(Ok(self.applied), |result| result())
     }
     fn durable_index(&mut self) -> LogIndex {
         if self.has_checkpoints { LogIndex(self.applied.0.saturating_sub(1)) } else { LogIndex::ZERO }
@@ -56,6 +60,37 @@ async fn expiring_entries_that_are_durable_in_the_state_cause_no_sync() {
     assert_eq!(fill_journal(true).await, 0);
 }
 
+/// A sync that is repeated as soon as it ends would keep the shard and the apply worker busy for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sync_that_makes_nothing_durable_is_repeated_only_when_the_log_has_grown_again() {
+    let results: [SyncResult; 2] = [|| Err(MachineError::new("the disk is full")), || Ok(LogIndex::ZERO)];
+    for result in results {
+        let (me, syncs) = (ReplicaId { store: StoreId(1), number: 1 }, Arc::<AtomicU64>::default());
+        let (log, _) =
+            LogStore::open_on(Arc::new(MemoryDisk::new()), support::options()).expect("an empty disk");
+        let mut config = NodeConfig::new(me.store);
+        config.compact_after_entries = 10;
+        let node = Node::start(config, 1, log, TransportConfig::new(1, me.store, "n1")).expect("threads");
+        let machine = Counter {
+            applied: LogIndex::ZERO,
+            has_checkpoints: false,
+            sync_result: Some(result),
+            syncs: Arc::clone(&syncs),
+        };
+        let opener = node.clone();
+        let open = move || opener.open_group(GroupId(1), &[me], Box::new(machine));
+        tokio::task::spawn_blocking(open).await.expect("no panic").expect("the group opens");
+        for _ in 0..100 {
+            node.propose(GroupId(1), Bytes::from_static(b"a"))
+                .await
+                .expect("a group of one takes every command");
+        }
+        node.shutdown().await;
+        let syncs = syncs.load(Ordering::Relaxed);
+        assert!((2..=10).contains(&syncs), "{syncs} syncs for 100 entries");
+    }
+}
+
 /// Fills the journal many times, checks that the logs were compacted, and returns the number of syncs.
 async fn fill_journal(has_checkpoints: bool) -> u64 {
     let syncs = Arc::<AtomicU64>::default();
@@ -65,7 +100,12 @@ async fn fill_journal(has_checkpoints: bool) -> u64 {
     let node = Node::start(NodeConfig::new(me.store), 1, log, links).expect("threads");
     for group in 1..=GROUPS {
         let node = node.clone();
-        let machine = Counter { applied: LogIndex::ZERO, has_checkpoints, syncs: Arc::clone(&syncs) };
+        let machine = Counter {
+            applied: LogIndex::ZERO,
+            has_checkpoints,
+            sync_result: None,
+            syncs: Arc::clone(&syncs),
+        };
         let open = move || node.open_group(GroupId(group), &[me], Box::new(machine));
         tokio::task::spawn_blocking(open).await.expect("no panic").expect("the group opens");
     }

@@ -142,6 +142,10 @@ impl Shard {
         if self.failed {
             // Every waiting caller has received an error, so stop tracking forwarded commands.
             host.commands.relay = Relay::default();
+            // A failed store requests no snapshot, so that deadline would stay overdue.
+            if let Some(lost) = &mut host.repair.lost {
+                lost.next_at = u64::MAX;
+            }
         } else {
             state_fetch::advance(host, &self.transport, &self.apply, &self.repairs.snapshot_permit, now);
             self.find_leader(host, round);
@@ -319,13 +323,14 @@ impl Shard {
             host.shared.set_reports_applied(needs_apply_report(host, &self.config, range.end.prev()));
             round.applies.apply(&host.shared, range);
         }
-        if wants_sync(host, &self.config, host.shared.applied()) {
+        let applied = host.shared.applied();
+        if wants_sync(host, &self.config, applied) {
             // Expiring entries are old, so they are usually durable already. A forced sync for each of thousands of
             // groups would make their shared engine write one checkpoint after another.
-            let enough =
-                (!has_grown(host, &self.config, host.shared.applied())).then_some(host.retention.expiring);
+            let enough = (!has_grown(host, &self.config, applied)).then_some(host.retention.expiring);
             host.retention.syncing = true;
             host.retention.synced_total = host.retention.size.total();
+            host.retention.synced_applied = applied;
             host.retention.synced_for = host.retention.expiring;
             round.applies.sync(&host.shared, enough);
         }
