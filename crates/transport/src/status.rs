@@ -50,7 +50,7 @@ pub enum LinkErrorKind {
     Broken,
     /// A keep-alive probe timed out: the peer is dead, stalled or not reading.
     Silent,
-    /// This store closed the connection because the peer restarted or changed its address.
+    /// This store closed the connection or the attempt because the peer restarted, returned or changed its address.
     Replaced,
 }
 

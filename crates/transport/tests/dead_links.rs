@@ -204,3 +204,18 @@ fn a_changed_election_timer_changes_the_bound() {
         fixture.assert_recovers();
     }
 }
+
+/// Until it has a new connection, a leader leaves the peer's replicas behind, although the peer already takes calls.
+#[test]
+fn an_attempt_that_hangs_is_abandoned_when_the_silent_peer_dials_in() {
+    let (a, b) = (Store::start(Server::Tonic, 0xa), Store::start(Server::Tonic, 0xb));
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    a.transport.set_peer(b.id, silent.local_addr().unwrap().to_string());
+    let have_failed = |kind| {
+        let last_error = |lane| a.link(PEER, lane, Direction::Outbound)?.last_error_kind;
+        [Lane::Control, Lane::Log].map(last_error) == [Some(kind); 2]
+    };
+    eventually("a connect timeout", || have_failed(LinkErrorKind::TimedOut));
+    b.knows(&a);
+    eventually("new attempts", || have_failed(LinkErrorKind::Replaced));
+}

@@ -93,8 +93,8 @@ pub(crate) enum DialError {
     OtherStore { expected: StoreId, found: StoreId },
     #[error("no response within {0:?}")]
     TimedOut(Duration),
-    #[error("the peer has moved to another address")]
-    Moved,
+    #[error("abandoned to dial again: the peer has returned or moved")]
+    Replaced,
 }
 
 impl DialError {
@@ -111,7 +111,7 @@ impl DialError {
             | Self::Release(_)
             | Self::OtherStore { .. } => LinkErrorKind::Rejected,
             Self::TimedOut(_) => LinkErrorKind::TimedOut,
-            Self::Moved => LinkErrorKind::Replaced,
+            Self::Replaced => LinkErrorKind::Replaced,
         }
     }
 }

@@ -388,7 +388,7 @@ impl Driver {
             let idle_limit = self.attempt_started.map(|t| t.elapsed()).unwrap_or_default();
             self.machine.disconnected(now);
             self.attempt_failed(&match state {
-                State::Reconnect => DialError::Moved,
+                State::Reconnect => DialError::Replaced,
                 _ => DialError::TimedOut(idle_limit),
             });
             return;
@@ -464,11 +464,17 @@ impl Driver {
             (Some(session), Some(incarnation)) => session.incarnation != incarnation,
             _ => false,
         };
+        let last_error = lock(&self.lane.published).last_error.as_ref().map(|(kind, _)| *kind);
+        // An attempt that began while the peer was silent has lost its packets, and would take seconds to repeat them.
+        let returned =
+            heard.is_some() && matches!(last_error, Some(LinkErrorKind::Silent | LinkErrorKind::TimedOut));
         match self.machine.state() {
             State::Active | State::Idle if moved || restarted => {
                 self.machine.graceful_reconnect(now, ATTEMPTS_WITHOUT_BACKOFF);
             }
-            State::Connecting if moved => self.machine.graceful_reconnect(now, ATTEMPTS_WITHOUT_BACKOFF),
+            State::Connecting if moved || returned => {
+                self.machine.graceful_reconnect(now, ATTEMPTS_WITHOUT_BACKOFF);
+            }
             State::Backoff if moved || heard.is_some() => {
                 // Disabling and enabling the reconnect state machine resets its back-off and starts a
                 // connection attempt immediately.
