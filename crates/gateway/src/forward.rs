@@ -37,6 +37,7 @@ use pontoon_kv::{FastPathResponse, outcome};
 use pontoon_node::internal::store_health;
 use pontoon_node::meta::Registry;
 use pontoon_node::{Need, Node};
+use pontoon_platform::task::in_order;
 use pontoon_proto::keyspace::PATH_PREFIX;
 use pontoon_raft_core::types::{GroupId, StoreId};
 use tokio::sync::watch;
@@ -368,7 +369,7 @@ impl Shared {
                 // `changed` cannot fail, because the keyspace directory outlives this call. Poll as well,
                 // because the directory sends no notification when a replica has fetched its lost state from
                 // another store.
-                let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
+                let _ = tokio::time::timeout(POLL_INTERVAL, in_order(changes.changed())).await;
             }
         };
         tokio::time::timeout(OPEN_TIMEOUT, settled).await.unwrap_or_else(|_| Route::Refused(not_open(name)))

@@ -36,6 +36,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use pontoon_measure::works::Works;
 use pontoon_node::state_machine::{MachineError, SyncDone};
 use pontoon_platform::sync::Mutex as PlatformMutex;
+use pontoon_platform::task::in_order;
 use pontoon_raft_core::types::GroupId;
 use pontoon_storage::SpaceReport;
 use pontoon_storage::background::BackgroundBudget;
@@ -256,7 +257,7 @@ impl Engine {
             if let Some(reason) = &*failed.borrow_and_update() {
                 return Arc::clone(reason);
             }
-            if failed.changed().await.is_err() {
+            if in_order(failed.changed()).await.is_err() {
                 // Unreachable in practice: the engine owns the watch channel's sender.
                 std::future::pending::<()>().await;
             }

@@ -153,7 +153,7 @@ impl CatchUp {
                 });
                 each.await;
             };
-            tokio::select! {
+            pontoon_platform::select! {
                 () = all => {}
                 () = sender.closed() => {}
             }

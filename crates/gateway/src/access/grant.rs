@@ -17,6 +17,7 @@ use http_body::Frame;
 use pontoon_cluster::now_ms;
 use pontoon_kv::keyspace::with_name;
 use pontoon_node::meta::Registry;
+use pontoon_platform::task::in_order;
 use pontoon_proto::metadata::KEYSPACE;
 use pontoon_raft_core::types::GroupId;
 use tonic::Status;
@@ -132,8 +133,8 @@ impl Grant {
             };
             let left =
                 Duration::from_millis(until_ms.map_or(0, |until_ms| until_ms.saturating_sub(now_ms())));
-            tokio::select! {
-                Ok(()) = changes.changed() => {}
+            pontoon_platform::select! {
+                Ok(()) = in_order(changes.changed()) => {}
                 () = async { tokio::time::sleep(left).await }, if until_ms.is_some() => {}
                 // The channel of permission changes closes only when the store shuts down, which revokes
                 // nothing.

@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use pontoon_node::meta::Registry;
+use pontoon_platform::task::in_order;
 use tokio::sync::watch;
 
 /// Calls whose request is a stream of messages.
@@ -60,8 +61,8 @@ fn spawn_notifier(mut registry: watch::Receiver<Arc<Registry>>) -> watch::Receiv
     let mut before = Arc::clone(&registry.borrow_and_update());
     tokio::spawn(async move {
         loop {
-            tokio::select! {
-                changed = registry.changed() => if changed.is_err() { return },
+            pontoon_platform::select! {
+                changed = in_order(registry.changed()) => if changed.is_err() { return },
                 () = notifier.closed() => return,
             }
             let now = Arc::clone(&registry.borrow_and_update());

@@ -95,7 +95,7 @@ impl Dismissal {
             self.rejected.notified().await;
             Box::pin(tokio::time::sleep_until(earliest)).await;
         };
-        tokio::select! {
+        pontoon_platform::select! {
             () = rejected => {}
             _ = stop.run_until_cancelled(self.moved.notified()) => self.streams_end.cancel(),
         }

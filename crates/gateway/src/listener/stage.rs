@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pontoon_platform::task::in_order;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +49,7 @@ impl Stages {
     /// Waits until the store has reached `stage`. Returns `false` if that takes longer than `max`.
     pub async fn reached(&self, stage: StartupStage, max: Duration) -> bool {
         let mut now = self.stage.clone();
-        let reached = now.wait_for(|now| *now >= stage);
+        let reached = in_order(now.wait_for(|now| *now >= stage));
         matches!(tokio::time::timeout(max, reached).await, Ok(Ok(_)))
     }
 }

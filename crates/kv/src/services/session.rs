@@ -145,7 +145,7 @@ impl Session {
         let mut fenced = self.keyspace.fenced.subscribe();
         tokio::select! {
             biased;
-            changed = revisions.changed() => changed.map_err(|_| Status::unavailable("etcdserver: server stopped")),
+            changed = in_order(revisions.changed()) => changed.map_err(|_| Status::unavailable("etcdserver: server stopped")),
             () = async { drop(in_order(fenced.wait_for(|fenced| *fenced)).await) } => Err(EtcdError::Fenced.status()),
             () = self.keyspace.ended() => Err(outcome::replica_ended()),
         }
