@@ -113,11 +113,14 @@ async fn a_replica_is_not_removed_while_its_store_writes_through_it() {
     let stop = CancellationToken::new();
     let writers = write_through(&cluster, &[from], 1, &stop).await;
     let _move = begin(&["keyspace", "move", "k0", "--from", &all[from], "--to", &all[to]]);
-    until("the new replica votes", || voters(&cluster, to, "k0").contains(&all[to])).await;
+    // The target cannot report on the group until it has opened its replica.
+    let stays = (0..4).find(|at| ![from, to].contains(at)).expect("there are four stores");
+    until("the new replica votes", || voters(&cluster, stays, "k0").contains(&all[to])).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     stop.cancel();
     assert_eq!(writers.join_all().await, [Ok(()), Ok(()), Ok(())]);
-    let members = || cluster.cli(to).json(&["status", "--group", "k0"])["servers"].as_array().map(Vec::len);
+    let members =
+        || cluster.cli(stays).json(&["status", "--group", "k0"])["servers"].as_array().map(Vec::len);
     until("the old replica is removed", || members() == Some(3)).await;
 }
 
@@ -221,7 +224,8 @@ async fn a_dead_store_is_kicked_and_replaced_by_a_new_directory() {
     load.progress(50).await;
     until("all are members", || states(&cluster, others[1]).values().filter(|s| *s == "member").count() == 3)
         .await;
-    until("default is on three stores again", || voters(&cluster, victim, "default") == names(1..=3)).await;
+    until("default is on three stores again", || voters(&cluster, others[0], "default") == names(1..=3))
+        .await;
     let acknowledged = load.end().await;
     all_there(&cluster, &[0, 1, 2], &acknowledged).await;
     cluster.equal_hashes().await;
@@ -449,7 +453,7 @@ async fn directories_that_are_prepared_offline_make_a_cluster() {
     assert_eq!(text(&cluster.cli(1).json(&["cid"])["cluster"]), cid);
     assert_eq!(cluster.cli(1).json(&["sid"])["store"], wished);
     until("both are members", || states(&cluster, 0).values().all(|s| s == "member")).await;
-    until("default is on both", || voters(&cluster, 1, "default") == names(1..=2)).await;
+    until("default is on both", || voters(&cluster, 0, "default") == names(1..=2)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
