@@ -36,6 +36,7 @@ const MEASURED_SECONDS: u64 = 2;
 const BACKLOG_SECONDS: u64 = 2;
 /// The steady load takes half of the capacity, so a perfect store needs twice [`BACKLOG_SECONDS`].
 const RECOVERY_MAX: Duration = Duration::from_secs(8 * BACKLOG_SECONDS);
+const LOAD_SAMPLES: u32 = 40;
 const LOAD_SIGNAL: &str = "the load signal follows the load";
 
 pub(crate) async fn check(cluster: &Arc<Cluster>, operator: &Operator) -> anyhow::Result<()> {
@@ -81,6 +82,16 @@ fn busy_stores(cluster: &Cluster) -> usize {
     loads.filter(|load| *load == background::Load::Busy).count()
 }
 
+/// Samples the load signal during a warm-up and a measurement. Returns how often all stores were busy.
+async fn count_busy_samples(cluster: &Cluster) -> u32 {
+    let mut busy = 0;
+    for _ in 0..LOAD_SAMPLES {
+        sleep((WARM_UP + Duration::from_secs(MEASURED_SECONDS)) / LOAD_SAMPLES).await;
+        busy += u32::from(busy_stores(cluster) == cluster.stores().len());
+    }
+    busy
+}
+
 async fn measure<const N: usize>(loads: [&Arc<Load>; N], warm_up: Duration) -> [Sample; N] {
     sleep(warm_up).await;
     loads.iter().for_each(|load| drop(load.take_sample()));
@@ -114,7 +125,8 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
         modest.closed_loop(MODEST_CLIENTS),
         quiet.open_loop(QUIET_PUTS_PER_SECOND),
     );
-    let [of_greedy, of_modest, of_quiet] = measure(loads, WARM_UP).await;
+    let ([of_greedy, of_modest, of_quiet], busy) =
+        tokio::join!(measure(loads, WARM_UP), count_busy_samples(cluster));
     let p90 = of_quiet.p90();
     // Little's law gives the latency behind all requests of the busy tenants.
     let in_fifo = Duration::from_secs((GREEDY_CLIENTS + MODEST_CLIENTS) as u64) / capacity as u32;
@@ -134,12 +146,12 @@ async fn check_shares(cluster: &Cluster, capacity: u64, loads @ [greedy, modest,
             of_greedy.puts, of_modest.puts, of_greedy.failures
         ),
     );
-    let busy = busy_stores(cluster);
+    // The clients can pile up at one store, which briefly empties the queue of another.
     require(
         cluster,
         LOAD_SIGNAL,
-        busy == cluster.stores().len(),
-        format!("{busy} stores are busy under overload"),
+        10 * busy >= 9 * LOAD_SAMPLES,
+        format!("all stores are busy in {busy} of {LOAD_SAMPLES} samples under overload"),
     );
     require(
         cluster,
