@@ -18,7 +18,7 @@ use pontoon_node::{ProposeError, ReadError};
 use pontoon_proto::metadata::{LAST_ENTRY_ID, SINCE};
 use pontoon_proto::v1 as api;
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_raft_core::types::{EntryId, LogIndex};
+use pontoon_raft_core::types::{EntryId, GroupId, LogIndex};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
@@ -33,6 +33,11 @@ const PAGE_ENTRIES: usize = 10_000;
 
 /// The longest time for which a description waits for a read index. Without a quorum it shows the local state.
 const DESCRIBE_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The longest time for which a call that cannot be forwarded waits for the local replica to open.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The polling interval of that wait. The directory does not signal that a replica has fetched its lost state.
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The response stream of a call that tails a log.
 pub(crate) type Tail = Pin<Box<dyn Stream<Item = Result<api::TailLogResponse, Status>> + Send>>;
@@ -155,7 +160,27 @@ impl AdminService {
         if let Some(log) = self.directory.log(record.id()) {
             return Ok(LogLocation::Here(log));
         }
-        Ok(LogLocation::Elsewhere(self.forward_to_voter(&record, request).await?))
+        match self.forward_to_voter(&record, request).await {
+            Ok(channel) => Ok(LogLocation::Elsewhere(channel)),
+            Err(refusal) => self.opened_log(record.id()).await.map(LogLocation::Here).ok_or(refusal),
+        }
+    }
+
+    /// Waits for the local replica of a log to open. Returns `None` if the registry assigns no voter to this store, or
+    /// after [`OPEN_TIMEOUT`].
+    async fn opened_log(&self, group: GroupId) -> Option<Arc<LogState>> {
+        let is_voter = |record: &GroupRecord| record.voters().any(|voter| voter.store == self.header.store.0);
+        let opened = async {
+            while self.registry().group(group).is_some_and(is_voter) {
+                if let Some(log) = self.directory.log(group) {
+                    return Some(log);
+                }
+                self.directory.ask_for(group);
+                tokio::time::sleep(OPEN_POLL_INTERVAL).await;
+            }
+            None
+        };
+        tokio::time::timeout(OPEN_TIMEOUT, opened).await.ok()?
     }
 
     pub(super) async fn log_described(

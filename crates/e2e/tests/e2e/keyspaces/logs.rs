@@ -4,11 +4,11 @@
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use pontoon_harness::{Cli, Cluster, json, pontoon, retry};
+use pontoon_harness::{Cli, Cluster, PATIENCE, json, pontoon, retry};
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_proto::v1::{AppendLogRequest, ReadLogRequest};
+use pontoon_proto::v1::{AppendLogRequest, CreateLogRequest, ReadLogRequest};
 use serde_json::Value;
 use tonic::Code;
 
@@ -240,4 +240,27 @@ async fn a_log_on_one_store_is_served_by_all_and_comes_to_a_store_that_joins_by_
         at_any_store(&cluster).try_run(&["log", "append", "small", "after", "--timeout", "30s"]);
     assert_eq!(code, Some(0), "{out}{err}");
     cluster.kill_and_check();
+}
+
+/// A store learns of a log from the registry before it opens the replica: at the log's creation, and after a crash.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_waits_for_a_replica_that_is_about_to_open() {
+    let cluster = Cluster::start(2, &[]);
+    let stores = [cluster.channel(0).await, cluster.channel(1).await].map(AdminClient::new);
+    for name in (0..10).map(|number| format!("log-{number}")) {
+        let first_read = async |store: usize| {
+            let (mut client, deadline) = (stores[store].clone(), Instant::now() + PATIENCE);
+            loop {
+                match client.read_log(ReadLogRequest { name: name.clone(), from: 0, entries_max: 0 }).await {
+                    Err(status) if status.code() == Code::NotFound && Instant::now() < deadline => {}
+                    read => return read.map(|page| page.into_inner().entries),
+                }
+            }
+        };
+        // One of the stores has no replica, and forwards.
+        let (mut creator, log) = (stores[0].clone(), CreateLogRequest { name: name.clone(), replicas: 1 });
+        let (created, first, second) = tokio::join!(creator.create_log(log), first_read(0), first_read(1));
+        created.expect("creates");
+        assert_eq!([first, second].map(|read| read.expect("reads")), [[], []], "{name}");
+    }
 }
