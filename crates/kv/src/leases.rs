@@ -48,6 +48,8 @@ struct Lease {
     touched: Term,
     /// Whether the leader of the current term has announced that it renews the lease.
     is_announced: bool,
+    /// Whether the lease was loaded in the current term. The leader may have announced it before that, and does not repeat it.
+    is_loaded: bool,
 }
 
 impl Lease {
@@ -58,6 +60,7 @@ impl Lease {
             ending: None,
             touched: term,
             is_announced: false,
+            is_loaded: false,
         }
     }
 }
@@ -112,7 +115,8 @@ fn after(now: Instant, ttl_seconds: i64) -> Instant {
 impl Leases {
     /// Replaces all leases with those of a state whose last entry has `term`, and resets to not leading.
     pub(crate) fn load(&mut self, leases: impl Iterator<Item = (i64, i64)>, term: Term, now: Instant) {
-        self.granted = leases.map(|(id, ttl_seconds)| (id, Lease::new(ttl_seconds, term, now))).collect();
+        let loaded = |ttl_seconds| Lease { is_loaded: true, ..Lease::new(ttl_seconds, term, now) };
+        self.granted = leases.map(|(id, ttl_seconds)| (id, loaded(ttl_seconds))).collect();
         (self.term, self.is_tracked, self.taken_over) = (term, false, None);
         (self.outage_since, self.protected_until) = (None, None);
         self.follow();
@@ -125,9 +129,10 @@ impl Leases {
             return;
         }
         for lease in self.granted.values_mut() {
-            if std::mem::take(&mut lease.is_announced) || !self.is_tracked {
+            if lease.is_announced || lease.is_loaded || !self.is_tracked {
                 lease.deadline = after(now, lease.ttl_seconds);
             }
+            (lease.is_announced, lease.is_loaded) = (false, false);
         }
         (self.term, self.is_tracked, self.first_note_at) = (term, false, None);
         self.follow();

@@ -45,6 +45,11 @@ impl Replicas {
         self.all[self.leader].renew(1, now)
     }
 
+    /// Writes the note for the first renewal of some other lease.
+    fn announce_another(&mut self, now: Instant) {
+        self.replicate(Some(LeaseNote { term: self.term.0, renewed: vec![2], ..LeaseNote::default() }), now);
+    }
+
     fn restart(&mut self, replica: usize, now: Instant) {
         self.all[replica] = Leases::default();
         self.all[replica].load([(1, 60)].into_iter(), self.term, now);
@@ -99,11 +104,27 @@ fn no_leader_has_a_deadline_before_the_last_promise() {
                 0 if replicas.renew(now) == Renewal::Renewed(60) => promised = now + seconds(60),
                 1 if replica != replicas.leader => replicas.restart(replica, now),
                 2 => replicas.elect(replica, now),
+                3 => replicas.announce_another(now),
                 _ => {}
             }
             assert!(now + replicas.left(now) >= promised, "seed {seed}, step {step}");
         }
     }
+}
+
+#[test]
+fn a_later_note_does_not_hide_the_announcements_that_a_replica_has_missed() {
+    let t = Instant::now();
+    let mut replicas = Replicas::new(t);
+    replicas.renew(t);
+    replicas.restart(1, t + seconds(1));
+    replicas.announce_another(t + seconds(2));
+    assert_eq!(replicas.renew(t + seconds(50)), Renewal::Renewed(60));
+    replicas.elect(1, t + seconds(51));
+    assert_eq!(replicas.left(t + seconds(51)), seconds(60));
+    // The replica has seen every note of the next term.
+    replicas.elect(1, t + seconds(61));
+    assert_eq!(replicas.left(t + seconds(61)), seconds(50));
 }
 
 #[test]
