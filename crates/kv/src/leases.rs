@@ -6,7 +6,7 @@
 //! - A replica sets a deadline when it applies the grant.
 //! - A leader renews leases without writing to the log, but it first *announces* each lease that it renews in its term
 //!   ([`LeaseNote`]). When the term ends, every replica restarts the TTLs of those leases, and keeps all other deadlines. An
-//!   abandoned lease therefore ends within twice its TTL, however often the leader changes.
+//!   abandoned lease therefore ends within twice its TTL, however often the leader changes, except in the following cases.
 //! - A leader that announces nothing may be of release 0.2, so all TTLs restart after its term. The same holds on a replica that
 //!   has loaded its state during the term. That replica learns the remaining times from the next leader's first note.
 //! - After a time without a leader, a lease has at least that much time left, up to its TTL. Its client, which may be backing
