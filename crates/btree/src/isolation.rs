@@ -73,6 +73,10 @@ impl Shared {
             if !self.change(|state, released| isolate(state, &page, released))? {
                 continue;
             }
+            if page.copy.is_some() {
+                // Until the next checkpoint, the only intact copy is in memory.
+                self.when_durable(self.latest().commit, true, Box::new(drop));
+            }
             self.report_damage();
             if logged.insert(page.address.segment) {
                 let action = if page.copy.is_some() { "writing it again" } else { "isolating it" };

@@ -174,10 +174,12 @@ impl Damage {
     }
 
     /// Isolates the damaged pages that readers have met, and ends the holes whose pages are readable again. Then finds the
-    /// damaged states among those of `groups`.
+    /// damaged states among those of `groups`. It writes a checkpoint before a repaired state leaves that list, because a crash
+    /// would otherwise bring back damage that was reported as repaired.
     ///
     /// # Errors
-    /// The engine fails.
+    /// The engine fails, or its disk has no space for the checkpoint. A repaired state then leaves the list too, because it
+    /// needs no further repair, and the engine retries the checkpoint.
     pub fn review(&self, groups: impl FnOnce() -> Vec<GroupId>) -> Result<(), StoreError> {
         let db = &self.tables().db;
         db.isolate_suspects()?;
@@ -192,21 +194,24 @@ impl Damage {
         let in_use = groups().into_iter().filter_map(|group| Some((group, self.of(group)?)));
         let mut damaged: BTreeMap<_, _> =
             in_use.map(|(group, what)| (group, DamagedState { what, is_set_aside: false })).collect();
-        let mut ledger = self.ledger();
+        let ledger = self.ledger();
         for group in ledger.aside.keys() {
             let what = ledger.damaged.get(group).map_or("damaged pages", |before| &before.what).to_owned();
             damaged.entry(*group).or_insert(DamagedState { what, is_set_aside: true });
         }
+        let repaired: Vec<_> =
+            ledger.damaged.keys().copied().filter(|group| !damaged.contains_key(group)).collect();
+        drop(ledger);
+        let persisted = if repaired.is_empty() { Ok(()) } else { db.persist() };
+        let mut ledger = self.ledger();
         ledger.unmendable.retain(|group, _| damaged.contains_key(group));
         ledger.lacking_bytes.retain(|group, _| damaged.contains_key(group));
-        let before = std::mem::replace(&mut ledger.damaged, damaged);
-        let repaired: Vec<_> =
-            before.into_keys().filter(|group| !ledger.damaged.contains_key(group)).collect();
+        ledger.damaged = damaged;
         drop(ledger);
         for keyspace in repaired.into_iter().filter_map(|group| self.0.keyspace(group)) {
             self.0.submit(Removal::resume(&keyspace.physical));
         }
-        Ok(())
+        persisted
     }
 
     /// Ends the parts of holes in the table `meta` whose records can be derived, or never existed. Returns whether the
@@ -557,10 +562,70 @@ fn overwrite(batch: &mut Batch, key: &[u8], value: Option<&[u8]>) {
 #[cfg(test)]
 mod tests {
     use pontoon_node::state_machine::StateMachine as _;
+    use pontoon_platform::thread;
 
     use super::*;
     use crate::db::simulated_disk::Disk;
-    use crate::mvcc::test_store::{apply, noise, open, put};
+    use crate::mvcc::test_store::{apply, delete_from, noise, open, put};
+    use crate::{Command, KeyspaceMachine};
+
+    /// Scrubs all data, and returns whether the state of group 1 is damaged.
+    fn is_damaged(engine: &Engine) -> bool {
+        let (damage, mut cursor) = (engine.damage(), ScrubCursor::default());
+        while damage.scrub(&mut cursor, u64::MAX).unwrap().is_some() {}
+        damage.review(|| vec![GroupId(1)]).unwrap();
+        damage.state(GroupId(1)).is_some()
+    }
+
+    /// Writes the key `lost`, flips the bits of `mask` in its value on disk, and opens the engine again.
+    fn open_with_flipped_bits(disk: &Disk, mask: u8) -> (Engine, KeyspaceMachine) {
+        let ((engine, mut machine), value) = (open(), noise(1, 20_000));
+        apply(&mut machine, [put("lost", value.clone())]);
+        machine.sync().unwrap();
+        drop((machine, engine));
+        let mut image = disk.state().after_power_cut(true);
+        for file in image.values_mut() {
+            if let Some(at) = file.windows(32).position(|bytes| bytes == &value[10_000..][..32]) {
+                file[at] ^= mask;
+            }
+        }
+        disk.state().restore(image);
+        open()
+    }
+
+    /// Cuts the power, and returns whether a scrub then finds a damaged state or a page to correct.
+    fn has_damage_after_power_cut(disk: &Disk, running: (Engine, KeyspaceMachine)) -> bool {
+        let image = disk.state().after_power_cut(false);
+        drop(running);
+        disk.state().restore(image);
+        let (engine, _machine) = open();
+        is_damaged(&engine) || engine.damage().found() > 0
+    }
+
+    #[test]
+    fn a_state_that_is_reported_as_repaired_is_intact_after_a_power_cut() {
+        Disk::run(|disk| {
+            let (engine, mut machine) = open_with_flipped_bits(&disk, 0b11);
+            assert!(is_damaged(&engine));
+            let deletion = Command::DeleteRange(delete_from(b"lost"));
+            apply(&mut machine, [deletion, put("other", "v"), Command::AutoCompact { revision: 4 }]);
+            machine.sync().unwrap();
+            assert!(engine.damage().mend_keyspace(GroupId(1)).unwrap());
+            assert!(!is_damaged(&engine));
+            assert!(!has_damage_after_power_cut(&disk, (engine, machine)));
+        });
+    }
+
+    #[test]
+    fn a_corrected_page_does_not_wait_for_a_routine_checkpoint() {
+        Disk::run(|disk| {
+            let (engine, machine) = open_with_flipped_bits(&disk, 0b1);
+            assert!(!is_damaged(&engine));
+            assert_eq!(engine.damage().found(), 1);
+            thread::sleep(Duration::from_millis(10));
+            assert!(!has_damage_after_power_cut(&disk, (engine, machine)));
+        });
+    }
 
     #[test]
     fn replacements_start_only_as_far_as_they_leave_the_reserve_free() {
