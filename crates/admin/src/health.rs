@@ -385,9 +385,12 @@ impl AdminService {
         });
         let files =
             self.node.log_damage().into_iter().map(|damage| format!("{}: {}", damage.file, damage.what));
+        // The replicas report the damage of their states. The engine's list of states, for example, belongs to none.
+        let of_engine =
+            (damage.remains() && damage.states().is_empty()).then(|| "kv: it has damaged pages".to_owned());
         api::DamageHealth {
             found: damage.found() + self.node.log_damage_found(),
-            files: files.collect(),
+            files: files.chain(of_engine).collect(),
             scrub,
         }
     }

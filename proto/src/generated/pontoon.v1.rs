@@ -2548,7 +2548,7 @@ pub struct DamageHealth {
     /// The damaged pages, records and files that it has found since it started, repaired or not.
     #[prost(uint64, tag = "1")]
     pub found: u64,
-    /// The unrepaired damage in its Raft log and its registry. ReplicaHealth.damage has that of the groups' states.
+    /// The unrepaired damage in its Raft log, its registry, and pages of no group. ReplicaHealth.damage has that of the groups' states.
     #[prost(string, repeated, tag = "2")]
     pub files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The last complete pass of its scrub; absent before the first one.

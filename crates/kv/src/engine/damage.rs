@@ -68,6 +68,8 @@ pub struct ScrubCursor(Option<Survey>);
 pub(crate) struct Ledger {
     /// The result of the last [`Damage::review`].
     damaged: BTreeMap<GroupId, DamagedState>,
+    /// Whether the last review found any hole, also one that belongs to no state in use.
+    had_holes: bool,
     /// The slots that are set aside.
     pub(super) aside: BTreeMap<GroupId, u64>,
     /// The groups whose state machines fail repeatedly, for an unknown reason.
@@ -146,11 +148,12 @@ impl Damage {
         self.ledger().damaged.get(&group).cloned()
     }
 
-    /// Whether any damage is left, or any state is set aside. Does not block.
+    /// Whether any damage is left, any state is set aside, or a repair awaits its [`review`](Self::review). Does not block.
     #[must_use]
     pub fn remains(&self) -> bool {
         let ledger = self.ledger();
         !(ledger.aside.is_empty() && ledger.damaged.is_empty() && self.tables().undecodable().is_empty())
+            || ledger.had_holes
             || self.tables().snapshot().has_holes()
     }
 
@@ -174,8 +177,8 @@ impl Damage {
     }
 
     /// Isolates the damaged pages that readers have met, and ends the holes whose pages are readable again. Then finds the
-    /// damaged states among those of `groups`. It writes a checkpoint before a repaired state leaves that list, because a crash
-    /// would otherwise bring back damage that was reported as repaired.
+    /// damaged states among those of `groups`. It writes a checkpoint before a repaired state leaves that list, and after the
+    /// last hole has ended, because a crash would otherwise bring back damage that was reported as repaired.
     ///
     /// # Errors
     /// The engine fails, or its disk has no space for the checkpoint. A repaired state then leaves the list too, because it
@@ -201,12 +204,14 @@ impl Damage {
         }
         let repaired: Vec<_> =
             ledger.damaged.keys().copied().filter(|group| !damaged.contains_key(group)).collect();
+        let has_holes = self.tables().snapshot().has_holes();
+        let has_repaired = !repaired.is_empty() || (ledger.had_holes && !has_holes);
         drop(ledger);
-        let persisted = if repaired.is_empty() { Ok(()) } else { db.persist() };
+        let persisted = if has_repaired { db.persist() } else { Ok(()) };
         let mut ledger = self.ledger();
         ledger.unmendable.retain(|group, _| damaged.contains_key(group));
         ledger.lacking_bytes.retain(|group, _| damaged.contains_key(group));
-        ledger.damaged = damaged;
+        (ledger.damaged, ledger.had_holes) = (damaged, has_holes);
         drop(ledger);
         for keyspace in repaired.into_iter().filter_map(|group| self.0.keyspace(group)) {
             self.0.submit(Removal::resume(&keyspace.physical));

@@ -5,9 +5,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use pontoon_harness::{
-    Cluster, KEEP_HISTORY, addressed, etcdctl, free_ports, noise, pontoon, pontoon_at, problem, retry,
+    Cluster, KEEP_HISTORY, addressed, etcdctl, files, free_ports, noise, pontoon, pontoon_at, problem, retry,
     until_repaired,
 };
+use pontoon_kv::repair::StoppedEngine;
 use pontoon_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use pontoon_proto::etcdserverpb::request_op::Request;
 use pontoon_proto::etcdserverpb::{
@@ -332,6 +333,40 @@ async fn a_single_store_reports_its_damage_and_can_be_salvaged_or_repaired() {
     assert_eq!(cluster.wait_exit(0), Some(0));
     let (code, text) = offline(&cluster, "verify", &[]);
     assert_eq!(code, Some(0), "{text}");
+}
+
+/// Zeroes the page that lists the states of a stopped engine, and the few small pages that follow it in its file.
+fn zero_from_list_of_states(kv: &Path) {
+    for path in files(&kv.join("segments"), "") {
+        let intact = fs::read(&path).expect("reads");
+        for at in (0..intact.len()).rev().take(4096).step_by(32) {
+            let mut bytes = intact.clone();
+            bytes[at..].fill(0);
+            fs::write(&path, bytes).expect("writes");
+            if StoppedEngine::open(kv).expect("opens").may_lack_states() {
+                return;
+            }
+        }
+        fs::write(&path, intact).expect("writes");
+    }
+    panic!("no segment has the list of states");
+}
+
+/// The repair of this page ends after those of the keyspaces, when the store has deleted the records that lost their owner.
+#[tokio::test(flavor = "multi_thread")]
+async fn status_reports_a_damaged_list_of_states_until_its_repair_is_on_disk() {
+    let mut cluster = Cluster::start(1, &[KEEP_HISTORY, NO_SCRUB]);
+    fill(&cluster, 2, 0).await;
+    cluster.signal(0, "TERM");
+    assert_eq!(cluster.wait_exit(0), Some(0));
+    zero_from_list_of_states(&cluster.data_dir(0).join("kv"));
+    cluster.restart(0);
+    until_problem(&cluster, "damage-repaired", "note").await;
+    cluster.kill(0);
+    let (code, text) = offline(&cluster, "inspect", &[]);
+    assert_eq!(code, Some(0), "{text}");
+    cluster.restart(0);
+    assert_eq!(retry("get", || get(&cluster, 0, 1, "marked")).await, Some(marked(1)));
 }
 
 /// Makes the next checkpoint of a store block for ever, when it opens a named pipe. Returns the pipe.
