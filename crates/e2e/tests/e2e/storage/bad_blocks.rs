@@ -40,8 +40,11 @@ impl BadBlocks {
         fs::hard_link(path, self.links.join(format!("{offset}-{}", metadata.ino()))).expect("links");
     }
 
-    /// Makes all blocks readable, as if the disk had remapped them.
+    /// Makes all blocks readable for the processes that start from now on, as if the disk had remapped them.
     pub(crate) fn clear(&self) {
-        fs::remove_dir_all(&self.links).and_then(|()| fs::create_dir(&self.links)).expect("clears");
+        // A running process knows the files by their inodes. The links stay, so that no new file reuses one of those.
+        let mut names = (0..u32::MAX).map(|n| self.links.with_extension(n.to_string()));
+        let kept = names.find(|name| !name.exists()).expect("a free name");
+        fs::rename(&self.links, kept).and_then(|()| fs::create_dir(&self.links)).expect("clears");
     }
 }
