@@ -10,7 +10,8 @@
 //!
 //! The log and the registry's files repair themselves (`pontoon_node`); this task drives and reports that too.
 //!
-//! A round never waits for a repair, so one that is stuck does not delay the others.
+//! Repairs run beside the rounds, so one that is stuck does not delay the others. A round does wait for the checkpoint that
+//! makes a finished repair durable.
 
 mod peers;
 mod scrub;
