@@ -217,12 +217,8 @@ impl Consensus for NodeConsensus {
         differs && observed(&self.node).alive.contains(&store.0)
     }
 
-    fn all_run_0_3(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), ClusterVersion::V0_3)
-    }
-
-    fn all_run_0_4(&self) -> Result<(), Lacking> {
-        self.node.require(&self.registry.borrow(), ClusterVersion::V0_4)
+    fn require(&self, version: ClusterVersion) -> Result<(), Lacking> {
+        self.node.require(&self.registry.borrow(), version)
     }
 
     fn restore_source(&self, group: GroupId) -> Option<u64> {

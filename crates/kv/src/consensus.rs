@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_node::Lacking;
 use pontoon_node::error::{ProposeError, ReadError};
+use pontoon_node::meta::ClusterVersion;
 use pontoon_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
@@ -194,19 +195,11 @@ pub trait Consensus: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks that the cluster version allows the commands of release 0.3: staged rewinds, and leaders' notes on leases.
+    /// Checks that the cluster version allows the commands and formats of `version`.
     ///
     /// # Errors
     /// The upgrade is not finalized.
-    fn all_run_0_3(&self) -> Result<(), Lacking> {
-        Ok(())
-    }
-
-    /// Checks that the cluster version allows the commands of release 0.4.
-    ///
-    /// # Errors
-    /// The upgrade is not finalized.
-    fn all_run_0_4(&self) -> Result<(), Lacking> {
+    fn require(&self, _version: ClusterVersion) -> Result<(), Lacking> {
         Ok(())
     }
 

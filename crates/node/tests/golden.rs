@@ -98,7 +98,7 @@ async fn the_groups_of_release_0_3_keep_their_versions_until_the_upgrade_is_fina
 
     store.finalize_upgrade().await.unwrap();
     assert_eq!(join_all(groups.iter().map(|group| group.version())).await, [Ok(2), Ok(2)]);
-    assert_eq!(stored_version(dir.path()), ClusterVersion::V0_4);
+    assert_eq!(stored_version(dir.path()), ClusterVersion::LATEST);
     store.shutdown().await;
 }
 

@@ -8,7 +8,8 @@ use std::fmt;
 use pontoon_transport::{
     FEATURE_AUTHORS, FEATURE_CREDENTIALS, FEATURE_DEEP_TXNS, FEATURE_DEMOTION, FEATURE_FOLLOWS,
     FEATURE_LIMITS, FEATURE_MOVES, FEATURE_OPERATORS, FEATURE_PLACEMENT, FEATURE_RECOVERY,
-    FEATURE_RETIRED_GROUPS, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4, FEATURE_VOTER_SWAPS,
+    FEATURE_RETIRED_GROUPS, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4, FEATURE_VERSION_0_5,
+    FEATURE_VOTER_SWAPS,
 };
 
 use super::commands::MetaReply;
@@ -39,15 +40,17 @@ pub enum ClusterVersion {
     V0_3 = 3,
     /// Release 0.4.
     V0_4 = 4,
+    /// Release 0.5.
+    V0_5 = 5,
 }
 
 impl ClusterVersion {
     /// The version of this build.
-    pub const LATEST: Self = Self::V0_4;
+    pub const LATEST: Self = Self::V0_5;
 
     /// Returns the version with this minor number, if a command can finalize it.
     pub(super) fn finalized(minor: u32) -> Option<Self> {
-        [Self::V0_3, Self::V0_4].into_iter().find(|version| *version as u32 == minor)
+        [Self::V0_3, Self::V0_4, Self::V0_5].into_iter().find(|version| *version as u32 == minor)
     }
 
     /// Returns the [feature bits](pontoon_transport::FEATURES) of a store that supports the version.
@@ -58,6 +61,7 @@ impl ClusterVersion {
             Self::V0_2 => FEATURES_0_2,
             Self::V0_3 => FEATURES_0_2 | FEATURE_VERSION_0_3,
             Self::V0_4 => FEATURES_0_2 | FEATURE_VERSION_0_3 | FEATURE_VERSION_0_4,
+            Self::V0_5 => Self::V0_4.features() | FEATURE_VERSION_0_5,
         }
     }
 
@@ -144,7 +148,7 @@ mod tests {
     use super::super::commands::{MetaCommand, meta_command::Change};
     use super::*;
 
-    const OLD: u64 = FEATURES & !FEATURE_VERSION_0_4;
+    const OLD: u64 = FEATURES & !FEATURE_VERSION_0_5;
 
     fn store(store: u64, features: u64) -> StoreRecord {
         let (name, peer_address) = (format!("n{store}"), format!("n{store}:1"));
@@ -177,7 +181,7 @@ mod tests {
         assert!(finalize(&mut registry).contains("n4"), "the release of a joining store is unknown");
         apply(&mut registry, Change::AnnounceStore(store(4, FEATURES)));
         assert_eq!(finalize(&mut registry), "");
-        assert_eq!(registry.version(), ClusterVersion::V0_4);
+        assert_eq!(registry.version(), ClusterVersion::V0_5);
         apply(&mut registry, Change::AddStore(store(5, 0)));
         assert_eq!(finalize(&mut registry), "", "a retry succeeds");
         assert_eq!(Registry::decode(&registry.encode_to_vec()), Ok(registry));
@@ -185,16 +189,16 @@ mod tests {
 
     #[test]
     fn the_finalization_of_the_previous_release_still_applies_and_never_lowers_the_version() {
-        let previous = ControlCommand { step: Some(Step::Finalize(3)) }.to_bytes();
+        let previous = ControlCommand { step: Some(Step::Finalize(4)) }.to_bytes();
         let mut registry = cluster([OLD, FEATURES, OLD]);
         assert!(registry.apply(&previous).is_done());
-        assert_eq!(registry.version(), ClusterVersion::V0_3);
+        assert_eq!(registry.version(), ClusterVersion::V0_4);
         for id in [1, 3] {
             apply(&mut registry, Change::AnnounceStore(store(id, FEATURES)));
         }
         assert_eq!(finalize(&mut registry), "");
         assert!(registry.apply(&previous).is_done());
-        assert_eq!(registry.version(), ClusterVersion::V0_4);
+        assert_eq!(registry.version(), ClusterVersion::V0_5);
     }
 
     #[test]

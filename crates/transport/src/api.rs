@@ -176,8 +176,11 @@ pub const FEATURE_RESUMED_CALLS: u64 = 1 << 48;
 pub const FEATURE_VERSION_0_3: u64 = 1 << 32;
 /// Bit of [`Inbound::features`]: the store supports the cluster version 0.4.
 pub const FEATURE_VERSION_0_4: u64 = 1 << 33;
-/// The features that this version always supports. Release 0.3 still tests the bits of earlier releases.
+/// Bit of [`Inbound::features`]: the store supports the cluster version 0.5.
+pub const FEATURE_VERSION_0_5: u64 = 1 << 34;
+/// The features that this version always supports. Release 0.4 still tests the bits of earlier releases.
 pub const FEATURES: u64 = FEATURE_REPORTS
+    | FEATURE_VERSION_0_5
     | FEATURE_VERSION_0_4
     | FEATURE_VERSION_0_3
     | FEATURE_SMALL_SNAPSHOTS

@@ -9,7 +9,7 @@ use pontoon_proto::peer::v1::peer_server::{Peer, PeerServer};
 use pontoon_raft_core::types::StoreId;
 use pontoon_transport::internal::require_release;
 use pontoon_transport::{
-    Direction, FEATURE_VERSION_0_3, FEATURE_VERSION_0_4, FEATURES, Lane, LinkErrorKind, incoming,
+    Direction, FEATURE_VERSION_0_4, FEATURE_VERSION_0_5, FEATURES, Lane, LinkErrorKind, incoming,
     server_builder,
 };
 use prost::Message as _;
@@ -21,12 +21,13 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::common::{CLUSTER, Server, Store, TIMEOUT, eventually};
 use crate::hello::{RawStream, hello, runtime};
 
-const RELEASE_0_3: u64 = FEATURES & !FEATURE_VERSION_0_4;
-const RELEASE_0_2: u64 = RELEASE_0_3 & !FEATURE_VERSION_0_3;
+const RELEASE_0_4: u64 = FEATURES & !FEATURE_VERSION_0_5;
+const RELEASE_0_3: u64 = RELEASE_0_4 & !FEATURE_VERSION_0_4;
 
-const UNSUPPORTED: &str = "the store n2 runs release 0.2 or earlier, which does not work with 0.4; upgrade every store to 0.3 first";
+const UNSUPPORTED: &str =
+    "the store n2 runs release 0.3, which does not work with 0.5; upgrade every store to 0.4 first";
 const FINALIZED: &str =
-    "the store n2 runs release 0.3, but the cluster version is 0.4; start that store with release 0.4";
+    "the store n2 runs release 0.4, but the cluster version is 0.5; start that store with release 0.5";
 
 const OTHER: StoreId = StoreId(0xa);
 
@@ -48,15 +49,15 @@ fn a_lane_from_an_earlier_release_is_closed_and_refused() {
             let (_, ack) = RawStream::greet(&store, hello_of(features)).await;
             (ack.refusal(), ack.reason)
         };
-        assert_eq!(refusal(RELEASE_0_2).await, (pb::Refusal::Version, UNSUPPORTED.to_owned()));
-        require_release(&store.transport, 3);
-        let (mut connected, ack) = RawStream::greet(&store, hello_of(RELEASE_0_3)).await;
-        assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
+        assert_eq!(refusal(RELEASE_0_3).await, (pb::Refusal::Version, UNSUPPORTED.to_owned()));
         require_release(&store.transport, 4);
+        let (mut connected, ack) = RawStream::greet(&store, hello_of(RELEASE_0_4)).await;
+        assert_eq!(ack.refusal(), pb::Refusal::Unspecified);
+        require_release(&store.transport, 5);
         // An idle stream would end by itself only after nine seconds.
         assert_eq!(tokio::time::timeout(std::time::Duration::from_secs(5), connected.over()).await, Ok(true));
-        require_release(&store.transport, 3);
-        assert_eq!(refusal(RELEASE_0_3).await, (pb::Refusal::Version, FINALIZED.to_owned()));
+        require_release(&store.transport, 4);
+        assert_eq!(refusal(RELEASE_0_4).await, (pb::Refusal::Version, FINALIZED.to_owned()));
         assert_eq!(refusal(FEATURES).await.0, pb::Refusal::Unspecified);
     });
 }
@@ -76,12 +77,12 @@ fn a_tunnel_from_an_earlier_release_is_closed_and_refused() {
             dialer.read_exact(&mut reason).await.unwrap();
             stop.ok_or_else(|| String::from_utf8(reason).unwrap())
         };
-        assert_eq!(open(RELEASE_0_2).await.unwrap_err(), UNSUPPORTED);
-        let (previous, current) = (open(RELEASE_0_3).await.unwrap(), open(FEATURES).await.unwrap());
+        assert_eq!(open(RELEASE_0_3).await.unwrap_err(), UNSUPPORTED);
+        let (previous, current) = (open(RELEASE_0_4).await.unwrap(), open(FEATURES).await.unwrap());
         assert!(!previous.is_cancelled());
-        require_release(&store.transport, 4);
+        require_release(&store.transport, 5);
         assert!(previous.is_cancelled() && !current.is_cancelled());
-        assert_eq!(open(RELEASE_0_3).await.unwrap_err(), FINALIZED);
+        assert_eq!(open(RELEASE_0_4).await.unwrap_err(), FINALIZED);
     });
 }
 
@@ -125,7 +126,7 @@ impl Peer for Uncritical {
 
 #[test]
 fn an_earlier_release_gets_no_lane_and_no_call_until_it_is_upgraded() {
-    let (runtime, features) = (runtime(), Arc::new(AtomicU64::new(RELEASE_0_2)));
+    let (runtime, features) = (runtime(), Arc::new(AtomicU64::new(RELEASE_0_3)));
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let (address, service) =
         (listener.local_addr().unwrap(), PeerServer::new(Uncritical(Arc::clone(&features))));
@@ -157,10 +158,10 @@ fn an_earlier_release_gets_no_lane_and_no_call_until_it_is_upgraded() {
     is_refused(UNSUPPORTED);
     assert!(store.host.with(|log| log.up.is_empty()));
 
-    features.store(RELEASE_0_3, Ordering::SeqCst);
+    features.store(RELEASE_0_4, Ordering::SeqCst);
     store.wait_up(OTHER);
     assert_eq!(call(false), Ok(()));
-    require_release(&store.transport, 4);
+    require_release(&store.transport, 5);
     is_refused(FINALIZED);
 
     features.store(FEATURES, Ordering::SeqCst);

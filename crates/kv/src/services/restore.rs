@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_node::meta::ClusterVersion;
 use pontoon_proto::etcdserverpb::{AuthDisableResponse, RangeRequest, TxnRequest};
 use pontoon_proto::metadata::KEYSPACE_ID;
 use pontoon_proto::v1::restore_server::Restore;
@@ -56,7 +57,7 @@ impl<C: Consensus> EtcdServices<C> {
 
     fn require_0_3(&self) -> Result<(), Status> {
         self.consensus()
-            .all_run_0_3()
+            .require(ClusterVersion::V0_3)
             .map_err(|lacking| Status::failed_precondition(format!("pontoon: {lacking}")))
     }
 
@@ -82,7 +83,7 @@ impl<C: Consensus> EtcdServices<C> {
 
     /// Makes the keyspace report terms above `base`, if the cluster version allows it.
     async fn raise_term(&self, keyspace: &Arc<Keyspace>, base: u64) -> Result<(), Status> {
-        if base > keyspace.control().term_base() && self.consensus().all_run_0_4().is_ok() {
+        if base > keyspace.control().term_base() && self.consensus().require(ClusterVersion::V0_4).is_ok() {
             self.restore_step(keyspace, RestoreStep::RaiseTerm(base)).await?;
         }
         Ok(())
@@ -207,7 +208,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         let keyspace = self.expected_keyspace(&request)?;
         let applied_range = request.get_ref().replay.as_ref().is_some_and(|it| it.retained_range.is_some());
         if applied_range {
-            self.consensus().all_run_0_4().map_err(|lacking| {
+            self.consensus().require(ClusterVersion::V0_4).map_err(|lacking| {
                 Status::failed_precondition(format!(
                     "pontoon: a copy of this size cannot be reloaded: {lacking}"
                 ))
@@ -221,7 +222,7 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         let mut changes = request.into_inner();
         if let Some(replay) = &mut changes.replay {
             // A replica of release 0.3 ignores the field, and its state would then differ.
-            replay.is_saved &= self.consensus().all_run_0_4().is_ok();
+            replay.is_saved &= self.consensus().require(ClusterVersion::V0_4).is_ok();
         }
         self.restore_step(&keyspace, RestoreStep::Follow(changes.encode_to_vec().into())).await?;
         Ok(Response::new(FollowResponse { restore: keyspace.unfinished_restore(), applied_range }))
@@ -258,7 +259,8 @@ impl<C: Consensus> Restore for EtcdServices<C> {
         let mut response = blocking(&session.keyspace, read).await?;
         session.check_unchanged()?;
         self.complete(&session, &mut response.header);
-        let rewind = self.consensus().all_run_0_3().ok().map(|()| session.control().rewind().clone());
+        let rewind =
+            self.consensus().require(ClusterVersion::V0_3).ok().map(|()| session.control().rewind().clone());
         Ok(Response::new(ScanResponse { range: response.encode_to_vec().into(), rewind }))
     }
 

@@ -50,6 +50,8 @@ const WITH_DEMOTIONS: u8 = 4;
 const FINALIZED_0_3: u8 = 5;
 /// The format version once the cluster version is 0.4, for the same reason.
 const FINALIZED_0_4: u8 = 6;
+/// The format version once the cluster version is 0.5, for the same reason.
+const FINALIZED_0_5: u8 = 7;
 /// The checkpoint and its copy.
 const FILES: [&str; 2] = ["registry", "registry.copy"];
 /// The size of a checkpoint's header: the magic with the format version, the checksum and the applied index.
@@ -392,7 +394,9 @@ fn restore_files(directory: &Path, applied: LogIndex, registry: &Registry) {
 fn encode(applied: LogIndex, registry: &Registry) -> Bytes {
     let mut out = Vec::with_capacity(HEADER_BYTES);
     out.put_slice(MAGIC);
-    out.put_u8(if registry.version() >= ClusterVersion::V0_4 {
+    out.put_u8(if registry.version() >= ClusterVersion::V0_5 {
+        FINALIZED_0_5
+    } else if registry.version() >= ClusterVersion::V0_4 {
         FINALIZED_0_4
     } else if registry.version() >= ClusterVersion::V0_3 {
         FINALIZED_0_3
@@ -442,7 +446,7 @@ fn verify(bytes: &[u8]) -> Result<LogIndex, Invalid> {
         return Err(Invalid::Damaged("not a registry checkpoint"));
     }
     let version = bytes[MAGIC.len()];
-    if !(PLAIN..=FINALIZED_0_4).contains(&version) {
+    if !(PLAIN..=FINALIZED_0_5).contains(&version) {
         return Err(Invalid::Version(version));
     }
     let mut header = &bytes[8..HEADER_BYTES];
@@ -472,7 +476,7 @@ fn load(path: &Path) -> Result<Option<(LogIndex, Registry)>, MachineError> {
         Invalid::Damaged(what) => damaged(what),
         Invalid::Version(version) => {
             let what =
-                format!("format version {version} is not known (this build knows up to {FINALIZED_0_4})");
+                format!("format version {version} is not known (this build knows up to {FINALIZED_0_5})");
             let newer = io::Error::new(io::ErrorKind::Unsupported, what);
             MachineError::with_source(format!("{}: start a newer build", path.display()), newer)
         }

@@ -86,7 +86,7 @@ async fn until_finalized(cluster: &Cluster, stores: usize) {
         if formats.iter().all(|format| *format == 6) { Ok(()) } else { Err(format!("{formats:?}")) }
     })
     .await;
-    assert_eq!(json(cluster, &["status"])["cluster_version"], "0.4");
+    assert_eq!(json(cluster, &["status"])["cluster_version"], "0.5");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use pontoon_proto::peer::v1::peer_client::PeerClient;
 use pontoon_proto::peer::v1::{Hello, HelloAck, LaneFrame, LaneKind, Refusal};
-use pontoon_transport::{FEATURE_VERSION_0_4, FEATURES};
+use pontoon_transport::{FEATURE_VERSION_0_5, FEATURES};
 
 use pontoon_harness::{Cluster, Open, retry};
 
@@ -33,10 +33,10 @@ async fn a_member_that_returns_with_the_previous_release_is_refused() {
         to_store: first.store,
         name: second.name,
         lane: LaneKind::Control.into(),
-        features: FEATURES & !FEATURE_VERSION_0_4,
+        features: FEATURES & !FEATURE_VERSION_0_5,
         ..Hello::default()
     };
-    let reason = "the store n2 runs release 0.3, but the cluster version is 0.4";
+    let reason = "the store n2 runs release 0.4, but the cluster version is 0.5";
     retry("the refusal", || async {
         let ack = greet(&cluster, 0, hello.clone()).await?;
         if ack.reason.contains(reason) { Ok(()) } else { Err(ack.reason) }

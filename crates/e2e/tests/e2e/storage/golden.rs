@@ -84,5 +84,5 @@ async fn a_registry_of_version_2_opens_with_all_its_data() {
     cluster.kill(0);
     cluster.extra_mut().push("--finalize-after=1s".to_owned());
     cluster.spawn_prepared(0);
-    assert!(!until_status(r#""cluster_version":"0.4""#).await.contains("upgrade-not-finalized"));
+    assert!(!until_status(r#""cluster_version":"0.5""#).await.contains("upgrade-not-finalized"));
 }
