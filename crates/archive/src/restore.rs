@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_cluster::{UsageError, one_line};
 use pontoon_kv::archive::{Contents, ContentsHasher};
-use pontoon_kv::internal::{Departure, Ownership};
+use pontoon_kv::internal::Ownership;
 use pontoon_kv::keyspace::DEFAULT_KEYSPACE;
 use pontoon_node::DriverStep;
 use pontoon_node::meta::AUDIT_NAME;
@@ -28,9 +28,11 @@ use crate::snapshot::download::SnapshotStream;
 use crate::snapshot::{Scratch, Source};
 use crate::{SavedGroup, Until, format_time, now_ms};
 use keyspace::{Attempt, RestoredKeyspace, RevisionBump, TRANSFERS, create_empty, fingerprint, restore_from};
+use other_owners::OtherOwners;
 
 pub(crate) mod keyspace;
 mod log;
+mod other_owners;
 pub(crate) mod revocations;
 pub(crate) mod shards;
 
@@ -284,23 +286,14 @@ fn safe_bump(data: &Data) -> RevisionBump {
 /// The caller does not accept the consequences.
 async fn check_omissions(
     backup: &mut Selection,
+    until: Until,
     (saved_name, name): (Option<&str>, Option<&str>),
     dry_run: bool,
     session: &Session,
 ) -> anyhow::Result<Vec<String>> {
-    let (mut moved, mut taken_over) = (Vec::new(), Vec::new());
     // A copy under another name has clients of its own.
-    if saved_name == name {
-        let states = stream::iter(&backup.groups)
-            .map(async |(group, data)| (&group.name, data.ownership(group).await));
-        for (name, ownership) in states.buffered(CONCURRENT_GROUPS_MAX).collect::<Vec<_>>().await {
-            match ownership {
-                Ownership::Serving => {}
-                Ownership::Left(Departure::Standby) => taken_over.push(name.clone()),
-                Ownership::Left(_) | Ownership::Incoming(_) => moved.push(name.clone()),
-            }
-        }
-    }
+    let OtherOwners { mut moved, mut taken_over } =
+        if saved_name == name { OtherOwners::find(backup, until).await? } else { OtherOwners::default() };
     let mut risks = Vec::new();
     if name.is_some() {
         taken_over.append(&mut moved);
@@ -319,17 +312,21 @@ async fn check_omissions(
             moved.join(", ")
         ));
     }
-    let missing: Vec<_> =
-        backup.failed.iter().map(|(group, _)| &group.name).chain(&backup.empty).cloned().collect();
-    if !missing.is_empty() {
+    for (group, why) in &backup.failed {
+        risks.push(format!("leaving out {}: {why}", group.name));
+    }
+    if !backup.empty.is_empty() {
         risks.push(format!(
-            "leaving out {}, which the backup cannot restore at that point",
-            missing.join(", ")
+            "leaving out {}, of which the backup has nothing at that point",
+            backup.empty.join(", ")
         ));
     }
     risks.iter().for_each(|risk| session.note(&format!("warning: {risk}")));
     if !risks.is_empty() && !dry_run {
-        session.confirm("the restore lacks the data that is named above")?;
+        session.confirm(match taken_over.is_empty() {
+            true => "the restore leaves out the keyspaces and logs that are named above",
+            false => "the restore would serve old data beside the cluster that has taken over",
+        })?;
     }
     Ok(moved)
 }
@@ -373,7 +370,7 @@ async fn run(
     };
     let mut backup = select_for(session, from, query).await?;
     let names = (args.keyspace.as_deref(), args.rename.as_deref().or(args.keyspace.as_deref()));
-    let moved = check_omissions(&mut backup, names, mode.dry_run, session).await?;
+    let moved = check_omissions(&mut backup, args.at, names, mode.dry_run, session).await?;
     let operators = backup.operators.take().filter(|_| args.keyspace.is_none() && !args.without_operators);
     let operators = OperatorCopy::new(operators.unwrap_or_default(), session).await?;
     backup.groups.iter_mut().for_each(|(group, _)| group.is_closed |= args.close && !group.is_log);
@@ -558,7 +555,7 @@ pub async fn restore_keyspace_from_backup_with(
             format!("the shard {shard} cannot be restored: {why}; --without-shards leaves the shards out");
         return Err(Error::Usage(UsageError::new(why)));
     }
-    check_omissions(&mut backup, (keyspace, Some(name)), mode.dry_run, session).await?;
+    check_omissions(&mut backup, options.at, (keyspace, Some(name)), mode.dry_run, session).await?;
     let (group, data) = &backup.groups[0];
     if let Some(last) = data.uncertain_until() {
         session.note(&format!(

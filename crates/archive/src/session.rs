@@ -162,6 +162,7 @@ pub enum Event<'a> {
 }
 
 type Callback = Arc<dyn Fn(Event<'_>) + Send + Sync>;
+type Consent = Arc<dyn Fn(&str) -> anyhow::Result<()> + Send + Sync>;
 
 /// Reports the progress of one [`Operation`], and its end when dropped.
 pub struct Progress {
@@ -208,7 +209,7 @@ pub struct Session {
     /// The endpoint that responded last. Calls begin there, so that a failed store delays only one of them.
     preferred: Arc<AtomicUsize>,
     callback: Callback,
-    consent: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+    consent: Consent,
     pub(crate) timeout: Duration,
     pub(crate) has_credentials: bool,
     pub(crate) token_id: Option<u64>,
@@ -244,7 +245,9 @@ impl Session {
             connector,
             preferred: Arc::default(),
             callback: Arc::new(|_| {}),
-            consent: Arc::new(|_| true),
+            consent: Arc::new(|loss| {
+                Err(UsageError::new(format!("{loss}; to accept that, use the command line")).into())
+            }),
             timeout: Duration::from_secs(5),
             has_credentials: false,
             token_id: None,
@@ -275,16 +278,16 @@ impl Session {
         Self { callback: Arc::new(callback), ..self }
     }
 
-    /// Sets the callback that decides whether an operation may omit or lose data. It gets the consequence, after the affected
-    /// keyspaces were named by [`Event::Note`]. By default the operation proceeds.
+    /// Sets the callback that decides whether an operation may omit data, lose data or create a second writer. It gets the
+    /// consequence, and its error ends the operation. The default refuses.
     #[must_use]
-    pub fn on_loss(self, consent: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
+    pub fn on_loss(self, consent: impl Fn(&str) -> anyhow::Result<()> + Send + Sync + 'static) -> Self {
         Self { consent: Arc::new(consent), ..self }
     }
 
     /// Fails unless the caller accepts a loss.
     pub(crate) fn confirm(&self, loss: &str) -> anyhow::Result<()> {
-        if (self.consent)(loss) { Ok(()) } else { Err(UsageError::new(format!("declined: {loss}")).into()) }
+        (self.consent)(loss)
     }
 
     /// Sets the failpoints, for crash tests.

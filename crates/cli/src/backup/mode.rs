@@ -28,7 +28,7 @@ pub(super) struct ModeArgs {
     #[arg(long)]
     dry_run: bool,
 
-    /// Do not ask before keyspaces are left out, or restored although another cluster may serve them
+    /// Continue although keyspaces are left out, or another cluster may serve them; without it, a script stops in those cases
     #[arg(long)]
     pub(super) yes: bool,
 }

@@ -41,12 +41,9 @@ impl Connector for Endpoints {
     }
 }
 
-/// Like [`session`]. On a terminal it asks before an operation omits or loses data, unless `yes` is set.
+/// Like [`session`], with the user's consent to an operation that omits data, loses data or may create a second writer.
 pub(crate) fn asking_session(global: &Global, yes: bool) -> anyhow::Result<Session> {
-    let ask = move |loss: &str| {
-        yes || !consent::can_ask() || consent::have_agreed(&format!("{loss}; continue?"), "").is_ok()
-    };
-    Ok(session(global)?.on_loss(ask))
+    Ok(session(global)?.on_loss(move |loss| consent::require(yes, loss, "nothing is changed")))
 }
 
 /// Returns a session with the endpoints, credentials and timeout of the global flags.

@@ -56,7 +56,7 @@ pub(crate) struct PromoteArgs {
     #[arg(long)]
     force: bool,
 
-    /// Do not ask before keyspaces are omitted, or served without writes that the primary has uploaded
+    /// Accept the losses of --force, including the keyspaces that --dry-run lists; required without a terminal
     #[arg(long, requires = "force")]
     yes: bool,
 
@@ -88,7 +88,7 @@ pub(crate) struct UnfenceArgs {
     #[arg(long)]
     dry_run: bool,
 
-    /// Do not ask for confirmation
+    /// Skip the confirmation prompt; required without a terminal
     #[arg(long)]
     yes: bool,
 
@@ -409,11 +409,7 @@ async fn unfence(args: UnfenceArgs, global: &Global) -> anyhow::Result<()> {
     note(&format!("fenced in history {} of {from}: {what}", fence.history));
     if !args.dry_run {
         let risk = "the primary will serve them again, without the writes that the standby has taken, and their watchers list again";
-        if !args.yes && !consent::can_ask() {
-            return Err(UsageError::new(format!("{risk}; confirm with --yes")).into());
-        } else if !args.yes {
-            consent::have_agreed(&format!("{risk}; continue?"), "the fence stays")?;
-        }
+        consent::require(args.yes, risk, "the fence stays")?;
         pontoon_archive::lift_fence(&from, Some(&fence.history), false).await?;
     }
     global.output.print(&fence, |_| {

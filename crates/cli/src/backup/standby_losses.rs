@@ -1,8 +1,7 @@
-//! Names the data that a forced promotion would lose besides the primary's last writes, and gets the user's consent to that.
+//! Names the data that a forced promotion would lose, and gets the user's consent to that.
 
 use std::collections::BTreeMap;
 
-use pontoon_cluster::UsageError;
 use pontoon_proto::v1::PromotionCheck;
 
 use crate::consent;
@@ -14,13 +13,15 @@ pub(super) struct Losses<'a> {
     names: &'a [String],
     /// Whether the user has consented in advance.
     is_accepted: bool,
+    /// Whether the user has consented to the loss of the primary's last writes.
+    is_force_accepted: bool,
     /// The reason for each keyspace, by name.
     pub(super) known: BTreeMap<String, String>,
 }
 
 impl<'a> Losses<'a> {
     pub(super) fn new(names: &'a [String], is_accepted: bool) -> Self {
-        Self { names, is_accepted, known: BTreeMap::new() }
+        Self { names, is_accepted, is_force_accepted: false, known: BTreeMap::new() }
     }
 
     /// Reports the losses in `check` that are new, and returns the names of their keyspaces. `or_else` describes the consequence
@@ -36,15 +37,17 @@ impl<'a> Losses<'a> {
         for (name, why) in &new {
             note(&format!("warning: keyspace {name} would be omitted, or served with old data: {why}"));
         }
-        if !new.is_empty() && !self.is_accepted {
+        if !new.is_empty() {
             let risk = format!("the promotion would lose the data of the {} keyspaces above", new.len());
-            if !consent::can_ask() {
-                let why =
-                    format!("{risk}; {or_else}; accept that with --yes, or name the keyspaces to promote");
-                return Err(UsageError::new(why).into());
-            }
-            consent::have_agreed(&format!("{risk}; continue?"), or_else)?;
+            consent::require(self.is_accepted, &risk, or_else)?;
+        } else if !self.is_force_accepted {
+            consent::require(
+                self.is_accepted,
+                "a forced promotion loses the writes that the primary has not uploaded",
+                or_else,
+            )?;
         }
+        self.is_force_accepted = true;
         let names = new.keys().cloned().collect();
         self.known.extend(new);
         Ok(names)

@@ -34,7 +34,7 @@ pub(crate) struct MoveArgs {
     /// Cancel although the other cluster is lost; the writes that it took are lost, and watchers list again
     #[arg(long, requires = "cancel")]
     force: bool,
-    /// Do not ask before the keyspace is taken back by force
+    /// Accept the losses of --force; required without a terminal
     #[arg(long, requires = "force")]
     yes: bool,
 }

@@ -1,8 +1,26 @@
-//! Confirmation prompts for destructive commands. They need a terminal.
+//! Confirmation of commands that lose data or may create a second writer. A prompt needs a terminal, so a script must give
+//! `--yes`.
 
 use std::io::{self, BufRead, IsTerminal as _, Write};
 
 use anyhow::{Context as _, bail};
+use pontoon_cluster::UsageError;
+
+/// Obtains the user's consent to `risk`: from `--yes`, or else from a prompt.
+///
+/// # Errors
+/// The user declined, or there is no terminal. `or_else` describes the consequence.
+pub(crate) fn require(yes: bool, risk: &str, or_else: &str) -> anyhow::Result<()> {
+    if yes {
+        return Ok(());
+    }
+    if !can_ask() {
+        bail!(UsageError::new(format!(
+            "{risk}; {or_else}, because there is no terminal; confirm with --yes"
+        )));
+    }
+    have_agreed(&format!("{risk}; continue?"), or_else)
+}
 
 /// Whether a terminal is available for a prompt.
 pub(crate) fn can_ask() -> bool {

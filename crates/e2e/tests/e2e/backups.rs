@@ -3,6 +3,7 @@
 use std::path::Path;
 
 mod backup;
+mod consent;
 mod continuous;
 mod cost;
 mod definitions;

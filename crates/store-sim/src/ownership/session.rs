@@ -28,7 +28,7 @@ pub(super) fn session(cluster: &Arc<Cluster>) -> Session {
     let mut stores: Vec<_> = cluster.site.founders().map(StoreId).collect();
     let first = cluster.site.world.pick(0..stores.len()).unwrap_or_default();
     stores.rotate_left(first);
-    Session::with_connector(Endpoints { cluster: Arc::clone(cluster), stores })
+    Session::with_connector(Endpoints { cluster: Arc::clone(cluster), stores }).on_loss(|_| Ok(()))
 }
 
 struct Endpoints {

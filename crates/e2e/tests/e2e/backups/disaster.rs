@@ -95,7 +95,8 @@ async fn one_damaged_keyspace_does_not_stop_the_restore_of_the_others() {
     let copy = format!("/copies/{}", described["id"].as_str().expect("an id"));
     std::fs::remove_file(&files(dir.as_ref(), &copy)[0]).expect("removed");
     let new = Cluster::start_open(Open::OwnBackup, 1, &[]);
-    let (code, report, error) = new.cli(0).try_json(&["restore", &dir]);
+    new.cli(0).refused(&["restore", &dir], "confirm with --yes");
+    let (code, report, error) = new.cli(0).try_json(&["restore", &dir, "--yes"]);
     assert!(code == Some(1) && error.contains("keyspace a is not restored"), "{error}");
     assert_eq!((&report["failed"][0]["name"], report["failed"].get(1)), (&"a".into(), None));
     for name in ["b", "c"] {

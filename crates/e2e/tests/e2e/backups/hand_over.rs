@@ -47,7 +47,7 @@ async fn a_rewind_that_exceeds_a_log_entry_is_followed_and_moved() {
     primary.kv(0).await.delete_range(addressed(delete, "a")).await.expect("deletes");
     primary.cli(0).done(&["keyspace", "rewind", "a", "--at=22"]);
     until_followed(&standby, "a", write(&primary, "a", "last", "").await.expect("writes"));
-    standby.cli(0).done(&["standby", "promote", "--force"]);
+    standby.cli(0).done(&["standby", "promote", "--force", "--yes"]);
     assert_eq!(count(&standby).await, 2002);
 
     let third = stage.cluster(1, &[]).started();

@@ -216,7 +216,8 @@ async fn a_keyspace_is_taken_back_from_a_lost_cluster_only_by_force() {
         cli.refused(&args(&to, flags), "--cancel --force");
     }
     new.kill(0);
-    cli.done(&args(&to, &["--cancel", "--force"]));
+    cli.refused(&args(&to, &["--cancel", "--force"]), "confirm with --yes");
+    cli.done(&args(&to, &["--cancel", "--force", "--yes"]));
     let served = || async { write(&old, "a", "k", "again").await.map_err(|status| status.to_string()) };
     assert!(retry("a write", served).await > seen);
     assert!(resume(&old, "a", seen).await.compact_revision > seen);

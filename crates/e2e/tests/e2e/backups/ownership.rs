@@ -99,7 +99,10 @@ async fn the_backup_has_a_moved_keyspace_when_the_command_ends() {
         if plan["losses"].is_null() { Ok(()) } else { Err(plan.to_string()) }
     })
     .await;
-    assert_eq!(standby.cli(0).done(&["standby", "promote", "--force"])["forced"], json!(["a", "default"]));
+    assert_eq!(
+        standby.cli(0).done(&["standby", "promote", "--force", "--yes"])["forced"],
+        json!(["a", "default"])
+    );
     assert_eq!(read(&standby, "a", "k").await.expect("reads"), "second");
     assert_eq!(read(&standby, "a", "gone").await.expect("reads"), "");
     assert!(header(&standby).await.raft_term > before.raft_term);
@@ -151,7 +154,7 @@ async fn no_owner_reports_a_lower_term_or_revision_than_an_earlier_one() {
     assert!(code == Some(0) && notes.contains("a is fenced here"), "{notes}");
 
     other.kill(0);
-    home.cli(0).done(&["keyspace", "move", "a", "--to", &to, "--cancel", "--force"]);
+    home.cli(0).done(&["keyspace", "move", "a", "--to", &to, "--cancel", "--force", "--yes"]);
     check("a forced cancellation", &home).await;
     shipped(&stage, &home, ("keyspace", "a"), write(&home, "a", "k", "raised").await.expect("writes")).await;
 

@@ -124,7 +124,7 @@ async fn a_forced_promotion_resets_watchers_and_fences_the_returning_primary() {
     primary.kill(0);
     let cli = standby.cli(0);
     cli.refused(&["standby", "promote", "--wait=1s"], "--force");
-    assert_eq!(cli.done(&["standby", "promote", "--force"])["forced"], json!(["a", "b", "default"]));
+    assert_eq!(cli.done(&["standby", "promote", "--force", "--yes"])["forced"], json!(["a", "b", "default"]));
     assert_eq!(read(&standby, "a", "k").await.expect("reads"), "first");
     assert!(write(&standby, "a", "k", "new").await.expect("writes") > seen);
     assert!(resume(&standby, "a", seen).await.compact_revision > seen);
@@ -406,9 +406,12 @@ async fn a_keyspace_that_has_moved_away_is_promoted_only_by_name() {
     read(primary, "a", "k").await.expect_err("the standby's ownership log lifts no fence of a move");
     new.refused(&["standby", "promote", "--wait=1s"], "has fenced nothing");
     primary.kill(0);
-    assert_eq!(new.done(&["standby", "promote", "--force"])["following"], json!(["a"]));
+    assert_eq!(new.done(&["standby", "promote", "--force", "--yes"])["following"], json!(["a"]));
     read(standby, "a", "k").await.expect_err("the third cluster serves it");
-    assert_eq!(new.done(&["standby", "promote", "a", "--force"])["forced"], json!(["a", "b", "default"]));
+    assert_eq!(
+        new.done(&["standby", "promote", "a", "--force", "--yes"])["forced"],
+        json!(["a", "b", "default"])
+    );
     assert_eq!(read(standby, "a", "k").await.expect("reads"), "first");
 }
 
@@ -429,7 +432,7 @@ async fn a_standby_that_restarts_without_its_bucket_remembers_a_move() {
     let url = stage.server.url("b");
     standby.extra_mut().iter_mut().filter(|flag| **flag == url).for_each(|flag| *flag = proxy.url("b"));
     standby.restart(0);
-    standby.cli(0).try_json(&["standby", "promote", "--force", "--wait=1s"]);
+    standby.cli(0).try_json(&["standby", "promote", "--force", "--yes", "--wait=1s"]);
     until_served(standby, "b").await;
     assert_eq!(row(&standby.cli(0).try_json(&["standby", "status"]).1, "a")["state"], "following");
     read(standby, "a", "k").await.expect_err("the third cluster serves it");
@@ -441,7 +444,7 @@ async fn only_one_of_two_standbys_is_promoted() {
     let other = stage.cluster(1, &["--standby-of", &stage.server.url("b")]).started();
     until_followed(&other, "a", 2);
     primary.kill(0);
-    standby.cli(0).done(&["standby", "promote", "a", "--force"]);
+    standby.cli(0).done(&["standby", "promote", "a", "--force", "--yes"]);
     other.cli(0).refused(&["standby", "promote", "a", "--force"], "another standby");
     write(&other, "a", "k", "split brain").await.expect_err("the other standby takes no writes");
 }
@@ -457,7 +460,7 @@ async fn a_standby_notices_that_its_primary_was_restored() {
     let cli = standby.cli(0);
     cli.refused(&["standby", "promote", "--force"], "has replaced");
     read(&standby, "a", "k").await.expect_err("the old data is not served");
-    cli.done(&["standby", "promote", "--force", "--ignore-newer-history"]);
+    cli.done(&["standby", "promote", "--force", "--yes", "--ignore-newer-history"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

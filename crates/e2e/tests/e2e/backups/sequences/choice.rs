@@ -290,8 +290,8 @@ impl Run {
             (site, name, Effect::Copy(id), may_refuse)
         };
         let line = match (self.one_in(2), name == old_name) {
-            (true, _) => format!("keyspace restore {name} --from={from} --saved-name={old_name}"),
-            (false, true) => format!("restore {from} --keyspace={name}"),
+            (true, _) => format!("keyspace restore {name} --from={from} --saved-name={old_name} --yes"),
+            (false, true) => format!("restore {from} --keyspace={name} --yes"),
             (false, false) => format!("restore {from} --keyspace={old_name} --as={name}"),
         };
         let current_name = if is_gone { self.model.tenants[saved.id].name.as_str() } else { name };
@@ -388,7 +388,7 @@ impl Run {
         {
             self.finish(self.retirement(primary, &name)).await;
         }
-        let flag = if is_forced { " --force" } else { "" };
+        let flag = if is_forced { " --force --yes" } else { "" };
         let name = if only.is_some() { format!(" {}", tenant.name) } else { String::new() };
         let job = Job::new(
             standby,
