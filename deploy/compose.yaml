@@ -21,6 +21,8 @@ x-store: &store
   command:
     - serve
     - --config=/etc/pontoon/pontoon.toml
+    # The backup's key has one copy. A cluster without a backup does not read it.
+    - --encryption-key=/admin/backup.key
     # A store with an empty volume replaces its predecessor.
     - --initial-cluster-state=auto
   environment:

@@ -178,7 +178,7 @@ class Usage:
 
 def clean_environment() -> dict[str, str]:
     """Returns the environment of a measured process, which inherits no settings or credentials."""
-    return {**S3_CREDENTIALS, "PATH": os.environ["PATH"]}
+    return {**S3_CREDENTIALS, "PONTOON_UNENCRYPTED": "true", "PATH": os.environ["PATH"]}
 
 
 @dataclass

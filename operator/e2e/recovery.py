@@ -233,7 +233,7 @@ def ca_bundle(directory: Path, pontoon: Path) -> None:
     hide = 'for path in /etc/ssl /etc/pki; do [ ! -d $path ] || mount -t tmpfs none $path; done; exec "$@"'
     isolated = ["unshare", "--mount", "sh", "-c", hide, "sh", str(pontoon)]
     backup = "s3://backup/https"
-    serve = [*isolated, "serve", f"--data-dir={directory / 'https'}", f"--backup-to={backup}"]
+    serve = [*isolated, "serve", f"--data-dir={directory / 'https'}", f"--backup-to={backup}", "--unencrypted"]
     environment = {"PATH": os.environ["PATH"], **S3_ENVIRONMENT, "AWS_ENDPOINT_URL": "https://127.0.0.1:9443"}
     for variables, advice in [({}, "install ca-certificates, or set SSL_CERT_FILE"), ({"SSL_CERT_FILE": "/missing.pem"}, "/missing.pem")]:
         ended = subprocess.run(serve, env=environment | variables, capture_output=True, text=True, check=False, timeout=TIMEOUT_SECONDS)

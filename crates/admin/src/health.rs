@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use pontoon_cluster::diagnosis::{FENCED_ALARM, MOVED_ALARM, is_nearly_full};
-use pontoon_cluster::internal::{Starts, WorkKind, silent_keyspaces};
+use pontoon_cluster::internal::{KeyRefused, Starts, WorkKind, silent_keyspaces};
 use pontoon_cluster::{dormant, maintenance, now_ms, placement, restart};
 use pontoon_gateway::health::{MetricsPage, resident_bytes};
 use pontoon_gateway::recent::{RecentStats, millis};
@@ -367,6 +367,7 @@ impl AdminService {
             place: work.place,
             behind_ms: millis(work.behind),
             trouble: work.trouble,
+            key_refused: kind == WorkKind::Archive && self.engine.works().details::<KeyRefused>().is_some(),
         });
         reported.collect()
     }

@@ -77,7 +77,7 @@ async fn run(session: &Session, root: &Bucket, options: &BackupOptions) -> anyho
     let cluster = Hex(list_stores.await?.cluster).to_string();
     let groups = select_groups(&options.exclude, session).await?;
     let bucket = open_history(root, &cluster).await?;
-    if root.key_id().is_none() {
+    if root.key_id().is_none() && root.is_directory() {
         session.note("warning: the backup is not encrypted, and holds all keys, values and password hashes; see --encryption-key");
     }
     let earlier = piece::copies(&bucket).map_ok(|(group, piece, bytes)| (group, (piece, bytes)));

@@ -68,7 +68,7 @@ mod startup;
 mod tests;
 
 pub use backup::{BackupOptions, BackupReport, backup};
-pub use continuous::archivist::Archivist;
+pub use continuous::archivist::{Archivist, KeyPolicy};
 pub use error::Error;
 pub use format::catalogue::{Catalogue, GoneGroup, GroupKind, SavedGroup};
 pub use format::history::{History, current_history, histories};

@@ -97,6 +97,12 @@ impl Bucket {
         Self { key: None, ..self.clone().compressed(false) }
     }
 
+    /// Returns a client that encrypts with the key that has this id; `None` if this client lacks that key.
+    #[must_use]
+    pub fn encrypting_with(&self, id: &str) -> Option<Self> {
+        Some(Self { key: Some(self.key.as_ref()?.encrypting_with(id)?), ..self.clone() })
+    }
+
     /// Sets whether new objects are compressed, as `?compression=lz4` in the URL does. Every client reads both kinds.
     #[must_use]
     pub fn compressed(mut self, compresses: bool) -> Self {

@@ -93,6 +93,12 @@ impl Key {
         std::iter::once(self).chain(&self.1).find(|key| key.id() == id)
     }
 
+    /// Returns the same keys, of which the one with this id encrypts.
+    pub(crate) fn encrypting_with(&self, id: &str) -> Option<Self> {
+        let all = std::iter::once(self).chain(&self.1).map(|key| Self(key.0, Vec::new()));
+        Some(Self(self.find(id)?.0, all.collect()))
+    }
+
     fn parse_line(text: &str) -> Option<Self> {
         let key: Vec<u8> = if text.len() == 2 * KEY_BYTES && text.is_ascii() {
             let digits = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).ok();

@@ -41,6 +41,10 @@ pub(crate) struct BackupArgs {
     #[command(flatten)]
     access: Access,
 
+    /// Upload to a bucket in plaintext if there is no --encryption-key
+    #[arg(long)]
+    unencrypted: bool,
+
     /// Log in as this user where a keyspace has authentication enabled; an admin needs none
     #[arg(long, value_name = "NAME:PASSWORD")]
     user: Option<String>,
@@ -52,7 +56,7 @@ pub(crate) struct BackupArgs {
 
 /// Saves a cluster, or inspects a backup.
 pub(super) async fn backup(args: BackupArgs, global: &Global) -> anyhow::Result<()> {
-    let BackupArgs { command, to, access, user, exclude } = args;
+    let BackupArgs { command, to, access, unencrypted, user, exclude } = args;
     let to = match (command, to) {
         (Some(command), None) => return inspect::run(command, access, global).await,
         (None, Some(to)) => to,
@@ -63,6 +67,13 @@ pub(super) async fn backup(args: BackupArgs, global: &Global) -> anyhow::Result<
             .into());
         }
     };
+    if matches!(to, Target::Storage(_)) && !access.has_key() && !unencrypted {
+        return Err(UsageError::new(
+            "a backup to a bucket needs a key, because it holds all keys, values and password hashes; pass --encryption-key FILE \
+             (`openssl rand -hex 32` makes a key), or upload plaintext with --unencrypted",
+        )
+        .into());
+    }
     let to = access.open(to)?;
     let done = pontoon_archive::backup(&session(global)?, &to, &BackupOptions { user, exclude }).await?;
     global.output.print(&done, |d| {

@@ -22,8 +22,11 @@ pub async fn change_batch(node: &Node, batch: &Batch) -> Result<MetaReply, Propo
     propose(node, batch.to_bytes()).await
 }
 
-/// Proposes a change to the cluster version or the maintenance permits, and returns its reply.
-pub(crate) async fn change_control(node: &Node, command: &ControlCommand) -> Result<MetaReply, ProposeError> {
+/// Proposes a change to the cluster version, the maintenance permits or the backup's key, and returns its reply.
+///
+/// # Errors
+/// The proposal fails. It may still take effect.
+pub async fn change_control(node: &Node, command: &ControlCommand) -> Result<MetaReply, ProposeError> {
     propose(node, command.to_bytes()).await
 }
 

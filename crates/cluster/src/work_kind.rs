@@ -11,6 +11,10 @@ pub enum WorkKind {
     Standby,
 }
 
+/// The details of a [`WorkKind::Archive`] that uploads nothing, because the store lacks the backup's current key.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyRefused;
+
 impl WorkKind {
     /// Returns the name under which an operation of this kind is registered.
     #[must_use]

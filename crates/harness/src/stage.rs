@@ -51,10 +51,12 @@ impl Stage {
         newest
     }
 
-    /// Prepares a cluster of `stores` stores without starting it.
+    /// Prepares a cluster of `stores` stores without starting it. Unless it has a key, its backup is not encrypted, so that
+    /// the test can read it.
     pub fn cluster(&self, stores: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::new_open(Open::OwnBackup, stores, flags);
         cluster.environment.extend(self.server.environment());
+        cluster.environment.push(("PONTOON_UNENCRYPTED", "true"));
         cluster
     }
 

@@ -1,5 +1,5 @@
-//! The registry's records of upgrades and maintenance, and the commands that change them. `version.rs` and `permits.rs`
-//! have the rules.
+//! The registry's records of upgrades and maintenance, and the commands that change them. `version.rs`, `permits.rs` and
+//! `backup_keys.rs` have the rules.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +30,28 @@ pub(super) struct Control {
     /// The versions of a managed cluster's state types.
     #[prost(message, optional, tag = "16")]
     pub(super) state_types: Option<StateTypeVersions>,
+    /// The keys of the continuous backup.
+    #[prost(message, optional, tag = "250")]
+    pub(super) backup_keys: Option<BackupKeys>,
+}
+
+/// The ids of the keys of the continuous backup.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct BackupKeys {
+    /// The key that encrypts new objects; empty if they are not encrypted.
+    #[prost(string, tag = "1")]
+    pub current: String,
+    /// The keys that were current before, oldest first.
+    #[prost(string, repeated, tag = "2")]
+    pub retired: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct BackupKeyChange {
+    #[prost(string, tag = "1")]
+    pub(super) replaced: String,
+    #[prost(string, tag = "2")]
+    pub(super) key: String,
 }
 
 /// A version for each state type.
@@ -81,12 +103,12 @@ pub struct Permit {
     pub start: u64,
 }
 
-/// A command that changes the cluster version or the maintenance permits. Each is safe to retry.
+/// A command that changes the cluster version, the maintenance permits or the backup's key. Each is safe to retry.
 #[doc(hidden)]
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ControlCommand {
     /// The tags continue those of [`MetaCommand`](super::MetaCommand), which shares the log.
-    #[prost(oneof = "Step", tags = "100, 101, 102")]
+    #[prost(oneof = "Step", tags = "100, 101, 102, 250")]
     pub(super) step: Option<Step>,
 }
 
@@ -100,6 +122,8 @@ pub(super) enum Step {
     /// Ends the permit with this id.
     #[prost(fixed64, tag = "102")]
     Release(u64),
+    #[prost(message, tag = "250")]
+    ChangeBackupKey(BackupKeyChange),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -2,6 +2,7 @@
 //!
 //! `pontoon-node` replicates it in the meta group (group 0), and re-exports this crate as `pontoon_node::meta`.
 
+mod backup_keys;
 mod batch;
 mod commands;
 mod control;
@@ -64,7 +65,7 @@ pub use version::ClusterVersion;
 /// Items that only Pontoon's own crates use. They are not offered to users, and may change in any release.
 pub mod internal {
     pub use super::batch::Batch;
-    pub use super::control::{Build, Versions};
+    pub use super::control::{BackupKeys, Build, Versions};
     pub use super::online_recovery::RecoveryCommand;
     pub use super::recovery_records::{Decision, OnlineRecovery};
     pub use super::state_types::StateTypeCommand;

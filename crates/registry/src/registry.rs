@@ -150,6 +150,7 @@ impl Registry {
             Step::Finalize(minor) => self.finalize(ClusterVersion::finalized(minor)?),
             Step::Grant(grant) => self.grant(grant),
             Step::Release(id) => self.release(id),
+            Step::ChangeBackupKey(change) => self.change_backup_key(change),
         })
     }
 

@@ -63,6 +63,9 @@ pub(crate) async fn serve(mut config: Config) -> anyhow::Result<()> {
     let signal = stop.child_token();
     shutdown::watch_signals(signal.clone())?;
     let files = Files::claim()?.with_clients_max(config.memory.connections);
+    if let Some(archive) = &config.archive {
+        archive.check_key(config.data_dir_is_new()).await?;
+    }
     placement::resume_rejoin(&config)?;
     let Some(prepared) = signal.run_until_cancelled(Prepared::new(&config)).await else { return Ok(()) };
     let Prepared { listeners, tls, log } = prepared?;
@@ -208,6 +211,7 @@ impl RunningStore {
                 registry: runtime.registry.clone(),
                 cluster: runtime.header.cluster,
                 bucket: archive.bucket.clone(),
+                keys: archive.keys.clone(),
                 keep: archive.keep,
             };
             // The backup hashes, compresses and encrypts objects of many megabytes.

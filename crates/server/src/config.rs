@@ -232,7 +232,7 @@ impl Config {
 
     /// Returns whether the data directory is missing or empty. A non-empty one may still be uninitialised after an interrupted
     /// start; only its header shows that.
-    fn data_dir_is_new(&self) -> bool {
+    pub(crate) fn data_dir_is_new(&self) -> bool {
         match std::fs::read_dir(&self.data_dir) {
             Ok(mut entries) => entries.next().is_none(),
             Err(_) => !self.data_dir.exists(),

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use pontoon_archive::Archivist;
+use pontoon_archive::{Archivist, KeyPolicy};
 use pontoon_cluster::dormant::Positions;
 use pontoon_cluster::placement::CatchUp;
 use pontoon_cluster::runtime::Runtime;
@@ -56,6 +56,7 @@ impl Services {
             registry: registry.clone(),
             cluster: CLUSTER_ID,
             bucket: site.objects.bucket(life),
+            keys: KeyPolicy { allows_unencrypted: true, abandoned: None },
             keep: site.profile.backup_keep,
         };
         if site.cluster == CLUSTER_ID {

@@ -2576,6 +2576,9 @@ pub struct FollowingBackup {
     /// The error that stalls the backup; empty if there is none.
     #[prost(string, tag = "3")]
     pub trouble: ::prost::alloc::string::String,
+    /// The store uploads nothing, because it lacks the backup's current encryption key. `trouble` has the details.
+    #[prost(bool, tag = "250")]
+    pub key_refused: bool,
 }
 /// A standby's check of its own copies. A planned promotion fences no keyspace that fails it.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use pontoon_bucket::{Bucket, BucketError};
+use pontoon_bucket::Bucket;
 use pontoon_cluster::KeyspaceDirectory;
+use pontoon_cluster::internal::KeyRefused;
 use pontoon_kv::Engine;
 use pontoon_measure::works::Work;
 use pontoon_node::Node;
@@ -17,10 +18,13 @@ use tokio::sync::watch;
 use crate::format::history;
 use crate::now_ms;
 use crate::startup::Startup;
+pub use keys::KeyPolicy;
+use keys::NotAdmitted;
 use uploader::Uploader;
 
 mod catalogues;
 mod fencing;
+mod keys;
 mod peers;
 mod segments;
 mod uploader;
@@ -53,6 +57,8 @@ pub struct Archivist {
     pub cluster: u64,
     /// The bucket to which the backup is uploaded.
     pub bucket: Bucket,
+    /// The exceptions from the rule that the store uploads only with the backup's current key.
+    pub keys: KeyPolicy,
     /// The retention of restore points.
     pub keep: Duration,
 }
@@ -90,13 +96,8 @@ impl Archivist {
 
     async fn archive(self, interval: Duration, health: AskHealth) {
         let work = self.engine.works().begin("archive", 0, &self.bucket.place().to_string());
-        if self.bucket.key_id().is_none() {
-            tracing::warn!(
-                "the backup is not encrypted, and holds all keys, values and password hashes; set --encryption-key"
-            );
-        }
         loop {
-            let bucket = self.attach(&work).await;
+            let (bucket, registry) = self.attach(&work).await;
             tracing::info!(place = %bucket.place(), "the groups that this store leads are backed up to object storage");
             self.count_upload(&work);
             let trouble = SharedError::default();
@@ -104,12 +105,12 @@ impl Archivist {
                 () = Uploader::new(&self, bucket.clone(), &work, Arc::clone(&trouble), interval).run() => {}
                 () = self.maintain_catalogues(&bucket, &work, &trouble) => {}
                 () = self.serve_standby(&bucket, &work, &health) => {}
-                () = self.until_emptied(&bucket) => {}
+                () = self.until_key_changes(&bucket, registry) => tracing::info!("the backup's key has changed"),
+                () = self.until_emptied(&bucket) => tracing::error!(
+                    place = %bucket.place(),
+                    "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
+                ),
             }
-            tracing::error!(
-                place = %bucket.place(),
-                "objects of the backup were deleted from the bucket, and restore points may be lost; uploading what is missing"
-            );
         }
     }
 
@@ -128,25 +129,35 @@ impl Archivist {
         });
     }
 
-    /// Finds this cluster's history (its backup directory in the bucket). Waits until the leader of the
-    /// registry's Raft group has created it.
-    async fn attach(&self, work: &Work) -> Bucket {
+    /// Finds this cluster's history (its backup directory in the bucket). Waits until the store may upload, and the leader of
+    /// the registry's Raft group has created the history. Also returns the registry by which the key was chosen.
+    async fn attach(&self, work: &Work) -> (Bucket, Arc<Registry>) {
         let (mut logged, mut startup) = (String::new(), Startup::new(work));
         loop {
-            let registry = Arc::clone(&self.registry.borrow());
-            let (own, leads) = (self.node.identity().lineage, self.node.leads(META_GROUP));
             let attached = async {
-                let bucket = history::attach(&self.bucket, self.cluster, &registry, own, leads).await?;
+                // The local registry may lack the latest key. Without a quorum, the store can only continue a history.
+                let is_current = self.node.read_barrier(META_GROUP).await.is_ok();
+                let registry = Arc::clone(&self.registry.borrow());
+                let (own, may_begin) =
+                    (self.node.identity().lineage, is_current && self.node.leads(META_GROUP));
+                let root = self.admit(&registry).await?;
+                let bucket = history::attach(&root, self.cluster, &registry, own, may_begin).await?;
                 if bucket.is_some() {
-                    history::warn_earlier_builds(&self.bucket).await?;
+                    history::warn_earlier_builds(&root).await?;
                 }
-                Ok::<_, BucketError>(bucket)
+                Ok::<_, NotAdmitted>(bucket.map(|bucket| (bucket, registry)))
             };
-            let trouble = match startup.attempt(attached).await {
-                Ok(Some(bucket)) => {
+            let attached = startup.attempt(attached).await;
+            if matches!(attached, Err(NotAdmitted::Refused(_))) {
+                work.details(KeyRefused);
+            } else if self.engine.works().details::<KeyRefused>().is_some() {
+                work.details(());
+            }
+            let trouble = match attached {
+                Ok(Some(attached)) => {
                     work.trouble("");
                     work.behind(Duration::ZERO);
-                    return bucket;
+                    return attached;
                 }
                 Ok(None) => "waiting for the leader of the registry to create the history".to_owned(),
                 Err(error) => error.to_string(),

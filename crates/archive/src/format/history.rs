@@ -64,6 +64,10 @@ impl History {
         lineages.iter().any(|lineage| self.lineages.contains(&format!("{lineage:016x}")))
     }
 
+    fn belongs_to(&self, cluster: &str, lineages: &BTreeSet<String>) -> bool {
+        [cluster, UNKNOWN_CLUSTER].contains(&self.cluster.as_str()) && !self.lineages.is_disjoint(lineages)
+    }
+
     pub(crate) fn with_key(self, key: String) -> Self {
         Self { key: Some(key), ..self }
     }
@@ -163,11 +167,20 @@ async fn find(
     cluster: &str,
     lineages: &BTreeSet<String>,
 ) -> Result<Option<History>, BucketError> {
-    Ok(histories(bucket).await?.into_iter().find(|history| {
-        [cluster, UNKNOWN_CLUSTER].contains(&history.cluster.as_str())
-            && bucket.has_key(history.key.as_deref())
-            && !history.lineages.is_disjoint(lineages)
-    }))
+    let mut all = histories(bucket).await?.into_iter();
+    Ok(all.find(|history| history.belongs_to(cluster, lineages) && bucket.has_key(history.key.as_deref())))
+}
+
+/// Returns the id of the key of this cluster's newest encrypted history. `own` is the random id of this store's data directory.
+pub(crate) async fn newest_key(
+    bucket: &Bucket,
+    cluster: u64,
+    registry: &Registry,
+    own: u64,
+) -> Result<Option<String>, BucketError> {
+    let (lineages, cluster) = (known(registry, own), format!("{cluster:016x}"));
+    let newest_first = histories(bucket).await?.into_iter().rev();
+    Ok(newest_first.filter(|history| history.belongs_to(&cluster, &lineages)).find_map(|history| history.key))
 }
 
 /// Returns the name of the history that the running cluster with this id and registry writes to, if it has begun one.

@@ -55,6 +55,10 @@ impl Access {
         }
     }
 
+    pub(super) fn has_key(&self) -> bool {
+        self.encryption_key.is_some()
+    }
+
     fn key(&self) -> Result<Option<Key>, UsageError> {
         let key = self.encryption_key.as_deref().map(Key::load).transpose();
         key.map_err(|error| UsageError::new(format!("--encryption-key: {error}")))

@@ -6,7 +6,8 @@
 //! DIR/admin/         pontoon.toml ca.pem admin.pem admin.key
 //! ```
 //!
-//! With a backup, the stores and the admin also have `backup.key`. Later runs take the stores, the host names and the lifetime from these files (`existing.rs`).
+//! With a backup, the admin also has `backup.key`. Later runs take the stores, the host names and the lifetime from these files
+//! (`existing.rs`).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -464,7 +465,7 @@ struct Written {
     /// The running stores whose configuration has changed.
     updated_stores: Vec<WrittenStore>,
     has_backup: bool,
-    /// The admin's copy of the backup's encryption key.
+    /// The backup's encryption key.
     backup_key: Option<PathBuf>,
 }
 
@@ -474,6 +475,8 @@ struct WrittenStore {
     client: HostPort,
     dir: PathBuf,
     install_dir: PathBuf,
+    /// Whether the store is new to the backup, so that `backup_key` must be installed with its files.
+    needs_backup_key: bool,
 }
 
 /// Writes the files. The caller has applied a step of `--rotate-ca`.
@@ -493,7 +496,7 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         dropped_hosts: &args.drop_san,
         lifetime: args.valid_for.or_else(earlier_lifetime).unwrap_or(LIFETIME_DEFAULT),
     };
-    let mut updated = Vec::new();
+    let (mut updated, mut given_key) = (Vec::new(), Vec::new());
     if args.add {
         setup.write_store_certificates()?;
         setup.write_store_configs(others, args.open_metrics)?;
@@ -511,7 +514,8 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         all.iter().any(|store| existing::setting(&setup.config(store), "backup_to").is_some())
     } else {
         let changed = setup.configure_backup(&all, args.backup_to.as_deref())?;
-        updated.extend(changed.iter().flatten().copied());
+        updated.extend(changed.iter().flatten().map(|(store, _)| *store));
+        given_key.extend(changed.iter().flatten().filter_map(|(store, is_given)| is_given.then_some(*store)));
         changed.is_some()
     };
     let is_among = |stores: &[&StoreSpec], store: &StoreSpec| stores.iter().any(|it| it.name == store.name);
@@ -526,6 +530,7 @@ fn write_files(args: &InitArgs, dir: &Path, others: &[StoreSpec]) -> anyhow::Res
         client: store.client.clone(),
         dir: Setup::store_dir(dir, &store.name),
         install_dir: setup.install_dir(store),
+        needs_backup_key: is_among(&given_key, store),
     };
     Ok(Written {
         ca_dir: dir.join("ca"),
@@ -564,7 +569,13 @@ fn next_steps(args: &InitArgs, dir: &Path, written: &Written) -> String {
     }
     let step = |store: &WrittenStore, last: &str| {
         let (from, to) = (store.dir.display(), store.install_dir.display());
-        let copy = format!("copy {from}/* to {to} on {}; ", store.client.host());
+        let key = match &written.backup_key {
+            Some(key) if store.needs_backup_key => format!(" and {}", key.display()),
+            // Releases before 0.5 wrote this copy, which a rotation of the key may have left behind.
+            _ if store.dir.join(backup::KEY).exists() => format!(" except {}", backup::KEY),
+            _ => String::new(),
+        };
+        let copy = format!("copy {from}/*{key} to {to} on {}; ", store.client.host());
         format!("  {}: {}{last}\n", store.name, if store.dir == store.install_dir { "" } else { &copy })
     };
     let start = |store: &WrittenStore| match args.renews() {

@@ -210,9 +210,15 @@ fn fenced(facts: &Facts<'_>) -> Option<Problem> {
     (!stores.is_empty()).then(|| Problem::new("keyspaces-fenced", Severity::Down, what, next).at(stores))
 }
 
-/// Reports a continuous backup that lags, so that a restore would miss recent writes of the groups that this store leads.
+/// Reports a continuous backup that lags or lacks its key, so that a restore would miss recent writes of the groups that this store leads.
 fn behind(report: &StoreHealth, backup: &FollowingBackup) -> Option<Problem> {
-    let (name, FollowingBackup { place, behind_ms, trouble }) = (&report.name, backup);
+    let (name, FollowingBackup { place, behind_ms, trouble, key_refused, .. }) = (&report.name, backup);
+    if *key_refused {
+        let what = format!("{name} uploads nothing to the backup in {place}: {trouble}");
+        let next =
+            format!("correct the encryption key of {name}, and restart it: the backup then catches up");
+        return Some(Problem::new("backup-key-refused", Severity::Risk, what, next).at([name]));
+    }
     if *behind_ms < BACKUP_BEHIND_MS {
         return None;
     }

@@ -11,6 +11,7 @@ mod disaster;
 mod etcd_migration;
 mod formats;
 mod hand_over;
+mod keys;
 pub(crate) mod killed_restore;
 mod migration;
 mod model;

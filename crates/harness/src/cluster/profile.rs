@@ -107,6 +107,7 @@ impl Profile {
             ("PONTOON_CORS", "none"),
             ("PONTOON_AUTO_COMPACTION_RETENTION", "3s"),
             ("PONTOON_BACKUP_INTERVAL", "500ms"),
+            ("PONTOON_UNENCRYPTED", "true"),
         ]);
         self.pass_bucket_access(command);
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use pontoon_archive::{KeyPolicy, histories};
 use pontoon_bucket::{Bucket, BucketUrl, Key};
 use pontoon_cli::units;
 use pontoon_cluster::UsageError;
@@ -12,7 +13,7 @@ use pontoon_cluster::UsageError;
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Continuous backup")]
 pub(crate) struct ArchiveArgs {
-    /// Upload every change to object storage: s3://BUCKET/PREFIX (also gs://, az://)
+    /// Upload every change to object storage: s3://BUCKET/PREFIX (also gs://, az://); needs --encryption-key or --unencrypted
     #[arg(long, value_name = "URL")]
     pub(crate) backup_to: Option<BucketUrl>,
 
@@ -28,6 +29,14 @@ pub(crate) struct ArchiveArgs {
     /// decrypt
     #[arg(long, value_name = "FILE")]
     pub(crate) encryption_key: Option<PathBuf>,
+
+    /// Upload the backup in plaintext if there is no --encryption-key; an encrypted backup still needs its key
+    #[arg(long)]
+    pub(crate) unencrypted: bool,
+
+    /// Replace the backup's key although it is lost, and begin a new history; `pontoon status` shows the key's id
+    #[arg(long, value_name = "ID")]
+    pub(crate) abandon_key: Option<String>,
 
     /// The former name of --encryption-key. It is a flag of its own, so that its variable and its setting keep working.
     #[arg(long, value_name = "FILE", hide = true)]
@@ -54,8 +63,28 @@ fn interval(text: &str) -> Result<Duration, String> {
 #[derive(Clone, Debug)]
 pub(crate) struct Archive {
     pub(crate) bucket: Bucket,
+    pub(crate) keys: KeyPolicy,
     pub(crate) keep: Duration,
     pub(crate) interval: Duration,
+}
+
+impl Archive {
+    /// Refuses a backup that has neither a key nor `--unencrypted`. A store that has data and has lost the key of an encrypted
+    /// backup may start: it serves its replicas, uploads nothing, and `pontoon status` names the key.
+    pub(crate) async fn check_key(&self, is_new_store: bool) -> Result<(), UsageError> {
+        let is_encrypted =
+            async || histories(&self.bucket).await.is_ok_and(|all| all.iter().any(|it| it.key.is_some()));
+        if self.bucket.key_id().is_some()
+            || self.keys.allows_unencrypted
+            || (!is_new_store && is_encrypted().await)
+        {
+            return Ok(());
+        }
+        Err(UsageError::new(
+            "--backup-to needs a key, because the backup holds all keys, values and password hashes; set --encryption-key FILE \
+             (`openssl rand -hex 32` makes a key), or upload plaintext with --unencrypted or PONTOON_UNENCRYPTED=true",
+        ))
+    }
 }
 
 /// The backup that a standby follows.
@@ -100,6 +129,7 @@ pub(crate) fn archive(args: &ArchiveArgs) -> Result<Option<Archive>, UsageError>
     };
     Ok(Some(Archive {
         bucket: args.open("--backup-to", place)?,
+        keys: KeyPolicy { allows_unencrypted: args.unencrypted, abandoned: args.abandon_key.clone() },
         keep: args.backup_keep,
         interval: args.backup_interval,
     }))

@@ -32,6 +32,8 @@ impl Launcher {
         let mut command = Command::from(child_command(program)?);
         command.current_dir(&self.dir);
         command.env_clear().envs(self.bucket_credentials).env("AWS_EC2_METADATA_DISABLED", "true");
+        // Earlier releases would reject the flag. A backup that has a key is still encrypted.
+        command.env("PONTOON_UNENCRYPTED", "true");
         command.env("TMPDIR", &self.dir).stdin(Stdio::null()).kill_on_drop(true);
         // Start the process in its own process group. If it shared this one and that group were orphaned, as
         // when the shell exits, the kernel would send SIGHUP to a stopped store.

@@ -1,6 +1,7 @@
-//! `pontoon init --backup-to`: gives all stores the same bucket and encryption key, and the admin that key.
-
-use std::path::PathBuf;
+//! `pontoon init --backup-to`: gives all stores the same bucket and encryption key.
+//!
+//! The key has one copy, in the admin's directory. A copy among a store's files would replace a rotated key whenever the
+//! operator installs renewed certificates.
 
 use pontoon_bucket::BucketUrl;
 use pontoon_cluster::random_u64;
@@ -12,8 +13,8 @@ use crate::setup::{config_file, existing};
 /// The name of the file with the encryption key.
 pub(super) const KEY: &str = "backup.key";
 /// The settings that a new store takes from the others.
-const SHARED_SETTINGS: [&str; 5] =
-    ["backup_to", "backup_keep", "backup_interval", "encryption_key", "backup_key"];
+const SHARED_SETTINGS: [&str; 6] =
+    ["backup_to", "backup_keep", "backup_interval", "encryption_key", "backup_key", "unencrypted"];
 
 /// Validates a bucket's URL. The text is kept, because `BucketUrl` is displayed without its options.
 pub(super) fn url(text: &str) -> Result<String, String> {
@@ -25,57 +26,53 @@ pub(super) fn url(text: &str) -> Result<String, String> {
 
 impl Setup<'_> {
     /// Configures the backup of the stores `all`: to `url`, or else as that of the first store that has one. An existing key is
-    /// never replaced, because the backup would be lost with it. Returns the stores whose files have changed, or `None` if the
-    /// cluster has no backup.
+    /// never replaced, because the backup would be lost with it. Returns the stores whose files have changed, each with
+    /// whether it has just been given the key; `None` if the cluster has no backup.
     pub(super) fn configure_backup<'s>(
         &self,
         all: &'s [StoreSpec],
         url: Option<&str>,
-    ) -> anyhow::Result<Option<Vec<&'s StoreSpec>>> {
+    ) -> anyhow::Result<Option<Vec<(&'s StoreSpec, bool)>>> {
         let earlier = |key: &str| all.iter().find_map(|store| existing::setting(&self.config(store), key));
         if url.is_none() && earlier("backup_to").is_none() {
             return Ok(None);
         }
-        let admin = Self::admin_dir(self.dir);
-        let key_of = |store: &StoreSpec| Self::store_dir(self.dir, &store.name).join(KEY);
-        let copies: Vec<PathBuf> = std::iter::once(admin.join(KEY)).chain(all.iter().map(key_of)).collect();
-        let key = match copies.iter().find(|copy| copy.exists()) {
-            Some(copy) => Some(read(copy)?),
-            // The user has set up the backup, with a key elsewhere or without one.
-            None if ["backup_to", "encryption_key", "backup_key"]
-                .into_iter()
-                .any(|key| earlier(key).is_some()) =>
-            {
-                None
+        let key = Self::admin_dir(self.dir).join(KEY);
+        if !key.exists() {
+            // Releases before 0.5 gave each store a copy.
+            let mut copies = all.iter().map(|store| Self::store_dir(self.dir, &store.name).join(KEY));
+            let has_chosen = ["encryption_key", "backup_key"].into_iter().any(|name| earlier(name).is_some())
+                || earlier("unencrypted") == Some(true.into());
+            if let Some(copy) = copies.find(|copy| copy.exists()) {
+                write(&key, &read(&copy)?)?;
+            } else if url.is_some() && !has_chosen {
+                let words = (0..4).map(|_| Ok(format!("{:016x}", random_u64()?)));
+                write(&key, &(words.collect::<anyhow::Result<String>>()? + "\n"))?;
             }
-            None => Some(
-                (0..4).map(|_| Ok(format!("{:016x}", random_u64()?))).collect::<anyhow::Result<String>>()?
-                    + "\n",
-            ),
-        };
-        if let Some(key) = &key {
-            copies.iter().filter(|copy| !copy.exists()).try_for_each(|copy| write(copy, key))?;
-            let config = admin.join(CONFIG);
-            if config.exists() && existing::setting(&config, "encryption_key").is_none() {
-                config_file::set(&config, &[("encryption_key", quoted(KEY))])?;
-            }
+        }
+        let admin = key.with_file_name(CONFIG);
+        if key.exists() && admin.exists() && existing::setting(&admin, "encryption_key").is_none() {
+            config_file::set(&admin, &[("encryption_key", quoted(KEY))])?;
         }
         let mut changed = Vec::new();
         for store in all {
             let (config, mut settings) = (self.config(store), Vec::new());
             for name in SHARED_SETTINGS.into_iter().filter(|name| existing::setting(&config, name).is_none())
             {
-                let is_own_key = name == "encryption_key" && key.is_some();
-                let value = if is_own_key {
-                    Some(quoted(self.install_dir(store).join(KEY).display()))
-                } else {
-                    earlier(name)
+                let value = match name {
+                    "encryption_key" if !key.exists() => earlier(name),
+                    "encryption_key" if store.client.is_loopback() => Some(quoted(key.display())),
+                    "encryption_key" => Some(quoted(self.install_dir(store).join(KEY).display())),
+                    _ => earlier(name),
                 };
                 settings.extend(value.map(|value| (name, value)));
             }
             settings.extend(url.map(|url| ("backup_to", quoted(url))));
             if config_file::set(&config, &settings)? {
-                changed.push(store);
+                changed.push((
+                    store,
+                    key.exists() && settings.iter().any(|(name, _)| *name == "encryption_key"),
+                ));
             }
         }
         Ok(Some(changed))

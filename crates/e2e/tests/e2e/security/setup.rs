@@ -78,9 +78,12 @@ fn a_backup_is_added_later_and_reaches_new_stores_with_the_same_key() {
     let files = Files::new();
     assert!(files.init().run(&["n1=10.0.0.1", "n2=10.0.0.2"]).contains("has no backup"));
     let url = "s3://bucket/prefix?region=eu-west-1";
-    assert!(files.init().run(&["--backup-to", url]).contains("store permit n2"));
+    let copies_key = |steps: &str| steps.matches("/admin/backup.key to /etc/pontoon").count();
+    let steps = files.init().run(&["--backup-to", url]);
+    assert!(steps.contains("store permit n2") && copies_key(&steps) == 2, "{steps}");
     let key = files.read("admin/backup.key");
-    assert!(!files.init().run(&["--add", "n3=10.0.0.3"]).contains("has no backup"));
+    let steps = files.init().run(&["--add", "n3=10.0.0.3"]);
+    assert!(!steps.contains("has no backup") && copies_key(&steps) == 1, "{steps}");
     assert!(files.init().run(&["--backup-to", url]).contains("up to date"));
     for store in ["n1", "n2", "n3"] {
         let config = files.read(&format!("stores/{store}/pontoon.toml"));
@@ -92,8 +95,13 @@ fn a_backup_is_added_later_and_reaches_new_stores_with_the_same_key() {
         ] {
             assert!(config.lines().any(|it| it == line), "{line}: {config}");
         }
-        assert_eq!(files.read(&format!("stores/{store}/backup.key")), key);
     }
+    // The files of a renewal replace no key that was rotated on the stores' machines.
+    assert!(!files.init().run(&["--renew"]).contains("backup.key"));
+    assert_eq!(pontoon_harness::files(files.0.path(), "backup.key"), [files.path("admin/backup.key")]);
+    assert_eq!(files.read("admin/backup.key"), key);
+    std::fs::write(files.path("stores/n1/backup.key"), key).expect("written as by release 0.4");
+    assert!(files.init().run(&["--renew"]).contains("n1/* except backup.key"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -257,6 +257,7 @@ fn secure_pontoon(cluster: &mut Cluster, dir: &Path, bucket: &Server) {
             format!("--advertise-client={}", store.client_address()),
             format!("--metrics-listen=127.0.0.1:{}", free_ports(1)[0]),
             format!("--backup-to={}", bucket.url("benchmark")),
+            "--unencrypted".to_owned(),
         ]);
     }
 }
