@@ -10,7 +10,10 @@
 //! | `sequences/operator.rs` | runs a command, follows its advice, and updates the model |
 //! | `sequences/clients.rs` | the tenants' writes |
 //! | `sequences/checks.rs` | compares the clusters with the model |
+//! | `sequences/minorities.rs` | sequences on five stores, of which a minority is paused or cut off |
 //! | `sequences/revocations.rs` | fixed sequences in which a former owner revokes certificates |
+
+use std::ops::Range;
 
 use pontoon_harness::Random;
 use pontoon_testing::variant;
@@ -23,6 +26,7 @@ use self::sites::Sites;
 mod checks;
 mod choice;
 mod clients;
+mod minorities;
 mod model;
 mod operator;
 mod revocations;
@@ -76,11 +80,16 @@ async fn run(seed: u64) {
     run.check(&Vec::from_iter(0..run.model.tenants.len())).await;
 }
 
+/// Returns the seeds to run. The long variant of a test has `long` of them.
+fn seeds(long: u64) -> Range<u64> {
+    let first = setting("PONTOON_SEED", 1);
+    let default_count = if std::env::var_os("PONTOON_SEED").is_some() { 1 } else { variant(1, long) };
+    first..first + setting("PONTOON_SEEDS", default_count)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn tenants_survive_random_sequences_of_commands() {
-    let first = setting("PONTOON_SEED", 1);
-    let default_count = if std::env::var_os("PONTOON_SEED").is_some() { 1 } else { variant(1, 10) };
-    for seed in first..first + setting("PONTOON_SEEDS", default_count) {
+    for seed in seeds(10) {
         Box::pin(run(seed)).await;
     }
 }

@@ -22,8 +22,15 @@ pub(super) type Site = usize;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Interruption {
     Failpoint(CrashPoint),
-    KillCommand { delay: u32 },
-    KillStore { site: Site, delay: u32 },
+    KillCommand {
+        delay: u32,
+    },
+    KillStore {
+        site: Site,
+        delay: u32,
+    },
+    /// Kills a command that still waits after this time.
+    GiveUp(Duration),
 }
 
 /// The result of a command.
@@ -62,6 +69,15 @@ pub(super) struct Sites {
 impl Sites {
     /// Starts the clusters 0 and 1, and cluster 2 as the standby of cluster 0.
     pub(super) fn start(seed: Option<u64>, stores: usize, is_finalized: bool) -> Self {
+        let mut sites = Self::without_clusters(seed, stores, is_finalized);
+        sites.note(format!("stores in each cluster: {stores}; finalized: {is_finalized}"));
+        for (site, primary) in [(0, None), (1, None), (2, Some(0))] {
+            sites.add(site, primary);
+        }
+        sites
+    }
+
+    pub(super) fn without_clusters(seed: Option<u64>, stores: usize, is_finalized: bool) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         let mut store_flags = Vec::from(
             [
@@ -82,7 +98,7 @@ impl Sites {
             store_flags.extend(files.map(|(flag, file)| format!("--{side}-{flag}={}", file.display())));
             (authority, ca)
         });
-        let mut sites = Self {
+        Self {
             clusters: BTreeMap::new(),
             admins: BTreeMap::new(),
             entry: 0,
@@ -96,20 +112,28 @@ impl Sites {
             transcript: RefCell::default(),
             stage: Stage::new(),
             directory,
-        };
-        sites.note(format!("stores in each cluster: {stores}; finalized: {is_finalized}"));
-        for (site, primary) in [(0, None), (1, None), (2, Some(0))] {
-            sites.add(site, primary);
         }
-        sites
+    }
+
+    pub(super) fn backup_url(&self, site: Site) -> String {
+        self.stage.server.url(&format!("cluster-{site}"))
+    }
+
+    /// Adds a cluster of `stores` stores, which the caller starts.
+    pub(super) fn prepare(&mut self, site: Site, stores: usize, standby_of: Option<Site>) -> &mut Cluster {
+        let url = |site: Site| self.backup_url(site);
+        let mut cluster = self.stage.cluster(stores, &[&format!("--backup-to={}", url(site))]);
+        cluster.extra_mut().extend(standby_of.map(|primary| format!("--standby-of={}", url(primary))));
+        cluster.extra_mut().extend(self.store_flags.iter().cloned());
+        self.clusters.entry(site).or_insert(cluster)
+    }
+
+    pub(super) fn cluster(&mut self, site: Site) -> &mut Cluster {
+        self.clusters.get_mut(&site).expect("it is known")
     }
 
     pub(super) fn add(&mut self, site: Site, standby_of: Option<Site>) {
-        let url = |site: Site| self.stage.server.url(&format!("cluster-{site}"));
-        let mut cluster = self.stage.cluster(self.stores, &[&format!("--backup-to={}", url(site))]);
-        cluster.extra_mut().extend(standby_of.map(|primary| format!("--standby-of={}", url(primary))));
-        cluster.extra_mut().extend(self.store_flags.iter().cloned());
-        self.clusters.insert(site, cluster.started());
+        self.prepare(site, self.stores, standby_of).restart_all();
         self.note(format!(
             "[{site}] starts{}",
             standby_of.map_or_else(String::new, |it| format!(" as a standby of {it}"))
@@ -171,10 +195,22 @@ impl Sites {
     }
 
     pub(super) fn client(&self, site: Site, certificate: &Certificate) -> KvClient<Channel> {
+        KvClient::new(self.channel(site, self.entry, certificate)).max_decoding_message_size(usize::MAX)
+    }
+
+    pub(super) fn channel(&self, site: Site, store: usize, certificate: &Certificate) -> Channel {
         let tls = ClientTls::load(self.ca.clone(), Some(certificate.clone())).expect("usable files");
-        let url = format!("http://{}", self.clusters[&site].endpoint(self.entry));
-        let endpoint = Endpoint::from_shared(url).expect("an address");
-        KvClient::new(pontoon_tls::lazy_channel(&endpoint, Some(tls))).max_decoding_message_size(usize::MAX)
+        let url = format!("http://{}", self.clusters[&site].endpoint(store));
+        pontoon_tls::lazy_channel(&Endpoint::from_shared(url).expect("an address"), Some(tls))
+    }
+
+    pub(super) fn admin_channel(&self, site: Site, store: usize) -> Channel {
+        self.channel(site, store, &self.admin)
+    }
+
+    /// Signs a certificate with the shared CA that is bound to no keyspace.
+    pub(super) fn sign_operator(&self, name: &str) -> Certificate {
+        self.authority.issue(self.directory.path(), name, &[])
     }
 
     pub(super) fn admin(&self, site: Site) -> KvClient<Channel> {
@@ -186,6 +222,7 @@ impl Sites {
         let files = [("cacert", &self.ca), ("cert", &self.admin.chain), ("key", &self.admin.key)];
         Cli::at(&self.endpoints(site))
             .with_flags(files.map(|(flag, file)| format!("--{flag}={}", file.display())))
+            .with_environment(self.stage.server.environment())
     }
 
     /// Returns the names and ids of a cluster's keyspaces.
@@ -237,6 +274,7 @@ impl Sites {
             Some(Interruption::KillCommand { delay }) => {
                 is_killed = process.wait(usual * delay / 100).is_none();
             }
+            Some(Interruption::GiveUp(limit)) => is_killed = process.wait(limit).is_none(),
             Some(Interruption::KillStore { site, delay }) => {
                 process.wait(usual * delay / 100);
                 self.kill(site, self.entry);
@@ -285,7 +323,8 @@ impl Drop for Sites {
                 self.transcript.borrow().join("\n")
             );
             if let Some(seed) = self.seed {
-                eprintln!("--- repeat with: PONTOON_SEED={seed} cargo test -p pontoon-e2e random_sequences");
+                let test = std::thread::current().name().unwrap_or_default().to_owned();
+                eprintln!("--- repeat with: PONTOON_SEED={seed} cargo test -p pontoon-e2e {test}");
             }
         }
     }
