@@ -47,7 +47,7 @@ fn reaching(http: Connector, place: &BucketUrl, endpoint: Option<&str>) -> Resul
 }
 
 fn s3(place: &BucketUrl, env: &Env<'_>, http: Connector) -> Result<Arc<dyn ObjectStore>, BucketError> {
-    let profile = Profile::load(env);
+    let profile = Profile::load(env).map_err(|why| BucketError::new(place, why))?;
     let setting = |names: &[&str], setting: &str| {
         names.iter().find_map(|name| env(name)).or_else(|| profile.get(setting).map(str::to_owned))
     };
@@ -203,10 +203,13 @@ impl CredentialProvider for FromFiles {
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let env =
             |name: &str| self.known.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone());
-        of_profile(&Profile::load(&env)).map(Arc::new).ok_or_else(|| object_store::Error::Generic {
-            store: "S3",
-            source: "the AWS credentials file has no credentials any more".into(),
-        })
+        let credential = Profile::load(&env).and_then(|profile| {
+            of_profile(&profile)
+                .ok_or_else(|| "the AWS credentials file has no credentials any more".to_owned())
+        });
+        credential
+            .map(Arc::new)
+            .map_err(|why| object_store::Error::Generic { store: "S3", source: why.into() })
     }
 }
 

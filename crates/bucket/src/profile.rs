@@ -1,6 +1,7 @@
 //! Reads the AWS profile files, `~/.aws/credentials` and `~/.aws/config`.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use crate::Env;
@@ -14,28 +15,37 @@ pub(crate) struct Profile {
 
 impl Profile {
     /// Reads the profile that the environment names, or `default`. A missing file counts as empty.
-    pub(crate) fn load(env: &Env<'_>) -> Self {
+    ///
+    /// # Errors
+    /// A file exists, and cannot be read. It may name another endpoint or region than the defaults.
+    pub(crate) fn load(env: &Env<'_>) -> Result<Self, String> {
         let name = ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"]
             .into_iter()
             .find_map(|name| env(name).filter(|it| !it.is_empty()));
         let name = name.unwrap_or_else(|| "default".into());
-        let file = |variable: &str, usual: &str| {
+        let read = |variable: &str, usual: &str| {
             let named = env(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
-            named.or_else(|| Some(PathBuf::from(env("HOME")?).join(".aws").join(usual)))
+            // A service often cannot enter its home directory, and then has no file there.
+            let at_home =
+                || Some(PathBuf::from(env("HOME")?).join(".aws").join(usual)).filter(|path| path.exists());
+            let Some(path) = named.or_else(at_home) else { return Ok(None) };
+            match pontoon_platform::text::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+                read => read.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display())),
+            }
         };
-        let read = |path: Option<PathBuf>| path.and_then(|path| std::fs::read_to_string(path).ok());
         let mut settings = BTreeMap::new();
-        if let Some(text) = read(file("AWS_CONFIG_FILE", "config")) {
+        if let Some(text) = read("AWS_CONFIG_FILE", "config")? {
             // In the config file, a section is named `profile NAME`. Only `default` may also go without that prefix.
             if name == "default" {
                 settings.extend(section_of(&text, &name));
             }
             settings.extend(section_of(&text, &format!("profile {name}")));
         }
-        if let Some(text) = read(file("AWS_SHARED_CREDENTIALS_FILE", "credentials")) {
+        if let Some(text) = read("AWS_SHARED_CREDENTIALS_FILE", "credentials")? {
             settings.extend(section_of(&text, &name));
         }
-        Self { name, settings }
+        Ok(Self { name, settings })
     }
 
     pub(crate) fn get(&self, setting: &str) -> Option<&str> {
@@ -48,7 +58,7 @@ impl Profile {
 fn section_of(text: &str, wanted: &str) -> BTreeMap<String, String> {
     let (mut inside, mut setting_indent) = (false, None);
     let mut settings = BTreeMap::new();
-    for line in text.trim_start_matches('\u{feff}').lines() {
+    for line in text.lines() {
         let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
         if line.starts_with(['#', ';']) || setting_indent.is_some_and(|outer| indent > outer) {
             continue;
@@ -86,7 +96,7 @@ mod tests {
                 "AWS_PROFILE" => profile.map(str::to_owned),
                 _ => None,
             };
-            Profile::load(&env)
+            Profile::load(&env).expect("readable")
         };
         let default = load(None);
         let all = ["aws_access_key_id", "aws_secret_access_key", "region"].map(|name| default.get(name));
@@ -97,6 +107,21 @@ mod tests {
             section_of("[a] # a comment\n  region = x\n  s3 =\n    region = no\n  output = json\n", "a");
         assert_eq!((indented["region"].as_str(), indented["output"].as_str()), ("x", "json"));
         assert_eq!(load(Some("c")).get("region"), None);
-        assert_eq!(Profile::load(&|_| None).get("region"), None);
+        assert_eq!(Profile::load(&|_| None).expect("no files").get("region"), None);
+    }
+
+    #[test]
+    fn no_file_is_ignored_for_its_encoding_or_an_error() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let load = |path: &std::path::Path| {
+            Profile::load(&|name| (name == "AWS_CONFIG_FILE").then(|| path.display().to_string()))
+        };
+        let (file, config) = (dir.path().join("config"), "[default]\nregion = eu-west-1\n");
+        let utf16 = format!("\u{feff}{config}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [[b"# Gr\xf6\xdfe\n", config.as_bytes()].concat(), utf16] {
+            std::fs::write(&file, bytes).expect("written");
+            assert_eq!(load(&file).expect("readable").get("region"), Some("eu-west-1"));
+        }
+        assert!(load(dir.path()).expect_err("a directory").contains("cannot read"));
     }
 }

@@ -83,8 +83,12 @@ impl Key {
         if let Ok(key) = bytes.try_into() {
             return Some(Self(key, Vec::new()));
         }
-        let lines = std::str::from_utf8(bytes).ok()?.trim_start_matches('\u{feff}').lines().map(str::trim);
-        let mut keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Self::parse_line);
+        let text = pontoon_platform::text::decode(bytes).ok()?;
+        let mut keys = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+            .map(Self::parse_line);
         Some(Self(keys.next()??.0, keys.collect::<Option<_>>()?))
     }
 
@@ -100,9 +104,8 @@ impl Key {
     }
 
     fn parse_line(text: &str) -> Option<Self> {
-        let key: Vec<u8> = if text.len() == 2 * KEY_BYTES && text.is_ascii() {
-            let digits = |at: usize| u8::from_str_radix(&text[at..at + 2], 16).ok();
-            (0..text.len()).step_by(2).map(digits).collect::<Option<_>>()?
+        let key = if text.len() == 2 * KEY_BYTES {
+            hex::decode(text).ok()?
         } else {
             BASE64_STANDARD.decode(text).ok()?
         };
@@ -334,6 +337,10 @@ mod tests {
             format!("# current\n{hex}\n\n{}\n", "1e".repeat(KEY_BYTES)),
         ] {
             assert_eq!(Key::parse(text.as_bytes()).expect("a key").id(), key, "{text:?}");
+        }
+        let utf16: Vec<_> = format!("\u{feff}{hex}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [utf16, [b"# Schl\xfcssel\n", hex.as_bytes()].concat()] {
+            assert_eq!(Key::parse(&bytes).expect("a key").id(), key, "{bytes:?}");
         }
         for wrong in ["", "0f0f", &"0g".repeat(32), "secret password"] {
             assert!(Key::parse(wrong.as_bytes()).is_none(), "{wrong:?}");

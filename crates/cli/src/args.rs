@@ -6,4 +6,3 @@ pub(crate) mod config;
 pub(crate) mod help;
 pub(crate) mod password;
 pub(crate) mod reference;
-pub(crate) mod text_file;

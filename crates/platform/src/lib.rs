@@ -25,6 +25,8 @@ pub mod nice;
 mod os;
 #[cfg(feature = "simulation")]
 mod simulated;
+#[cfg(feature = "text")]
+pub mod text;
 
 #[cfg(feature = "tokio")]
 #[doc(hidden)]

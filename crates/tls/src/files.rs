@@ -46,14 +46,9 @@ pub(crate) fn file_error(path: &Path, what: impl Into<String>) -> TlsError {
     TlsError::File { path: path.to_owned(), what: what.into() }
 }
 
-/// Reduces a PEM text to ASCII. That removes byte order marks, also between concatenated files, and decodes UTF-16.
-pub(crate) fn ascii(pem: &[u8]) -> Vec<u8> {
-    pem.iter().copied().filter(|byte| byte.is_ascii() && *byte != 0).collect()
-}
-
 fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path)
-        .map(|pem| ascii(&pem))
+    pontoon_platform::text::read(path)
+        .map(String::into_bytes)
         .map_err(|error| file_error(path, format!("cannot be read: {error}")))
 }
 

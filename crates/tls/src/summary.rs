@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use pem::{EncodeConfig, LineEnding, Pem};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -10,7 +11,6 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::certificate::PeerCertificate;
-use crate::files::ascii;
 
 /// A SHA-256 digest.
 pub type Sha256 = [u8; 32];
@@ -111,8 +111,18 @@ impl Summary {
     #[must_use]
     pub fn read_pem(pem: &[u8]) -> Option<Vec<(Self, Vec<u8>)>> {
         let read = |der: CertificateDer<'_>| Some((Self::read(&der)?, der.to_vec()));
+        let pem = pontoon_platform::text::decode(pem).ok()?;
         let all: Option<Vec<_>> =
-            CertificateDer::pem_slice_iter(&ascii(pem)).map(|der| read(der.ok()?)).collect();
+            CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| read(der.ok()?)).collect();
         all.filter(|all| !all.is_empty())
+    }
+
+    /// Returns the certificates of a PEM text without anything else, because a CA's file may also hold its private key. Returns `None`
+    /// if one is malformed or there is none.
+    #[must_use]
+    pub fn only_certificates(pem: &[u8]) -> Option<String> {
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        let encode = |(_, der): (Self, Vec<u8>)| pem::encode_config(&Pem::new("CERTIFICATE", der), config);
+        Some(Self::read_pem(pem)?.into_iter().map(encode).collect())
     }
 }

@@ -11,10 +11,10 @@ use anyhow::Context as _;
 use pontoon_cluster::{Endpoint, OperatorToken, UsageError};
 use pontoon_proto::v1::IdentityRequest;
 use pontoon_proto::v1::admin_client::AdminClient;
-use pontoon_tls::Summary;
 use pontoon_tls::internal::TokenKey;
 
 use crate::Global;
+use crate::client::connect::ca_certificates;
 use crate::connect::{Retry, ask_any};
 use crate::output::note;
 use crate::setup::key_files::{write, write_pair};
@@ -26,20 +26,6 @@ const TLS_FILES: [(&str, &str); 3] = [("cacert", "ca.pem"), ("cert", "client.pem
 
 /// A directory with one operator's credentials.
 pub(super) struct LoginDir<'a>(pub(super) &'a Path);
-
-/// Returns the certificates of a PEM file, and nothing else: a CA's file may also hold its key.
-fn certificates(path: &Path) -> anyhow::Result<String> {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-    let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let text: String =
-        bytes.into_iter().filter(|byte| byte.is_ascii() && *byte != 0).map(char::from).collect();
-    let bodies = text.split(BEGIN).skip(1).filter_map(|rest| rest.split_once(END));
-    let pem: String = bodies.map(|(body, _)| format!("{BEGIN}{body}{END}\n")).collect();
-    let is_valid = Summary::read_pem(pem.as_bytes()).is_some_and(|all| !all.is_empty());
-    anyhow::ensure!(is_valid, UsageError::new(format!("--cacert {} holds no certificate", path.display())));
-    Ok(pem)
-}
 
 impl LoginDir<'_> {
     pub(super) fn token_file(&self) -> PathBuf {
@@ -70,7 +56,7 @@ impl LoginDir<'_> {
         let key = TokenKey::generate()?;
         let token = pontoon_cluster::internal::token_with_id(key.token_id())?;
         if let Some(ca) = &global.cacert {
-            write(&self.0.join("ca.pem"), &certificates(ca)?)?;
+            write(&self.0.join("ca.pem"), &ca_certificates(ca)?)?;
             write_pair(self.0, "client", &key.issue(&token.sha256())?)?;
             config.extend(TLS_FILES.map(|(flag, file)| format!("{flag} = \"{file}\"\n")));
         }

@@ -13,7 +13,6 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, Command};
 use pontoon_cluster::UsageError;
 
-use crate::args::text_file;
 use crate::login::refuse_if_open;
 
 /// Every environment variable begins with this; the flag follows in upper case, `-` as `_`.
@@ -192,11 +191,8 @@ fn is_yaml(text: &str) -> bool {
 
 fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Result<Layer, UsageError> {
     let file = path.display();
-    let bytes = std::fs::read(path).map_err(|error| {
+    let text = pontoon_platform::text::read(path).map_err(|error| {
         UsageError::new(format!("cannot read the configuration file {file}: {error}; correct --config"))
-    })?;
-    let text = text_file::decode(bytes).map_err(|why| {
-        UsageError::new(format!("the configuration file {file} cannot be decoded: {why}; save it as UTF-8"))
     })?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         if is_yaml(&text) {
@@ -219,6 +215,11 @@ fn read_file(path: &Path, flags: &BTreeSet<String>, aliases: &[String]) -> Resul
             return Err(UsageError::new(format!(
                 "unknown key `{key}` in {file}{hint}; a key is a flag's name with `_` for `-`; \
                  see `pontoon help serve` for the flags"
+            )));
+        }
+        if value.to_string().contains(char::REPLACEMENT_CHARACTER) {
+            return Err(UsageError::new(format!(
+                "the value of `{key}` in {file} has a character that is not UTF-8; save the file as UTF-8"
             )));
         }
         if flag == "token" {

@@ -14,8 +14,6 @@ use clap::{Arg, ArgMatches, Command};
 use pontoon_cluster::UsageError;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::args::text_file;
-
 /// Passwords by the long name of their user flag.
 pub(crate) type Passwords = BTreeMap<String, String>;
 
@@ -96,10 +94,15 @@ pub(crate) fn supply(command: Command, passwords: &Passwords) -> Command {
 
 /// Returns the first line of a file.
 fn read(path: &Path, flag: &str) -> Result<String, UsageError> {
-    let text = std::fs::read(path).map_err(|error| error.to_string()).and_then(text_file::decode);
-    let text = text
-        .map_err(|why| UsageError::new(format!("cannot read {}: {why}; correct --{flag}", path.display())))?;
-    Ok(text.lines().next().unwrap_or_default().to_owned())
+    let unusable = |why: &dyn std::fmt::Display| {
+        UsageError::new(format!("cannot read {}: {why}; correct --{flag}", path.display()))
+    };
+    let text = pontoon_platform::text::read(path).map_err(|error| unusable(&error))?;
+    let password = text.lines().next().unwrap_or_default();
+    if password.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(unusable(&"the password has a character that is not UTF-8"));
+    }
+    Ok(password.to_owned())
 }
 
 /// Reads a line from the terminal with echo off. Standard input is left for the command's data.

@@ -381,6 +381,14 @@ pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     one_line(&anyhow!("{cause}"))
 }
 
+/// Reads the certificates of `--cacert`, to pass them on.
+pub(crate) fn ca_certificates(path: &std::path::Path) -> Result<String, UsageError> {
+    let unusable =
+        |why: &dyn std::fmt::Display| UsageError::new(format!("--cacert {} {why}", path.display()));
+    let pem = std::fs::read(path).map_err(|error| unusable(&format_args!("cannot be read: {error}")))?;
+    pontoon_tls::Summary::only_certificates(&pem).ok_or_else(|| unusable(&"holds no certificate"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,6 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use crate::Global;
-use crate::args::text_file;
 
 /// The file mode bit that makes a file world-readable.
 const READ_BY_OTHERS: u32 = 0o004;
@@ -63,11 +62,9 @@ impl Login {
 fn read(path: &Path) -> Result<String, UsageError> {
     let shown = path.display();
     refuse_if_open(path, "the token file")?;
-    let bytes = std::fs::read(path).map_err(|error| {
+    pontoon_platform::text::read(path).map_err(|error| {
         UsageError::new(format!("cannot read the token file {shown}: {error}; correct --token-file"))
-    })?;
-    text_file::decode(bytes)
-        .map_err(|why| UsageError::new(format!("the token file {shown} cannot be decoded: {why}")))
+    })
 }
 
 /// Rejects a file that holds a secret and is world-readable.

@@ -20,6 +20,7 @@ use pontoon_tls::issue::{Issued, pinned_by_all};
 use serde::Serialize;
 
 use crate::Global;
+use crate::client::connect::ca_certificates;
 use crate::connect::{Retry, ask};
 use crate::keyspace::certificates::{self, Described, Row};
 use crate::keyspace::shard::Shard;
@@ -279,14 +280,6 @@ fn render(
     }
 }
 
-/// Strips everything but certificates from a PEM file. A CA file may also hold the CA's private key, which
-/// tenants must not get.
-fn only_certificates(pem: &str) -> String {
-    const END: &str = "-----END CERTIFICATE-----";
-    let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1).filter_map(|rest| rest.split_once(END));
-    blocks.map(|(base64, _)| format!("-----BEGIN CERTIFICATE-----{base64}{END}\n")).collect()
-}
-
 /// Checks the output directory against the flags, and returns the certificate in it that `--renew` replaces.
 fn previous(args: &CredentialsArgs, dir: &Path) -> Result<Option<Summary>, UsageError> {
     let file = dir.join(CERTIFICATE);
@@ -404,9 +397,7 @@ pub(crate) async fn run(args: CredentialsArgs, global: &Global) -> anyhow::Resul
     let ca_file = global.cacert.as_ref().ok_or_else(|| {
         UsageError::new("the credentials include the CA of the stores' certificates; give it with --cacert")
     })?;
-    let ca =
-        std::fs::read_to_string(ca_file).with_context(|| format!("cannot read {}", ca_file.display()))?;
-    let ca = only_certificates(&ca);
+    let ca = ca_certificates(ca_file)?;
     let stores = ask(global, Retry::Always, async |client| client.list_stores(ListStoresRequest {}).await);
     let stores = stores.await?.stores;
     let main = ensure_keyspace(name, None, args.create, global).await?;
@@ -543,6 +534,6 @@ mod tests {
     fn the_key_in_a_ca_file_is_not_passed_on() {
         let [old, new] = ["old", "new"].map(|name| Ca::create(name).expect("a CA"));
         let file = [&old.key, &old.certificate, &new.key, &new.certificate].map(String::as_str).concat();
-        assert_eq!(only_certificates(&file), old.certificate + &new.certificate);
+        assert_eq!(Summary::only_certificates(file.as_bytes()), Some(old.certificate + &new.certificate));
     }
 }

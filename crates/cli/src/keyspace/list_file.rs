@@ -10,7 +10,6 @@ use pontoon_proto::v1::NewKeyspace;
 
 pub(crate) use self::entry::Entry;
 use self::entry::without_comment;
-use crate::args::text_file;
 use crate::keyspace::setting_flags::Values;
 use crate::output::note;
 
@@ -43,7 +42,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, UsageError> {
         )));
     }
     let mut warnings = Vec::new();
-    let entries = decode(bytes).and_then(|text| parse(&text, &mut warnings));
+    let entries = decode(&bytes).and_then(|text| parse(&text, &mut warnings));
     let entries = entries.map_err(|why| UsageError::new(format!("{shown}: {why}")))?;
     for warning in warnings {
         note(&format!("warning: {shown}: {warning}"));
@@ -85,16 +84,10 @@ pub(crate) fn definitions(
     unless_any(errors, definitions).map_err(|why| UsageError::new(format!("{}: {why}", path.display())))
 }
 
-/// Decodes a list, falling back to lossy UTF-8 because Excel saves CSV in the system's code page. Names and
-/// settings are ASCII, so that affects only comments and values that are invalid anyway.
-fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    let lossy = |_| String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
-    let text = text_file::decode(bytes.clone()).unwrap_or_else(lossy);
-    if text.contains('\0') {
-        return Err("it is not text in UTF-8 or UTF-16, or it is truncated; save it as UTF-8".to_owned());
-    }
-    // Concatenated files have a byte-order mark in the middle. An unknown line end would hide the rows after a comment.
-    Ok(text.replace('\u{feff}', "").replace(['\r', '\u{85}', '\u{2028}', '\u{2029}'], "\n"))
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    let text = pontoon_platform::text::decode(bytes).map_err(|error| error.to_string())?;
+    // An unknown line end would hide the rows after a comment.
+    Ok(text.replace(['\u{85}', '\u{2028}', '\u{2029}'], "\n"))
 }
 
 fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Vec<Entry>, String> {
@@ -196,7 +189,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Vec<Entry>, String> {
-        super::parse(&decode(text.into())?, &mut Vec::new())
+        super::parse(&decode(text.as_bytes())?, &mut Vec::new())
     }
 
     fn defined(text: &str, flags: &Values) -> Result<Vec<NewKeyspace>, String> {
@@ -240,10 +233,12 @@ mod tests {
         assert_eq!(names("a,\nname,\n"), Ok(vec!["a".to_owned(), "name".to_owned()]));
         assert_eq!(names("name\nname\na\n"), Ok(vec!["name".to_owned(), "a".to_owned()]));
         assert_eq!(names("name,closed\nname,no\n"), Ok(vec!["name".to_owned()]));
-        assert!(decode(b"\xff\xfea\0\n\0b".to_vec()).expect_err("truncated").contains("save it as UTF-8"));
+        assert!(
+            names(&decode(b"\xff\xfea\0\n\0b").expect("text")).expect_err("truncated").contains("line 2")
+        );
         assert_eq!(names("\n# nothing\n"), Ok(vec![]));
         assert_eq!(
-            names(&decode(b"name;# f\xfcr\r\na;M\xfcller\r\n".to_vec()).expect("text")),
+            names(&decode(b"name;# f\xfcr\r\na;M\xfcller\r\n").expect("text")),
             Ok(vec!["a".to_owned()])
         );
     }

@@ -10,7 +10,6 @@ use pontoon_cluster::HostPort;
 use pontoon_tls::Summary;
 use pontoon_tls::issue::BACKDATE;
 
-use crate::args::text_file;
 use crate::setup::key_files::read;
 
 /// Reads the first certificate of a file; `None` if the file does not exist.
@@ -52,7 +51,7 @@ pub(super) fn store_names(stores: &Path) -> anyhow::Result<BTreeSet<String>> {
 
 /// Reads one setting of a configuration file.
 pub(super) fn setting(config: &Path, key: &str) -> Option<toml::Value> {
-    let mut table: toml::Table = text_file::decode(fs::read(config).ok()?).ok()?.parse().ok()?;
+    let mut table: toml::Table = read(config).ok()?.parse().ok()?;
     table.remove(key).or_else(|| table.remove(&key.replace('_', "-")))
 }
 

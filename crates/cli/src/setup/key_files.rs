@@ -33,7 +33,7 @@ pub(crate) fn chown(dir: &Path, (user, group): (u32, u32)) -> anyhow::Result<()>
 }
 
 pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    pontoon_platform::text::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 pub(crate) fn write_pair(dir: &Path, name: &str, issued: &Issued) -> anyhow::Result<()> {

@@ -17,13 +17,11 @@ use tonic::Status;
 use super::actions::{Done, check_confirmation};
 use super::{ApiRequest, ApiResult, Json, Site, json_body};
 use crate::error::ApiError;
-use crate::query::encode;
 use crate::rpc;
 
 /// The longest common name that X.509 allows.
 const COMMON_NAME_CHARS_MAX: usize = 64;
 const DAY_SECONDS: u64 = 86_400;
-const PEM_LINE_CHARS: usize = 64;
 
 /// A client certificate or a CA that a keyspace accepts or has revoked.
 #[derive(Serialize)]
@@ -68,20 +66,6 @@ pub(super) struct Credentials {
     key: String,
 }
 
-/// Re-encodes the certificates of a PEM file and drops everything else: a CA file may also hold the CA's private key.
-fn only_certificates(file: &[u8]) -> Option<String> {
-    let mut pem = String::new();
-    for (_, der) in Summary::read_pem(file)? {
-        pem.push_str("-----BEGIN CERTIFICATE-----\n");
-        for line in der.chunks(PEM_LINE_CHARS / 4 * 3) {
-            pem.push_str(&encode(line));
-            pem.push('\n');
-        }
-        pem.push_str("-----END CERTIFICATE-----\n");
-    }
-    Some(pem)
-}
-
 impl Site {
     /// Reads the CA file for each request, because it can be replaced while the store runs.
     async fn ca_certificates(&self) -> Result<String, Status> {
@@ -93,7 +77,7 @@ impl Site {
         let file = tokio::fs::read(path).await;
         let file =
             file.map_err(|error| Status::internal(format!("cannot read the file of --tls-ca: {error}")))?;
-        only_certificates(&file)
+        Summary::only_certificates(&file)
             .ok_or_else(|| Status::internal("the file of --tls-ca has no valid certificate"))
     }
 }
@@ -181,6 +165,6 @@ mod tests {
     fn a_private_key_in_the_ca_file_is_not_sent() {
         let [old, new] = ["old", "new"].map(|name| Ca::create(name).expect("a CA"));
         let file = [&old.key, &old.certificate, &new.key, &new.certificate].map(String::as_str).concat();
-        assert_eq!(only_certificates(file.as_bytes()), Some(old.certificate + &new.certificate));
+        assert_eq!(Summary::only_certificates(file.as_bytes()), Some(old.certificate + &new.certificate));
     }
 }

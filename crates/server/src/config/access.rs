@@ -41,7 +41,7 @@ impl AccessArgs {
                 path.display()
             ))
         };
-        let text = std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
+        let text = pontoon_platform::text::read(path).map_err(|error| unusable(error.to_string()))?;
         OperatorToken::parse(text.trim()).map(Some).ok_or_else(|| unusable("it holds no token".to_owned()))
     }
 

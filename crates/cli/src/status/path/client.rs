@@ -12,7 +12,6 @@ use pontoon_tls::{Certificate, ClientTls, Summary};
 use tempfile::TempDir;
 
 use super::{Failure, Fault, Outcome, Step};
-use crate::args::text_file;
 use crate::login::Login;
 use crate::{Global, units};
 
@@ -244,8 +243,7 @@ fn read_credentials(path: &Path) -> anyhow::Result<(Files, Vec<Target>)> {
     };
     let mut unpacked = None;
     if !path.is_dir() {
-        let text = std::fs::read(path).map_err(|error| error.to_string()).and_then(text_file::decode);
-        let text = text.map_err(|why| unusable(&why))?;
+        let text = pontoon_platform::text::read(path).map_err(|error| unusable(&error.to_string()))?;
         let dir = unpacked.insert(tempfile::tempdir().context("cannot create a temporary directory")?);
         for field in SECRET_FILES.into_iter().chain([SECRET_ENDPOINTS]) {
             if let Some(value) = secret_field(&text, field) {
@@ -258,7 +256,10 @@ fn read_credentials(path: &Path) -> anyhow::Result<(Files, Vec<Target>)> {
     let Some([ca, chain, key]) = layouts.find(|files| files.iter().any(|file| file.exists())) else {
         return Err(unusable("it has neither client.pem nor tls.crt, as a file or in `stringData`").into());
     };
-    let endpoints = std::fs::read_to_string(dir.join(SECRET_ENDPOINTS)).unwrap_or_default();
+    let endpoints = match pontoon_platform::text::read(&dir.join(SECRET_ENDPOINTS)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        read => read.map_err(|error| unusable(&format!("its endpoints cannot be read: {error}")))?,
+    };
     let targets =
         endpoints.split(',').filter(|it| !it.trim().is_empty()).map(Target::parse).collect::<Result<_, _>>();
     let targets = targets.map_err(|why| unusable(&format!("its endpoints are invalid: {why}")))?;
