@@ -23,7 +23,16 @@ fn extends(now: &Value, then: &Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_directory_of_release_0_3_opens_with_its_leases_rewinds_and_moves() {
-    let golden = golden_directory("store-0.3.0");
+    assert_opens_whole("store-0.3.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directory_of_release_0_4_opens_with_its_leases_rewinds_and_moves() {
+    assert_opens_whole("store-0.4.0").await;
+}
+
+async fn assert_opens_whole(directory: &str) {
+    let golden = golden_directory(directory);
     let mut cluster = Cluster::new_open(Open::Golden, 1, &[]);
     pontoon_testing::unpack(&golden.join("data.tar.gz"), cluster.data_dir(0));
     // A store purges the deleted keyspace once its grace period of a year has ended.
