@@ -123,10 +123,6 @@ zones *flags:
 mixed commit *flags:
     deploy/mixed-build {{commit}} {{flags}}
 
-# Checks that programs for any released commit still compile. `--sources-only` only compares the public items, which is quick.
-api *flags:
-    .ci/check-api {{flags}}
-
 # A .tar.gz and a Debian package with a static binary, in target/package.
 package *arguments:
     deploy/package {{arguments}}
