@@ -23,14 +23,12 @@
 //!
 //! # Modules
 //! `place` URLs · `access` credentials · `profile` AWS profile files · `http` connections · `proxy` HTTP proxies ·
-//! `bucket` objects · `directory` local files · `compress` compression · `seal` encryption · `error` error messages ·
-//! `compat` former names.
+//! `bucket` objects · `directory` local files · `compress` compression · `seal` encryption · `error` error messages.
 //!
 //! The crate `object_store` implements the protocols. `http.rs` says why its HTTP client is not used.
 
 mod access;
 mod bucket;
-mod compat;
 mod compress;
 mod directory;
 mod error;
@@ -43,7 +41,6 @@ mod seal;
 pub mod testing;
 
 pub use bucket::{Bucket, Listed, Reading, Upload};
-pub use compat::*;
 pub use error::BucketError;
 pub use place::BucketUrl;
 pub use seal::{Key, KeyError};

@@ -35,7 +35,6 @@ mod access;
 mod args;
 mod backup;
 mod client;
-mod compat;
 mod console;
 mod debug;
 mod dev;
@@ -71,7 +70,6 @@ use self::terminal::{consent, output, paint, progress, screen};
 pub mod tools {
     pub use crate::Global;
     pub use crate::client::temp_keyspaces::{CreatedKeyspace, create_keyspaces, delete_keyspaces};
-    pub use crate::compat::*;
     pub use crate::connect::{Dialer, StoreChannel, refusal};
     pub use crate::output::{OutputFormat, note, table};
     pub use crate::progress::Progress;

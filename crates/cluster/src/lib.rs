@@ -25,9 +25,7 @@
 //! | `ids.rs`, `random.rs` | matches the ids that users type; generates random ids |
 //! | `work_kind.rs` | the kinds of operations in progress |
 //! | `process/` | the binary's version, exit codes, and the escaping of text for terminals |
-//! | `compat.rs` | former names of public items |
 
-mod compat;
 mod consensus;
 pub mod diagnosis;
 mod ids;
@@ -52,7 +50,6 @@ mod supervision;
 pub mod upgrade;
 mod work_kind;
 
-pub use compat::*;
 pub use consensus::{NodeConsensus, Schemes};
 pub use ids::is_id;
 pub use membership::driver::{Members, is_settled, observed};

@@ -15,7 +15,6 @@
 //! 20 KiB of memory. The store that served the page queries the others.
 
 mod assets;
-mod compat;
 mod error;
 mod jobs;
 mod origin;
@@ -27,7 +26,6 @@ mod ring;
 mod rpc;
 mod table;
 
-pub use compat::*;
 pub use origin::ListenerExposure;
 pub use pages::{Console, Options, Parts};
 pub use reports::ReportService;

@@ -126,7 +126,6 @@
 //! - `tenant_pool.rs`: the shares of tenants and connections in a store's memory, request slots and other pools.
 //! - `background.rs`: a store's load signal, and the budget of its background work.
 //! - `limit_share.rs`: divides one rate limit among stores.
-//! - `compat`: former names, and the throttle that [`fair`] replaces.
 //!
 //! # Differences from CockroachDB
 //! The design follows CockroachDB's replication admission control v2, with these differences:
@@ -142,7 +141,6 @@ pub mod background;
 mod baseline;
 mod check;
 mod class;
-mod compat;
 mod controller;
 mod credits;
 mod eval;
@@ -164,7 +162,6 @@ mod window;
 pub use baseline::LatencyBaseline;
 pub use check::{Violation, check};
 pub use class::{Bytes, Class, PerClass};
-pub use compat::*;
 pub use controller::{Controller, FollowerState};
 pub use credits::Credits;
 pub use eval::Verdict;

@@ -13,11 +13,9 @@
 //! | `telemetry` | call counters, failures by cause, latency histograms and traces |
 //! | `health` | health probes, and the metrics endpoint |
 //! | `files` | the budget of file descriptors |
-//! | `compat` | former names of public items, and a service that older stores call |
 
 mod access;
 mod admission;
-mod compat;
 pub mod files;
 mod forward;
 pub mod health;
@@ -35,7 +33,6 @@ pub use access::audit::{Audited, Auditor, Record};
 pub use access::audit_log::{AuditLines, AuditLog, AuditLogWriter};
 pub use access::callers::Caller;
 pub use access::exposure::Exposure;
-pub use compat::*;
 pub use forward::channels::StoreChannel;
 pub use forward::relay::Relay;
 #[doc(hidden)]

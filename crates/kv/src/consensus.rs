@@ -176,25 +176,6 @@ pub trait Consensus: Send + Sync + 'static {
         false
     }
 
-    /// Checks that every store of the cluster supports live imports: the restore steps that replicate the
-    /// ongoing changes of a running source.
-    ///
-    /// # Errors
-    /// A store may be too old. The error names it.
-    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
-    fn all_follow(&self) -> Result<(), Lacking> {
-        Ok(())
-    }
-
-    /// Checks that every store of the cluster can apply the records of a backup to a standby's copy.
-    ///
-    /// # Errors
-    /// A store may be too old. The error names it.
-    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
-    fn all_replay(&self) -> Result<(), Lacking> {
-        Ok(())
-    }
-
     /// Checks that the cluster version allows the commands and formats of `version`.
     ///
     /// # Errors
@@ -207,25 +188,6 @@ pub trait Consensus: Send + Sync + 'static {
     /// is blank.
     fn restore_source(&self, _group: GroupId) -> Option<u64> {
         None
-    }
-
-    /// Checks that every store of the cluster can apply transactions that are nested more than 49 levels
-    /// deep.
-    ///
-    /// # Errors
-    /// A store may be too old. The error names it.
-    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
-    fn all_decode_deep_txns(&self) -> Result<(), Lacking> {
-        Ok(())
-    }
-
-    /// Checks that every store of the cluster can read key versions that record who wrote them.
-    ///
-    /// # Errors
-    /// A store may be too old. The error names it.
-    #[deprecated(note = "no longer called, because every release that can be a peer supports this")]
-    fn all_know_authors(&self) -> Result<(), Lacking> {
-        Ok(())
     }
 
     /// Records durably that a keyspace is about to hold key versions that record who wrote them. From then

@@ -69,7 +69,6 @@ mod auth;
 mod cause;
 mod check;
 mod command;
-mod compat;
 pub mod consensus;
 mod engine;
 mod error;
@@ -118,7 +117,6 @@ pub mod internal {
 pub use cause::FailureCause;
 pub use check::Limits;
 pub use command::{BadReply, Command, decode_reply};
-pub use compat::*;
 pub use engine::Engine;
 pub use engine::tables::{EngineOptions, table_files_max};
 pub use engine::usage::KeyspaceUsage;

@@ -408,21 +408,3 @@ fn keyspaces_of_one_engine_do_not_see_each_other() {
     let two = engine.open_keyspace(GroupId(4)).unwrap();
     assert_eq!((two.applied(), two.keyspace().revision()), (LogIndex::ZERO, 1));
 }
-
-/// Sent bytes count against the throttle, and streams wait for it.
-#[test]
-#[expect(deprecated, reason = "programs may still use the throttle")]
-fn a_throttled_keyspace_pauses_after_a_large_response() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_engine, machine) = open(dir.path());
-    let keyspace = machine.keyspace();
-    assert!(keyspace.note_sent(1 << 30), "it is the first");
-    assert_eq!(keyspace.pause(), None, "nobody suffers");
-    keyspace.set_pace(Some(0.01));
-    assert!(!keyspace.note_sent(1 << 30));
-    assert!(keyspace.pause().is_some());
-    keyspace.set_pace(None);
-    assert_eq!(keyspace.pause(), None);
-    let served = keyspace.take_served();
-    assert!(served.requests == 0 && served.sent_micros > 1_000_000, "{served:?}");
-}

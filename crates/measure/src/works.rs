@@ -175,18 +175,6 @@ impl Drop for Work {
     }
 }
 
-/// Former name of [`REPORT_TTL`].
-#[deprecated(note = "renamed to `REPORT_TTL`")]
-pub const HEARD_WITHIN: Duration = REPORT_TTL;
-
-impl Works {
-    /// Former name of [`Self::report`].
-    #[deprecated(note = "renamed to `report`")]
-    pub fn tell(&self, id: u64, state: Option<State>) {
-        self.report(id, state);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

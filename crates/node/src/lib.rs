@@ -94,7 +94,6 @@
 
 mod apply;
 mod clock;
-mod compat;
 #[doc(hidden)]
 pub mod config;
 mod dormant;

@@ -196,13 +196,6 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Whether every read of a follower's state begins with a read barrier.
-    #[doc(hidden)]
-    #[deprecated(note = "the node does not call it")]
-    fn is_read_through_barriers(&self) -> bool {
-        false
-    }
-
     /// Returns an applied index that is durable already. If that is recent enough, the node asks for no sync.
     #[doc(hidden)]
     fn durable_index(&mut self) -> LogIndex {

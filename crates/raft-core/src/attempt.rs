@@ -29,10 +29,6 @@ pub enum AttemptOutcome {
     End(CommandStatus),
 }
 
-/// Former name of [`AttemptOutcome`].
-#[deprecated(note = "renamed to `AttemptOutcome`")]
-pub type Heard = AttemptOutcome;
-
 /// The forwarding state of one command: the term of the leader to which it is currently being forwarded, if
 /// any.
 ///

@@ -111,7 +111,6 @@ pub mod types;
 mod candidate;
 mod check;
 mod commands;
-mod compat;
 #[cfg(feature = "serde")]
 mod deserialize;
 mod doubt;
@@ -133,7 +132,6 @@ mod transfer;
 
 pub use attempt::{Attempt, AttemptOutcome};
 pub use command_status::CommandStatus;
-pub use compat::*;
 pub use confchange::{ConfigurationChange, InvalidChange, MemberChange};
 pub use config::{Config, InitialState};
 pub use error::{

@@ -102,7 +102,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod backoff;
-mod compat;
 #[cfg(feature = "tokio")]
 pub mod driver;
 mod machine;
@@ -110,7 +109,6 @@ mod state;
 mod stats;
 
 pub use backoff::{BackoffLimits, DEFAULT_MAX_BACKOFF_MS, FLOOR_MS, connect_timeout_ms};
-pub use compat::*;
 pub use machine::{DEFAULT_PROBE_INTERVAL_MS, ELECTION_RANGE_MS, JOINING_PROBE_INTERVAL_MS, Reconnect};
 pub use state::{Action, State};
 pub use stats::Stats;

@@ -34,7 +34,6 @@ mod accept;
 mod certificate;
 mod channel;
 mod coalesce;
-mod compat;
 mod connect;
 mod connection_info;
 mod connection_limit;
@@ -73,7 +72,6 @@ pub use accept::{ClientStream, accept, accept_local, accept_until, accept_within
 pub use certificate::PeerCertificate;
 pub use channel::{channel, channel_over, channel_with, lazy_channel, lazy_channel_with, local_channel};
 pub use coalesce::{Coalesced, Flusher, coalesce_writes};
-pub use compat::*;
 pub use connect::{ClientTls, ConnectError, HANDSHAKE_MAX, Stream, connector, dial, local_connector};
 pub use connection_info::ConnectionInfo;
 pub use connection_limit::ConnectionLimit;

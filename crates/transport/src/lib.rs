@@ -117,7 +117,6 @@ mod api;
 #[doc(hidden)]
 pub mod calls;
 mod checked;
-mod compat;
 mod config;
 mod error;
 mod event;
@@ -150,7 +149,6 @@ pub use api::{
 };
 #[doc(hidden)]
 pub use api::{FEATURE_REPLICA_CHECKS, ReplicaCheck};
-pub use compat::*;
 pub use config::{Limits, TransportConfig};
 pub use error::{NotQueued, PeerRejected, QueueFull, Refused, WireError};
 pub use event::Event;

@@ -36,9 +36,6 @@ pub struct LinkReport {
     pub round_trips: BTreeMap<StoreId, Duration>,
     /// Whether the store's disk, or all of its links, have failed repeatedly in the last minutes. Packet loss counts too.
     pub is_unsteady: bool,
-    /// Always `None`.
-    #[deprecated(note = "stores no longer report their client connections")]
-    pub client_connections: Option<u32>,
 }
 
 impl LinkReport {
@@ -53,7 +50,7 @@ impl LinkReport {
         frame.ping?;
         let pairs = frame.measured_stores.iter().zip(&frame.round_trips_us).take(STORES_MAX);
         let pairs = pairs.map(|(store, micros)| (StoreId(*store), Duration::from_micros((*micros).into())));
-        Some(Self { round_trips: pairs.collect(), is_unsteady: frame.unsteady, ..Self::default() })
+        Some(Self { round_trips: pairs.collect(), is_unsteady: frame.unsteady })
     }
 }
 
@@ -212,7 +209,6 @@ impl LinkReports {
         LinkReport {
             round_trips: state.links.iter().filter_map(fastest).collect(),
             is_unsteady: state.is_unsteady(None, now),
-            ..LinkReport::default()
         }
     }
 

@@ -7,7 +7,6 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use pontoon_cluster::{Endpoint, OperatorToken, UsageError};
 use pontoon_proto::v1::IdentityRequest;
 use pontoon_proto::v1::admin_client::AdminClient;

@@ -85,12 +85,6 @@ pub fn install_panic_hook() {
     }));
 }
 
-/// The former name of [`install_panic_hook`].
-#[deprecated(note = "renamed to `install_panic_hook`")]
-pub fn tell_panics() {
-    install_panic_hook();
-}
-
 /// A function that, like `write(2)`, writes a prefix of the bytes to the output stream and returns that
 /// prefix's length.
 type Sink = Box<dyn Fn(&[u8]) -> io::Result<usize> + Send + Sync>;

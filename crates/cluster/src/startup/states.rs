@@ -158,9 +158,3 @@ pub(crate) fn is_complete(engine: &Engine, node: &Node) -> bool {
         && node.log().groups().iter().all(is_there)
         && engine.keyspaces().iter().all(|keyspace| !keyspace.is_withheld())
 }
-
-/// Former name of [`monitor_engine`].
-#[deprecated(note = "renamed to `monitor_engine`")]
-pub async fn look_after(engine: Engine, node: Node) {
-    monitor_engine(engine, node).await;
-}

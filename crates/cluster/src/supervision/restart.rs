@@ -161,20 +161,6 @@ pub async fn after(error: anyhow::Error, began: Instant, flush: impl FnOnce()) -
     Err(error.context(format!("cannot execute {}: {failed}", program.display())))
 }
 
-/// Former name of [`RestartHistory`].
-#[deprecated(note = "renamed to `RestartHistory`")]
-pub type Past = RestartHistory;
-
-/// Former name of [`history`].
-#[deprecated(note = "renamed to `history`")]
-pub fn past() -> &'static RestartHistory {
-    history()
-}
-
-/// Former name of [`FatalError`]. It is a re-export, because a type alias cannot construct a tuple struct.
-#[doc(hidden)]
-pub use FatalError as CannotGoOn;
-
 #[cfg(test)]
 mod tests {
     use anyhow::anyhow;

@@ -135,7 +135,6 @@ const RIGHTS: &[(&str, MinRole, Owners)] = &[
     ("/pontoon.v1.StoreMaintenance/AcquirePermit", OperatorWithQuorum, No),
     ("/pontoon.v1.StoreMaintenance/FinalizeUpgrade", OperatorWithQuorum, No),
     ("/pontoon.v1.StoreMaintenance/ReleasePermit", OperatorWithQuorum, No),
-    ("/pontoon.v1.Turns/GetWaits", Viewer, No),
 ];
 
 impl Right {

@@ -14,7 +14,6 @@ use pontoon_kv::{EtcdServices, Limits, Streams};
 use pontoon_node::Node;
 use pontoon_node::meta::Registry;
 use pontoon_proto::metadata::KEYSPACE;
-use pontoon_proto::v1::turns_server::TurnsServer;
 use pontoon_tls::{ClientStream, ConnectionLimit, ServerTls};
 use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, UnixListener};
@@ -34,7 +33,6 @@ use crate::admission::Pools;
 use crate::admission::receiving::ReceivingLayer;
 use crate::admission::sending::SendingLayer;
 use crate::admission::slots::Admission;
-use crate::compat::turns::Turns;
 use crate::forward::Forwarder;
 use crate::forward::channels::Channels;
 use crate::forward::leases::LeaderLeases;
@@ -413,7 +411,6 @@ impl ClientServer {
             .clone()
             .add_service(Streams::new(etcd.watch()))
             .add_service(etcd.lease())
-            .add_service(TurnsServer::new(Turns::default()))
             .add_service(HealthServer::new(health));
         let pages =
             self.pages.clone().merge(if has_admin { self.console.clone() } else { axum::Router::new() });

@@ -47,9 +47,4 @@ impl TokenBucket {
     pub(crate) fn take(&mut self, n: f64) {
         self.level -= n;
     }
-
-    /// Caps the bucket's negative balance at the tokens that accrue within `longest`.
-    pub(crate) fn cap_debt(&mut self, longest: Duration) {
-        self.level = self.level.max(-self.per_second * longest.as_secs_f64());
-    }
 }

@@ -3,8 +3,6 @@
 use pontoon_harness::{Cluster, Open, addressed, json, metric, retry};
 use pontoon_proto::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::etcdserverpb::{PutRequest, RangeRequest};
-use pontoon_proto::v1::GetWaitsRequest;
-use pontoon_proto::v1::turns_client::TurnsClient;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -69,16 +67,6 @@ async fn overload_on_the_fast_path_queues() {
 #[tokio::test(flavor = "multi_thread")]
 async fn overload_on_the_layer_stack_queues() {
     a_flood_queues_visibly_and_leaves_nothing_behind(Cluster::start(1, &[]), &["--class", "gold"]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_store_that_polls_for_waits_gets_no_reason_to_throttle() {
-    let cluster = Cluster::start(1, &[]);
-    cluster.put(0, "k", "v").await;
-    let mut turns = TurnsClient::new(cluster.channel(0).await);
-    let waits =
-        turns.get_waits(GetWaitsRequest { beside_large: true }).await.expect("still served").into_inner();
-    assert_eq!((waits.tenants, waits.requests, waits.slow), (0, 0, 0));
 }
 
 #[test]

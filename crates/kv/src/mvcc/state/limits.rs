@@ -2,8 +2,6 @@
 //!
 //! Most keyspaces have no limits of their own. Their requests check one flag, and only their watchers are counted.
 
-mod compat;
-
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
@@ -17,7 +15,6 @@ use tonic::{Code, Status};
 use super::Keyspace;
 use crate::cause::FailureCause;
 use crate::check::Limits;
-use crate::compat::throttle::{Service, ServiceTimeLimit};
 use crate::error::outcome;
 use crate::limits::demand::{Demand, DemandTracker};
 use crate::limits::token_bucket::{TokenBucket, lock};
@@ -82,14 +79,13 @@ fn refusal(message: String, after: Duration) -> Status {
     outcome::mark(status, outcome::NOT_EXECUTED)
 }
 
-/// The limits and token buckets of a keyspace that has limits or is throttled.
+/// The limits and token buckets of a keyspace that has limits.
 #[derive(Debug)]
 pub struct Limited {
     limits: KeyspaceLimits,
     requests: Option<Arc<Mutex<TokenBucket>>>,
     bytes: Option<Arc<Mutex<TokenBucket>>>,
     refused: Arc<AtomicU64>,
-    pace: Option<Arc<ServiceTimeLimit>>,
     elsewhere: Arc<DemandTracker>,
 }
 
@@ -104,7 +100,6 @@ impl Limited {
             requests: bucket(limits.requests_per_second, limits.requests_burst),
             bytes: bucket(limits.bytes_per_second, limits.bytes_burst),
             refused: Arc::default(),
-            pace: None,
             elsewhere: Arc::new(DemandTracker::new(now)),
         }
     }
@@ -225,7 +220,6 @@ pub(crate) struct LimitState {
     limited: RwLock<Option<Arc<Limited>>>,
     watches: AtomicUsize,
     connections: AtomicUsize,
-    service: Service,
 }
 
 /// A resource that counts against a keyspace's limit until it is released.
@@ -270,15 +264,6 @@ impl Keyspace {
         self.allowance.limited.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the keyspace's limits and throttle with the result of `change`.
-    fn change_limited(&self, change: impl FnOnce(Option<&Limited>) -> Limited) {
-        let mut limited = self.allowance.limited.write().unwrap_or_else(PoisonError::into_inner);
-        let changed = change(limited.as_deref());
-        let is_none = changed.limits == KeyspaceLimits::default() && changed.pace.is_none();
-        *limited = (!is_none).then(|| Arc::new(changed));
-        self.allowance.is_limited.store(limited.is_some(), Ordering::Relaxed);
-    }
-
     /// Sets the keyspace's limits. `limits.record_authors` also sets whether each write is stored with the
     /// client's identity and the time. Existing usage may stay above a lowered limit.
     pub fn set_limits(&self, limits: Option<KeyspaceLimits>) {
@@ -288,15 +273,14 @@ impl Keyspace {
         if self.limited().map(|limited| limited.limits).unwrap_or_default() == limits {
             return;
         }
-        self.change_limited(|before| {
-            let mut limited = Limited::new(limits, Instant::now());
-            if let Some(before) = before {
-                limited.refused = Arc::clone(&before.refused);
-                limited.elsewhere = Arc::clone(&before.elsewhere);
-                limited.pace.clone_from(&before.pace);
-            }
-            limited
-        });
+        let mut current = self.allowance.limited.write().unwrap_or_else(PoisonError::into_inner);
+        let mut limited = Limited::new(limits, Instant::now());
+        if let Some(before) = current.as_deref() {
+            limited.refused = Arc::clone(&before.refused);
+            limited.elsewhere = Arc::clone(&before.elsewhere);
+        }
+        *current = (limits != KeyspaceLimits::default()).then(|| Arc::new(limited));
+        self.allowance.is_limited.store(current.is_some(), Ordering::Relaxed);
     }
 
     /// Whether writes that are proposed through this store record the client's identity and the time.
@@ -313,10 +297,6 @@ impl Keyspace {
             Some(ServiceClass::Background) => 1,
             None | Some(ServiceClass::Standard | ServiceClass::Unspecified) => 4,
         }
-    }
-
-    fn pace(&self) -> Option<Arc<ServiceTimeLimit>> {
-        self.limited()?.pace.clone()
     }
 
     /// Tells the store's load signal that a request of this keyspace has to wait for others.
@@ -338,7 +318,7 @@ impl Keyspace {
     }
 
     pub(crate) fn reads_at_low_priority(&self) -> bool {
-        self.allowance.is_low_priority.load(Ordering::Relaxed) || self.pace().is_some()
+        self.allowance.is_low_priority.load(Ordering::Relaxed)
     }
 
     /// Runs a read that may take long on a thread where it stalls no other request.
